@@ -17,11 +17,12 @@ const ROLE: &str = "BENCH_ROLE";
 const SECTION: &str = "section";
 
 /// The sections that need no second processor.
-const SECTIONS: [&str; 4] = ["packets", "live", "swaps", "streams"];
+const SECTIONS: [&str; 5] = ["alternatives", "packets", "live", "swaps", "streams"];
 
 const AGENT: &str = "/kube-vip";
 
-const MODULES: [&str; 10] = [
+const MODULES: [&str; 11] = [
+    "ip_vs_rr",
     "crc32c_generic",
     "veth",
     "bridge",
@@ -33,8 +34,10 @@ const MODULES: [&str; 10] = [
     "virtio_pci",
     "virtio_net",
 ];
-const TOOLS: [&str; 11] =
-    ["sh", "ip", "bridge", "nft", "ethtool", "sleep", "sysctl", "cat", "find", "rm", "rmdir"];
+const TOOLS: [&str; 13] = [
+    "sh", "ipvsadm", "haproxy", "ip", "bridge", "nft", "ethtool", "sleep", "sysctl", "cat", "find",
+    "rm", "rmdir",
+];
 
 /// Marks the report's lines on the console, which also has progress and the kernel's messages.
 const REPORT: &str = "report ";
@@ -48,9 +51,11 @@ pub(crate) fn section(kernel: &str, section: &str, options: &[String]) -> Result
     ensure!(SECTIONS.contains(&section), "{section} runs on this machine only; leave --kernel out");
     let mut machine = machine(kernel, &MODULES, SECTION)?;
     machine.tools(&TOOLS)?;
-    if section == "streams" {
+    if ["streams", "alternatives"].contains(&section) {
         machine.program(&lab::program()?, Path::new(AGENT))?;
         machine.variable("KUBE_VIP_BIN", AGENT);
+    }
+    if section == "streams" {
         machine.cards(streams::topology()?.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")));
     }
     // One nanosecond for each instruction; idle time is skipped.

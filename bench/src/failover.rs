@@ -1,10 +1,14 @@
 //! Measures VIP downtime after loss of the owner (Raft leader or not) and during graceful handover.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Host, Lab, OwnerPoller, VIPS, electing, eventually, expect_one_answer, outage};
+use lab::{
+    Cluster, Host, Lab, Launch, OwnerPoller, Setup, VIPS, by_quorum, electing, eventually,
+    expect_one_answer, outage, web,
+};
 use serde_json::Value;
 
 use crate::measure::Samples;
@@ -59,6 +63,40 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     }
     rows.extend(crate::vrrp::measure(plan.losses.min(50) as u32)?);
     Ok(rows)
+}
+
+/// Alternates between a quorum of this build and one of `peer`. The owner's link is cut and its agent killed.
+pub(crate) fn compare(plan: &Plan, peer: &Path) -> Result<Vec<Row>> {
+    let start = |name, launch| {
+        let lab = Lab::bridge(3, 2)?;
+        let balancers = web(&lab);
+        let cluster =
+            Cluster::start_as(lab, &balancers, Setup { adapt: by_quorum, launch, hosts: None })?;
+        anyhow::Ok((name, cluster, [Samples::default(), Samples::default()]))
+    };
+    let mut both =
+        [start("this build", Launch::default())?, start("peer", Launch::default().program(peer))?];
+    for leads in (0..plan.losses).map(|round| round.is_multiple_of(2)) {
+        for (_, cluster, samples) in &mut both {
+            whole(cluster)?;
+            let owner = place(cluster, VIPS[0], leads)?;
+            let (lab, agent) = (&cluster.lab, cluster.agents.on(&owner));
+            let outage = during(lab.host("c1"), VIPS[0], || {
+                lab.unplug(&owner)?;
+                agent.process().kill()?;
+                other_owner(lab, VIPS[0], &owner)
+            })?;
+            samples[usize::from(leads)].add(milliseconds(outage));
+            lab.plug_in(&owner)?;
+            agent.restart()?;
+            agent.wait_ready()?;
+        }
+    }
+    let rows = both.iter().flat_map(|(name, _, [follower, leader])| {
+        [("owner lost", follower), ("owner and leader lost", leader)]
+            .map(|(what, samples)| Row::of(format!("{name}: {what}"), "ms", samples))
+    });
+    Ok(rows.collect())
 }
 
 impl Outages {

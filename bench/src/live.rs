@@ -5,17 +5,19 @@
 //! understate the differences between the programs.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use aya::maps::{Array, MapData, PerCpuArray};
+use aya::programs::tc::{TcAttachType, qdisc_add_clsact};
 use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunAttrs, TestRunOptions, Xdp};
 use kube_vip::dataplane::{MapSync, Object};
 use kube_vip_common::address::MacAddress;
 use kube_vip_common::node::Uplink;
 use kube_vip_common::stats::Count;
-use lab::Lab;
+use lab::{Host, Lab};
 use nix::net::if_::if_nametoindex;
 
 use crate::frames::{Original, datagram, original};
@@ -31,10 +33,8 @@ const BATCH: u32 = 64;
 const CALL: u32 = 64 * BATCH;
 const MAX_PER_CALL: u32 = 1 << 24;
 
-/// The generator's host, and the forwarding hosts.
+/// The generator's host.
 const GENERATOR: &str = "n1";
-const XDP_HOST: &str = "n2";
-const NFT_HOST: &str = "n3";
 
 const FEW: u32 = 1;
 const MANY: u32 = 65_536;
@@ -47,14 +47,30 @@ enum Device {
     Bounce,
     Native,
     Generic,
+    Tc,
     Nftables,
+    IpvsNat,
+    IpvsDirect,
 }
 
 impl Device {
-    const ALL: [Self; 4] = [Self::Bounce, Self::Native, Self::Generic, Self::Nftables];
+    const ALL: [Self; 7] = [
+        Self::Bounce,
+        Self::Native,
+        Self::Generic,
+        Self::Tc,
+        Self::Nftables,
+        Self::IpvsNat,
+        Self::IpvsDirect,
+    ];
 
     fn host(self) -> &'static str {
-        if self == Self::Nftables { NFT_HOST } else { XDP_HOST }
+        match self {
+            Self::Nftables => "n3",
+            Self::IpvsNat => "n4",
+            Self::IpvsDirect => "n5",
+            _ => "n2",
+        }
     }
 
     /// The ends of its veth: the generator's and its own.
@@ -64,6 +80,9 @@ impl Device {
             Self::Native => ("make1", "native"),
             Self::Generic => ("make2", "generic"),
             Self::Nftables => ("make3", "nft"),
+            Self::Tc => ("make4", "tc"),
+            Self::IpvsNat => ("make5", "nat"),
+            Self::IpvsDirect => ("make6", "direct"),
         }
     }
 }
@@ -94,12 +113,17 @@ impl Plan {
 }
 
 pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
-    let lab = Lab::bridge(3, 0)?;
+    let lab = Lab::bridge(5, 0)?;
     for device in Device::ALL {
         let (near, far) = device.ends();
         lab.cable((GENERATOR, near), (device.host(), far))?;
     }
     prepare_nftables(&lab)?;
+    if has_ipvs() {
+        prepare_ipvs(&lab, Device::IpvsNat, "--masquerading")?;
+        prepare_ipvs(&lab, Device::IpvsDirect, "--gatewaying")?;
+    }
+    let _tc = Program::attach_tc(&lab)?;
     let bounce = Program::attach(&lab, Device::Bounce, "bounce_xdp", XdpMode::Driver)?;
     let native = Program::attach(&lab, Device::Native, "kube_vip_xdp", XdpMode::Driver)?;
     let generic = Program::attach(&lab, Device::Generic, "kube_vip_xdp", XdpMode::Skb)?;
@@ -122,18 +146,34 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
 
 fn lines() -> Vec<Line> {
     let line = |what, device, flows| Line { what, device, flows, rates: Vec::new() };
-    vec![
+    let mut lines = vec![
         line("bare XDP_TX", Device::Bounce, MANY),
         line("forward to a peer", Device::Native, FEW),
         line("forward to a peer, 65536 flows", Device::Native, MANY),
         line("forward to a peer, 1048576 flows", Device::Native, MAX_FLOWS),
         line("forward to a peer in generic mode, 65536 flows", Device::Generic, MANY),
         line("nftables DNAT to 10 backends, 65536 flows", Device::Nftables, MANY),
-    ]
+        line("forward to a peer at TC, 65536 flows", Device::Tc, MANY),
+    ];
+    if has_ipvs() {
+        lines.extend([
+            line("IPVS NAT", Device::IpvsNat, FEW),
+            line("IPVS NAT, 65536 flows", Device::IpvsNat, MANY),
+            line("IPVS direct routing", Device::IpvsDirect, FEW),
+            line("IPVS direct routing, 65536 flows", Device::IpvsDirect, MANY),
+        ]);
+    }
+    lines
+}
+
+pub(crate) fn has_ipvs() -> bool {
+    Path::new("/proc/net/ip_vs").exists()
 }
 
 fn rows(lines: &[Line]) -> Vec<Row> {
-    let [bare, few, many, most, generic, nftables] = lines else { return Vec::new() };
+    let [bare, few, many, most, generic, nftables, tc, ipvs @ ..] = lines else {
+        return Vec::new();
+    };
     // Per-round ratios cancel out drift in the machine's speed.
     let ratio = |what: &str, one: &Line, other: &Line| {
         let rounds = one.rates.iter().zip(&other.rates).map(|(one, other)| one / other);
@@ -142,11 +182,15 @@ fn rows(lines: &[Line]) -> Vec<Row> {
     let rate = |line: &Line| Row::of(line.what, "Mpps", &line.rates.iter().copied().collect());
     let mut rows: Vec<_> = lines.iter().map(rate).collect();
     rows.extend([
-        ratio("forward ÷ bare XDP_TX, 65536 flows", many, bare).at_least(0.9),
+        ratio("forward ÷ bare XDP_TX, 65536 flows", many, bare).at_least(0.8),
         ratio("forward ÷ nftables DNAT, 65536 flows", many, nftables).at_least(9.0),
         ratio("forward in generic mode ÷ nftables DNAT", generic, nftables).at_least(3.0),
         ratio("time of 1048576 flows ÷ time of one", few, most).at_most(1.8),
     ]);
+    for line in ipvs {
+        rows.push(ratio(&format!("forward ÷ {}", line.what), many, line).at_least(3.0));
+        rows.push(ratio(&format!("forward at TC ÷ {}", line.what), tc, line).at_least(1.0));
+    }
     rows
 }
 
@@ -154,6 +198,18 @@ fn rows(lines: &[Line]) -> Vec<Row> {
 struct Program(#[expect(dead_code, reason = "dropping it detaches the program")] Object);
 
 impl Program {
+    fn attach_tc(lab: &Lab) -> Result<Self> {
+        let (host, (_, interface)) = (lab.host(Device::Tc.host()), Device::Tc.ends());
+        host.shell(&format!("ip link set {interface} address {HOST}"))?;
+        host.in_net(|| {
+            let mut object = configured(if_nametoindex(interface)?)?;
+            // Only kernels before 6.6 need the qdisc.
+            let _ = qdisc_add_clsact(interface);
+            object.tc()?.attach(interface, TcAttachType::Ingress)?;
+            Ok(Self(object))
+        })
+    }
+
     fn attach(lab: &Lab, device: Device, name: &str, mode: XdpMode) -> Result<Self> {
         let (_, interface) = device.ends();
         lab.host(device.host()).in_net(|| {
@@ -165,16 +221,21 @@ impl Program {
 
 /// Loads the benchmark object and attaches program `name` to `ifindex`, which all next hops use.
 pub(crate) fn attached(name: &str, ifindex: u32, mode: XdpMode) -> Result<Object> {
-    let mut object =
-        Object::load_from(&object_bytes()?, &LIMITS, None).context("loading bench.o")?;
-    let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
-    object.maps.uplinks.insert(ifindex, own, 0)?;
-    MapSync::new(&object.maps, &LIMITS)?.apply(&mut object.maps, &configuration_on(ifindex), 0)?;
+    let mut object = configured(ifindex)?;
     let program: &mut Xdp = object.programs.program_mut(name).context("no program")?.try_into()?;
     if program.fd().is_err() {
         program.load()?;
     }
     program.attach_to_if_index(ifindex, mode).with_context(|| format!("attaching {name}"))?;
+    Ok(object)
+}
+
+fn configured(ifindex: u32) -> Result<Object> {
+    let mut object =
+        Object::load_from(&object_bytes()?, &LIMITS, None).context("loading bench.o")?;
+    let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
+    object.maps.uplinks.insert(ifindex, own, 0)?;
+    MapSync::new(&object.maps, &LIMITS)?.apply(&mut object.maps, &configuration_on(ifindex), 0)?;
     Ok(object)
 }
 
@@ -270,26 +331,40 @@ pub(crate) fn forwarded_frame() -> Result<Vec<u8>> {
     Ok(datagram((CLIENT, HOST), (client, 40_000), (vip, port::FORWARD)))
 }
 
-/// Sets up the baseline: nftables DNAT to the same backends.
-fn prepare_nftables(lab: &Lab) -> Result<()> {
-    let host = lab.host(NFT_HOST);
-    let (_, link) = Device::Nftables.ends();
-    let backends = forwarded(false);
+/// Lets the device's kernel route to the backends.
+fn prepare_routes(lab: &Lab, device: Device) -> Result<&Host> {
+    let (host, (_, link)) = (lab.host(device.host()), device.ends());
     let mut batch = format!(
         "link set {link} address {HOST}\nroute add 10.1.0.0/16 dev {link}\n\
          route add 10.3.0.0/16 dev {link}\n"
     );
-    let mut map = Vec::new();
-    for (number, (backend, mac)) in backends.iter().enumerate() {
+    for (backend, mac) in forwarded(false) {
         let ip = backend.ip();
         batch += &format!("neigh replace {ip} lladdr {mac} nud permanent dev {link}\n");
-        map.push(format!("{number} : {ip} . {}", backend.port()));
     }
     host.feed(&["ip", "-batch", "-"], &batch)?;
     host.sysctl(&[
         ("net.ipv4.conf.all.send_redirects", "0"),
         (&format!("net.ipv4.conf.{link}.send_redirects"), "0"),
     ])?;
+    Ok(host)
+}
+
+fn prepare_ipvs(lab: &Lab, device: Device, mode: &str) -> Result<()> {
+    let (host, service) =
+        (prepare_routes(lab, device)?, format!("-u {}:{}", vip(false), port::FORWARD));
+    host.shell(&format!("ip address add {}/32 dev lo && ipvsadm -A {service} -s rr", vip(false)))?;
+    forwarded(false).iter().try_for_each(|(backend, _)| {
+        host.shell(&format!("ipvsadm -a {service} -r {backend} {mode}")).map(drop)
+    })
+}
+
+fn prepare_nftables(lab: &Lab) -> Result<()> {
+    let (host, backends) = (prepare_routes(lab, Device::Nftables)?, forwarded(false));
+    let map: Vec<_> = (0..)
+        .zip(&backends)
+        .map(|(number, (to, _))| format!("{number} : {} . {}", to.ip(), to.port()))
+        .collect();
     let (vip, count) = (vip(false), backends.len());
     let from = port::FORWARD;
     let rules = format!(

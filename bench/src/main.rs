@@ -1,8 +1,10 @@
 //! `cargo xtask bench`: measures performance relative to baselines from the same run.
 
 mod agent;
+mod alternatives;
 mod changes;
 mod churn;
+mod container;
 mod egress;
 mod emulated;
 mod failover;
@@ -13,6 +15,7 @@ mod kube_proxy;
 mod lease;
 mod live;
 mod measure;
+mod memory;
 mod overflow;
 mod plan;
 mod profile;
@@ -60,10 +63,10 @@ struct Arguments {
     /// Run only the cases whose name contains this text
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// With `services` or `routers`: also measure this kube-vip-compatible program
+    /// With `services`, `routers`, `memory` or `failover`: also measure this kube-vip-compatible program
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
-    /// With `packets`, `profile`, `live`, `swaps` or `streams`: in a virtual machine with this kernel, where an instruction
+    /// With `packets`, `profile`, `live`, `swaps`, `streams` or `alternatives`: in a virtual machine with this kernel, where an instruction
     /// takes a nanosecond
     #[arg(long, value_name = "VERSION", requires = "section", value_parser = ["5.10", "6.1", "6.12"])]
     kernel: Option<String>,
@@ -76,7 +79,7 @@ struct Arguments {
 }
 
 /// Section names, in execution order.
-const SECTIONS: [&str; 15] = [
+const SECTIONS: [&str; 17] = [
     "packets",
     "profile",
     "verifier",
@@ -92,10 +95,13 @@ const SECTIONS: [&str; 15] = [
     "kubeProxy",
     "egress",
     "routers",
+    "memory",
+    "alternatives",
 ];
 
 /// Slow sections, which run only when named.
-const LONG: [&str; 6] = ["egress", "failover", "services", "changes", "kubeProxy", "routers"];
+const LONG: [&str; 8] =
+    ["egress", "failover", "services", "changes", "kubeProxy", "routers", "memory", "alternatives"];
 
 fn main() -> ExitCode {
     if std::process::id() == 1 {
@@ -151,7 +157,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 15] = [
+    let sections: [(&str, &dyn Fn() -> Section); 17] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -161,7 +167,7 @@ fn measure(arguments: &Arguments) {
         ("swaps", &|| swaps(quick)),
         ("updates", &|| updates(quick)),
         ("atRest", &|| at_rest(quick)),
-        ("failover", &|| if arguments.kubernetes { by_lease(quick) } else { failover(quick) }),
+        ("failover", &|| if arguments.kubernetes { by_lease(quick) } else { failover(arguments) }),
         ("services", &|| services(arguments.only.as_deref(), arguments.peer.as_deref())),
         ("changes", &|| changes(quick)),
         ("kubeProxy", &|| beside_kube_proxy(quick)),
@@ -171,6 +177,16 @@ fn measure(arguments: &Arguments) {
             rows: reason(egress::measure(&tcp::Plan::new(quick))),
         }),
         ("routers", &|| behind_routers(arguments)),
+        ("memory", &|| Section {
+            key: "memory",
+            title: "Container memory at rest".to_owned(),
+            rows: reason(memory::measure(arguments.peer.as_deref())),
+        }),
+        ("alternatives", &|| Section {
+            key: "alternatives",
+            title: "Beside IPVS and HAProxy".to_owned(),
+            rows: reason(alternatives::measure()),
+        }),
     ];
     for (_, section) in sections.iter().filter(|(key, _)| is_wanted(key)) {
         add(section());
@@ -302,8 +318,12 @@ fn at_rest(quick: bool) -> Section {
     }
 }
 
-fn failover(quick: bool) -> Section {
-    let plan = failover::Plan::new(quick);
+fn failover(arguments: &Arguments) -> Section {
+    let plan = failover::Plan::new(arguments.quick);
+    if let Some(peer) = &arguments.peer {
+        let title = format!("VIP downtime, beside {}: {} losses each", peer.display(), plan.losses);
+        return Section { key: "failover", title, rows: reason(failover::compare(&plan, peer)) };
+    }
     Section {
         key: "failover",
         title: format!(

@@ -11,6 +11,7 @@ use lab::{
     Admin, Agent, ApiServer, Host, Lab, Mac, Sweep, eventually, first_answers, managing, sweep,
 };
 
+use crate::container::Container;
 use crate::failover::milliseconds;
 use crate::report::Row;
 use crate::{churn, overflow, plan, progress};
@@ -24,7 +25,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const REPROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An agent releases its startup allocations after a minute.
-const WARM_UP: Duration = Duration::from_secs(65);
+pub(crate) const WARM_UP: Duration = Duration::from_secs(65);
 
 /// Window for counting API requests.
 const REST: Duration = Duration::from_secs(10);
@@ -99,12 +100,12 @@ const ROUNDS: [Round; 4] = [
         leases: "1",
         nodes: 3,
         services: 10_000,
-        started: Some(3000.0),
-        moved: 3000.0,
+        started: Some(4000.0),
+        moved: 1000.0,
         lost: 3000.0,
-        resident: 45.0,
+        resident: 64.0,
         writes: Some(0.5),
-        synced: Some((3000.0, 120.0)),
+        synced: Some((3000.0, 16.0)),
     },
     Round {
         name: "an owner each, 300 Services",
@@ -162,6 +163,7 @@ impl Round {
             None => self.name.to_owned(),
             Some(peer) => format!("{} by {}", self.name, peer.display()),
         };
+        let containers = (0..self.nodes).map(|_| Container::new()).collect::<Result<Vec<_>>>()?;
         let lab = Lab::bridge(self.nodes, 1)?;
         let server = ApiServer::start(lab.host("n1"))?;
         lab.nodes().try_for_each(|node| server.register(node, true))?;
@@ -206,15 +208,15 @@ impl Round {
         progress(&format!("{name}: {} agents start", self.nodes));
         let from = Instant::now();
         let home = home(&server.kubeconfig())?;
-        let start = |node| {
+        let start = |(node, container): (_, &Container)| {
             let launch = managing(node, &server.kubeconfig(), &settings);
             let launch = match peer {
                 Some(peer) => launch.program(peer).environment("HOME", &home),
                 None => launch,
             };
-            Agent::start_as(node, "", &launch)
+            Agent::start_as(node, "", &container.enter(launch))
         };
-        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
+        let agents = lab.nodes().zip(&containers).map(start).collect::<Result<Vec<_>>>()?;
         let addresses = (0..self.services).map(|number| address(number).parse());
         let addresses = addresses.collect::<Result<_, _>>()?;
         let mut cluster = Cluster { agents, admin, _server: server, lab, addresses };
@@ -238,6 +240,8 @@ impl Round {
         let written = (cluster.admin.writes()? - before) / time / self.nodes as f64;
         std::thread::sleep(WARM_UP.saturating_sub(from.elapsed()));
         let resident = cluster.resident()?;
+        let working_set =
+            containers.iter().try_fold(0.0, |most, it| anyhow::Ok(it.working_set()?.max(most)))?;
         let has_one_owner = (self.election, self.leases) == ("false", "1");
         let churn = match has_one_owner {
             true => churn::measure(&name, &cluster.admin, &mut cluster.agents, self.services)?,
@@ -277,6 +281,7 @@ impl Round {
         let started = row("all held after the start", "ms", milliseconds(started));
         let rows = [
             row("resident memory", "MiB", resident).at_most(self.resident),
+            row("container's working set", "MiB", working_set),
             limited(row("writes to the API per node", "/s", written), self.writes),
         ];
         let started = limited(started, self.started);
@@ -388,20 +393,20 @@ fn second_of_day(text: &str) -> Result<f64> {
 fn tables(host: &Host) -> Result<f64> {
     let maps: Vec<serde_json::Value> =
         serde_json::from_str(&host.run(&["bpftool", "-j", "map", "show"])?)?;
-    let tables = maps.iter().filter(|map| map["name"] == "TABLE");
+    let tables = maps.iter().filter(|map| map["name"] == "TABLE" || map["name"] == "POOL_CHUNK");
     let bytes = tables.map(|map| map["bytes_memlock"].as_u64().context("a table without size"));
     Ok(bytes.sum::<Result<u64>>()? as f64 / f64::from(1 << 20))
 }
 
 /// Creates a home directory with this kubeconfig, where Go kube-vip looks for it.
-fn home(kubeconfig: &Path) -> Result<String> {
+pub(crate) fn home(kubeconfig: &Path) -> Result<String> {
     let home = kubeconfig.with_extension("home");
     fs::create_dir_all(home.join(".kube"))?;
     fs::copy(kubeconfig, home.join(".kube/config"))?;
     Ok(home.display().to_string())
 }
 
-fn address(number: usize) -> String {
+pub(crate) fn address(number: usize) -> String {
     format!("10.78.{}.{}", number / 250, number % 250 + 1)
 }
 

@@ -36,6 +36,8 @@ pub(crate) mod port {
     pub(crate) const TUNNEL: u16 = 84;
     /// Backends on a host without agent.
     pub(crate) const NAT: u16 = 85;
+    /// A table of the size that Services have.
+    pub(crate) const FORWARD_SMALL: u16 = 86;
     pub(crate) const BACKEND: u16 = 8080;
 }
 
@@ -46,6 +48,7 @@ pub(crate) const LIMITS: Limits = Limits {
     half_open: 262_144,
     nat: 262_144,
     ipv6: true,
+    grows: false,
 };
 
 /// `host` in this host's network.
@@ -120,6 +123,7 @@ pub(crate) fn configuration_on(ifindex: u32) -> DataPlane {
         desired.frontends.insert(key, frontend(v6, TableSize::default(), elsewhere()).into());
         for (port, size, backends) in [
             (port::FORWARD_LARGE, TableSize::S65537, elsewhere()),
+            (port::FORWARD_SMALL, TableSize::S953, elsewhere()),
             (port::DELIVER, TableSize::default(), here(BACKENDS)),
             (port::DELIVER_ONE, TableSize::default(), here(1)),
             (port::TUNNEL, TableSize::default(), behind_a_router()),

@@ -150,6 +150,10 @@ impl Line {
         Ok(())
     }
 
+    pub(crate) fn p99(&self) -> f64 {
+        self.p99.median()
+    }
+
     pub(crate) fn rows(&self) -> [Row; 5] {
         let Self { name, connections, requests, bulk, .. } = self;
         let samples = |values: &[f64]| values.iter().copied().collect::<Samples>();

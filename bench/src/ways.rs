@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
+use aya::programs::{TestRun as _, TestRunOptions};
 
 use crate::frames::{ACK, SYN, Segment, arp_request, tunnelled};
 use crate::kernel::{Hook, Kernel, Variant, program};
@@ -102,6 +103,33 @@ pub(crate) fn run_each_once(
         way.check(kernel).with_context(|| way.title())?;
         before(&way.title(), program(way.hook, Variant::Plain));
         kernel.once(way.hook, Variant::Plain, &way.frame)?;
+        if way.hook == Hook::Xdp && way.family == "IPv4" {
+            before(&format!("{} at TC", way.title()), "kube_vip_tc");
+            kernel.object.tc()?.test_run(TestRunOptions {
+                data_in: Some(&way.frame),
+                ..TestRunOptions::default()
+            })?;
+        }
+    }
+    // The timed path repeats one SYN, so it finds the flow's records instead of inserting them.
+    for (v6, family) in [(false, "IPv4"), (true, "IPv6")] {
+        let title = format!("{family} new connection from an unused port");
+        let syn = |from| {
+            Segment {
+                link: (CLIENT, HOST),
+                from: (client(v6), from),
+                to: (vip(v6), port::DELIVER),
+                flags: SYN,
+                ttl: 64,
+            }
+            .frame()
+        };
+        if title.contains(only) {
+            // The first insert on a CPU also fills its list of free entries.
+            kernel.once(Hook::Xdp, Variant::Plain, &syn(50_000))?;
+            before(&title, program(Hook::Xdp, Variant::Plain));
+            kernel.once(Hook::Xdp, Variant::Plain, &syn(50_001))?;
+        }
     }
     Ok(())
 }
@@ -168,6 +196,7 @@ fn all() -> Vec<PacketPath> {
         {
             way(FORWARD, flows, to_vip(port::FORWARD, ACK), TRANSMIT, target);
         }
+        way("forward, table of 953", FEW, to_vip(port::FORWARD_SMALL, ACK), TRANSMIT, None);
         let large = to_vip(port::FORWARD_LARGE, ACK);
         way("forward, table of 65537", VERY_MANY, large, TRANSMIT, Some(3.6));
         let mut opened = Vec::new();

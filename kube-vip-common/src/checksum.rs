@@ -30,10 +30,8 @@ impl Sum {
     /// Folds to 16 bits; at most 2^16 words may have been added.
     #[inline(always)]
     const fn fold(self) -> u16 {
-        let sum = (self.0 & 0xffff_ffff) + (self.0 >> 32);
-        let sum = (sum & 0xffff) + (sum >> 16);
-        let sum = (sum & 0xffff) + (sum >> 16);
-        ((sum & 0xffff) + (sum >> 16)) as u16
+        // The factor is (2^64 - 1) / 0xffff, so the top 16 bits are the sum modulo 0xffff, from 1 to 0xffff.
+        (self.0.wrapping_mul(0x0001_0001_0001_0001) >> 48) as u16
     }
 
     /// The complement of the folded sum.

@@ -22,6 +22,7 @@ pub mod filter;
 pub mod flow;
 pub mod fragment;
 pub mod frontend;
+pub mod growth;
 pub mod hash;
 pub mod history;
 pub mod lease;
@@ -31,6 +32,7 @@ pub mod nat;
 pub mod node;
 #[cfg(feature = "user")]
 mod pod;
+pub mod pool;
 pub mod probe;
 pub mod rate;
 pub mod settings;

@@ -15,9 +15,11 @@ use crate::filter::Filter;
 use crate::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 use crate::fragment::{Fate, FragmentKey};
 use crate::frontend::{Frontend, FrontendKey, Listed};
+use crate::growth::Budget;
 use crate::lease::Lease;
 use crate::nat::{Nat4, Nat6, PortRange};
 use crate::node::{Node, Peer, PeerKey, Uplink};
+use crate::pool::PooledTable;
 use crate::rate::{Allowance, Client};
 use crate::settings::Settings;
 use crate::source::Source;
@@ -42,6 +44,7 @@ pod!(
     Allowance,
     Backend,
     BackendTraffic,
+    Budget,
     Client,
     ClientEnd,
     ClientKey,
@@ -69,6 +72,7 @@ pod!(
     Node,
     Peer,
     PeerKey,
+    PooledTable,
     PortRange,
     Settings,
     Source,

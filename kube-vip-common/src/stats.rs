@@ -175,6 +175,8 @@ reasons! {
     Flooded = "flooded",
     /// The kernel failed to update a checksum or resize a reply at TC ingress: dropped.
     RewriteFailed = "rewrite_failed",
+    /// New connection in a burst that outran the growth of the flow tables: dropped, so the client retries.
+    FlowTableGrowing = "flow_table_growing",
 }
 
 #[cfg(test)]

@@ -72,10 +72,16 @@ impl Header {
     /// Whether the table changed so recently that other hosts may not have converged.
     #[inline(always)]
     pub const fn is_settling(&self, now: u32) -> bool {
-        // `now` may be earlier than `changed`.
-        let late = now.wrapping_add(MAX_CLOCK_LAG).wrapping_sub(self.changed);
-        self.changed != 0 && late <= MAX_CLOCK_LAG + CONVERGENCE_SECONDS
+        is_settling(self.changed, now)
     }
+}
+
+/// Like [`Header::is_settling`], given [`Header::changed`].
+#[inline(always)]
+pub const fn is_settling(changed: u32, now: u32) -> bool {
+    // `now` may be earlier than `changed`.
+    let late = now.wrapping_add(MAX_CLOCK_LAG).wrapping_sub(changed);
+    changed != 0 && late <= MAX_CLOCK_LAG + CONVERGENCE_SECONDS
 }
 
 /// Slots in a line.

@@ -172,6 +172,12 @@ pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
     programs::next::answer(&ctx, action)
 }
 
+/// The production TC ingress program.
+#[classifier]
+pub fn kube_vip_tc(mut ctx: TcContext) -> i32 {
+    programs::tc::handle(&mut ctx)
+}
+
 #[classifier]
 pub fn floor_egress(_: TcContext) -> i32 {
     Action::Next as i32
@@ -236,6 +242,8 @@ macro_rules! alone {
 }
 
 alone! {
+    only_classify4: ingress::classify::run::<V4>, 0;
+    only_classify6: ingress::classify::run::<V6>, 0;
     only_unusual4: ingress::slow_path::run::<V4>, 0;
     only_unusual6: ingress::slow_path::run::<V6>, 0;
     only_located4: ingress::located::run::<V4>, 0;
@@ -252,8 +260,6 @@ alone! {
     only_open6: ingress::open::run::<V6>, 0;
     only_begin4: ingress::create_flow::run::<V4>, 0;
     only_begin6: ingress::create_flow::run::<V6>, 0;
-    only_recorded4: ingress::recorded::run::<V4>, 0;
-    only_recorded6: ingress::recorded::run::<V6>, 0;
     only_stray4: ingress::stray::run::<V4>, 0;
     only_stray6: ingress::stray::run::<V6>, 0;
     only_uncopied4: ingress::uncopied::run::<V4>, 0;

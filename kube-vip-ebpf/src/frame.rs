@@ -93,6 +93,14 @@ pub fn addresses_of(hop: &Hop) -> Addresses {
     unsafe { (&raw const hop.mac).cast::<Addresses>().read_unaligned() }
 }
 
+/// Compares in two words; LLVM would compare each byte.
+#[inline(always)]
+pub fn is_same_mac(one: &[u8; 6], other: &[u8; 6]) -> bool {
+    let tail = |mac: &[u8; 6]| mac.last_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes));
+    let head = |mac: &[u8; 6]| mac.first_chunk().map_or(0, |bytes| u16::from_ne_bytes(*bytes));
+    tail(one) == tail(other) && head(one) == head(other)
+}
+
 /// Splits into the 48-bit destination and source addresses.
 #[inline(always)]
 fn halves([a, b, c]: Addresses) -> (u64, u64) {

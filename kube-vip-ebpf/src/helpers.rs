@@ -33,7 +33,7 @@ pub fn random() -> u32 {
 /// The verifier inlines each lookup of a known map and shifts all later instructions (Linux kernel/bpf/verifier.c,
 /// `do_misc_fixups`), which takes a millisecond per call site in a program of this size. It skips call sites that
 /// serve several maps. `cargo xtask build-ebpf` therefore routes slow-path lookups through this function; the fast
-/// path stays inlined.
+/// path stays inlined. The source must call it with two different maps, or LLVM builds the only one into it.
 ///
 /// # Safety
 ///

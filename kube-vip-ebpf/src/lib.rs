@@ -9,6 +9,7 @@
 )]
 
 mod abandoned;
+mod budget;
 pub mod cgroup;
 pub mod count;
 mod device;
@@ -25,6 +26,7 @@ pub mod maps;
 pub mod next;
 pub mod ownership;
 pub mod packet;
+mod plain;
 pub mod record;
 pub mod tc;
 mod virtual_mac;

@@ -1,15 +1,15 @@
 //! Operations on the flow tables `FLOWS4`, `REVERSE4`, `HALF4` and their IPv6 counterparts. [`kube_vip_common::flow`]
 //! describes the values.
 
-use kube_vip_common::flow::{ANSWERED, BACKEND_DONE, DIRECT, ENDS, RESET, is_over};
+use kube_vip_common::flow::{ANSWERED, BACKEND_DONE, DIRECT, RESET, is_over};
 use kube_vip_common::frontend::CLIENT_AFFINITY;
 use kube_vip_common::nat::TcpFlags;
 use kube_vip_common::settings::REPLICATES;
 use kube_vip_common::stats::Reason;
 
 use crate::count;
-use crate::family::{Family, Ports, Record as _, Records};
-use crate::maps::{self, BACKENDS, SETTINGS};
+use crate::family::{Family, Ports, Record};
+use crate::maps::{self, BACKENDS, Entries as _, SETTINGS};
 
 /// The backend of a connection that is known here, by the tuple client → VIP.
 #[inline(always)]
@@ -129,22 +129,26 @@ pub const CLOSE_BITS: u32 = FIN_BIT | RST_BIT;
 #[inline(never)]
 pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
     let now = maps::clock();
-    maps::change(F::flows(), flow, |record| {
-        let mut flags = record.marks();
-        if flag_bits & RST_BIT != 0 {
-            flags |= RESET;
-        } else if flag_bits & ACK_BIT != 0 {
-            flags &= !RESET;
-        }
-        if flag_bits & FIN_BIT != 0 {
-            flags |= done;
-        }
-        *record.flags() = flags;
-        // While the connection is open, `stamp` holds its start time.
-        if is_over(flags) {
-            *record.stamp() = now;
-        }
-    });
+    maps::change(F::flows(), flow, |record| apply_close(record, flag_bits, done, now));
+}
+
+/// Like [`track_close`], given the record.
+#[inline(always)]
+pub fn apply_close(record: &mut impl Record, flag_bits: u32, done: u16, now: u32) {
+    let mut flags = record.marks();
+    if flag_bits & RST_BIT != 0 {
+        flags |= RESET;
+    } else if flag_bits & ACK_BIT != 0 {
+        flags &= !RESET;
+    }
+    if flag_bits & FIN_BIT != 0 {
+        flags |= done;
+    }
+    *record.flags() = flags;
+    // While the connection is open, `stamp` holds its start time.
+    if is_over(flags) {
+        *record.stamp() = now;
+    }
 }
 
 /// Deletes the flow's record if the connection is closed, so that a new one can use its tuple.
@@ -188,21 +192,6 @@ pub fn answer<F: Family>(reply: &F::Tuple) -> u64 {
 pub fn mark_direct<F: Family>(reply: &F::Tuple) {
     maps::change(F::replies(), reply, |vip| *vip.flags() |= DIRECT);
     maps::change(F::half(), reply, |vip| *vip.flags() |= DIRECT);
-}
-
-/// Clears [`DIRECT`] when the client connects to the VIP again.
-#[inline(always)]
-pub fn clear_direct<F: Family>(map: &Records<F>, reply: &F::Tuple) {
-    maps::change(map, reply, |vip| *vip.flags() &= !DIRECT);
-}
-
-/// Clears a flow's FIN and RST flags and its start time after a new, possibly spoofed, SYN.
-#[inline(always)]
-pub fn reopen<F: Family>(flow: &F::Tuple) {
-    maps::change(F::flows(), flow, |backend| {
-        *backend.flags() &= !ENDS;
-        *backend.stamp() = 0;
-    });
 }
 
 /// Whether [`DIRECT`] is set.

@@ -36,6 +36,9 @@ pub fn handle(ctx: &mut TcContext) -> i32 {
         return TC_ACT_UNSPEC;
     }
     let action = ingress::handle(&mut Packet::tc(ctx));
+    if action == Action::Next && prepared == READY {
+        return TC_ACT_UNSPEC;
+    }
     tc_finish(ctx.skb.skb, action as u32, prepared)
 }
 

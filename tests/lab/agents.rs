@@ -28,11 +28,6 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Keeps the default map sizes even in a brief run.
-    pub fn with_default_limits() -> Self {
-        Self { adapt: |config| config.extra = "limits: {}\n".to_owned(), ..Self::default() }
-    }
-
     fn config(&self, lab: &Lab, node: &Host, balancers: &[Balancer]) -> Config {
         let mut config = Config::of(lab, node, balancers);
         (self.adapt)(&mut config);

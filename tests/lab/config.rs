@@ -3,9 +3,9 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::brief::is_brief;
 use crate::build::{Lab, VIPS};
 use crate::host::Host;
+use crate::{SECRET, STATE_DIR};
 
 /// A configuration; `to_string` is the file.
 #[derive(Clone, Debug)]
@@ -57,6 +57,15 @@ pub struct Balancer {
 }
 
 impl Config {
+    /// The file of a witness in this host's place.
+    pub fn as_witness(&self) -> String {
+        let remotes: Vec<_> = self.remotes.iter().map(ToString::to_string).collect();
+        let (local, remotes) = (&self.local, remotes.join(", "));
+        format!(
+            "localPeer: {local}\nremotePeers: [{remotes}]\nsecret: {SECRET}\nquorum: {{witness: true, stateDir: {STATE_DIR}}}\n"
+        )
+    }
+
     /// A configuration for `host`, all nodes of the lab being peers, n1 being the owner.
     pub fn of(lab: &Lab, host: &Host, balancers: &[Balancer]) -> Self {
         let peer = |host: &Host| Peer {
@@ -130,10 +139,6 @@ impl fmt::Display for Config {
         // Most suites test the data plane and need a fixed owner.
         if !self.extra.contains("election:") {
             writeln!(out, "election: file")?;
-        }
-        // Allocating default-size maps takes a fifth of an agent's startup time.
-        if is_brief() && !self.extra.contains("limits:") {
-            writeln!(out, "limits: {{flows: 16384, halfOpen: 16384, nat: 16384, backends: 2048}}")?;
         }
         if !self.balancers.is_empty() {
             writeln!(out, "loadBalancers:")?;

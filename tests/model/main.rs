@@ -32,6 +32,7 @@ const STEPS: usize = 250;
 /// frontend has one) and NAT flow replication.
 const UNREACHABLE_REASONS: &[Reason] = &[
     Reason::FlowTableFull,
+    Reason::FlowTableGrowing,
     Reason::TagLost,
     Reason::TunnelFailed,
     Reason::NatPortsExhausted,

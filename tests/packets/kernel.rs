@@ -120,8 +120,15 @@ pub(crate) struct Kernel {
     fence: Fence,
 }
 
-pub(crate) const LIMITS: Limits =
-    Limits { frontends: 16, backends: 300, flows: 1024, half_open: 1024, nat: 1024, ipv6: true };
+pub(crate) const LIMITS: Limits = Limits {
+    frontends: 16,
+    backends: 300,
+    flows: 1024,
+    half_open: 1024,
+    nat: 1024,
+    ipv6: true,
+    grows: false,
+};
 
 /// The closed port used for TCP resets.
 pub(crate) const CLOSED: u16 = 65000;

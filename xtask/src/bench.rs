@@ -22,6 +22,8 @@ use crate::{kernels, kubernetes, launch};
   cargo xtask bench profile --only reply     instructions and calls of a packet, by function
   cargo xtask bench live --kernel 6.12       in a virtual machine whose clock counts instructions
   cargo xtask bench streams --kernel 6.12    one TCP stream over virtio
+  cargo xtask bench alternatives --kernel 6.12    beside IPVS and HAProxy
+  cargo xtask bench memory --peer PROGRAM    container memory, beside Go kube-vip
   cargo xtask bench failover                 failover and handover, compared with keepalived
   cargo xtask bench failover --kubernetes    the same for a control plane, with a real API server
   cargo xtask bench services                 scaling to 1,000 Services and beyond")]
@@ -37,8 +39,8 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 6] =
-    ["--kubernetes", "changes", "egress", "kubeProxy", "routers", "services"];
+const WITH_KUBERNETES: [&str; 7] =
+    ["--kubernetes", "changes", "egress", "kubeProxy", "memory", "routers", "services"];
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let json = args.json.then(|| "--json".to_owned());

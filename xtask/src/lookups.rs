@@ -15,9 +15,19 @@ const LOOK_UP: &str = "helpers7look_up";
 /// call chains already use the most stack.
 const MANGLED_PREFIX: char = '_';
 
-/// Stages that every tunnelled or NAT packet passes; their lookups stay inlined. Also exempting the new-flow, ARP and
-/// ND stages would add 50 ms of load time.
-const FAST_PATH_STAGES: [&str; 4] = ["decapsulate", "nat", "nat_reply", "tunnel"];
+/// Stages whose lookups stay inlined: those that many packets pass, and those whose callers have no stack left for
+/// another frame.
+const FAST_PATH_STAGES: &[&str] = &[
+    "classify",
+    "decapsulate",
+    "nat",
+    "nat_reply",
+    "tunnel",
+    "begin",
+    "prepare",
+    "spend_budget",
+    "table_slot",
+];
 
 /// Bytes of an instruction (RFC 9669 §3).
 const INSTRUCTION: usize = 8;
@@ -42,7 +52,7 @@ pub(crate) fn share(object: &mut [u8]) -> Result<()> {
         "`look_up` must contain only the helper call"
     );
     for stage in FAST_PATH_STAGES {
-        let is_there = functions.iter().any(|(name, _)| stage_name(name) == stage);
+        let is_there = functions.iter().any(|(name, _)| stage_name(name) == *stage);
         ensure!(is_there, "fast-path stage `{stage}` not found in the eBPF object");
     }
     for (name, function) in &functions {

@@ -29,6 +29,7 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "unshare", package: "util-linux", why: "makes lab hosts" },
     Program { name: "bpftool", package: "bpftool", why: "shows programs and maps" },
     Program { name: "keepalived", package: "keepalived", why: "a VRRP peer" },
+    Program { name: "ipvsadm", package: "ipvsadm", why: "a load balancer to compare with" },
     Program { name: "haproxy", package: "haproxy", why: "a load balancer to migrate from" },
     Program { name: "systemctl", package: "systemd", why: "tests the systemd unit" },
 ];

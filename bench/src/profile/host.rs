@@ -9,7 +9,7 @@ use lab::machine::Debugger;
 use super::guest::REQUEST;
 use super::symbols::Symbols;
 use super::trace::Trace;
-use crate::report::Row;
+use crate::report::{Row, Target};
 use crate::{emulated, progress};
 
 /// The guest's kernel, unless another is named.
@@ -23,6 +23,7 @@ pub(crate) fn measure(kernel: &str, only: Option<&str>) -> Result<Vec<Row>> {
     progress(&format!("profile: Linux {kernel} in a virtual machine"));
     let socket = env::temp_dir().join(format!("debugger-{}", process::id()));
     let mut machine = emulated::machine(kernel, &[], "profile")?;
+    machine.tools(&["ip"])?;
     machine.hardware(&Debugger::options(&socket).each_ref().map(String::as_str));
     let mut session = Session { socket: &socket, symbols: Symbols::default(), traces: Vec::new() };
     let words: Vec<String> = only.into_iter().map(str::to_owned).collect();
@@ -46,7 +47,22 @@ fn rows(title: &str, trace: &Trace, by_function: bool) -> Vec<Row> {
         functions.map(|it| (format!("in {} × {}", it.name, it.entries), it.instructions));
     let row =
         |(what, count): (String, u32)| Row::single(format!("{title}: {what}"), "", count.into());
-    totals.into_iter().chain(functions).map(row).collect()
+    let mut rows: Vec<Row> = totals.into_iter().chain(functions).map(row).collect();
+    rows[0].target = target(title).map(Target::AtMost);
+    rows
+}
+
+fn target(title: &str) -> Option<f64> {
+    let (family, path) = title.split_once(' ')?;
+    let instructions = match path {
+        "not ours" => 110.0,
+        "forward to a peer" => 300.0,
+        "deliver here" => 450.0,
+        "reply" => 650.0,
+        "new connection here" => 1300.0,
+        _ => return None,
+    };
+    Some(if family == "IPv6" { 1.25 * instructions } else { instructions })
 }
 
 struct Session<'a> {

@@ -17,6 +17,8 @@ pub struct Limits {
     pub nat: u32,
     /// An IPv6 VIP exists, or may appear without a configuration change.
     pub ipv6: bool,
+    /// The flow tables start small and grow to their limits, instead of being allocated whole.
+    pub grows: bool,
 }
 
 impl Default for Limits {
@@ -28,6 +30,7 @@ impl Default for Limits {
             half_open: 65536,
             nat: 65536,
             ipv6: true,
+            grows: false,
         }
     }
 }

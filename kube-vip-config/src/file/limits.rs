@@ -47,5 +47,6 @@ pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
         half_open: half_open.0.unwrap_or(half_open.1),
         nat: nat.0.unwrap_or(nat.1),
         ipv6: defaults.ipv6,
+        grows: flows.0.or(half_open.0).or(nat.0).is_none(),
     }
 }

@@ -264,7 +264,7 @@ prop_compose! {
             prometheus_server: flags[0].then(|| (all[usize::from(flags[1])], nat_last & !1).into()),
             prometheus_details: flags[1],
             health_check_port: flags[1].then_some(2113),
-            limits: Limits { half_open: 65536, frontends: 1024, backends: 8192, flows: 65536, nat: 65536, ipv6: true },
+            limits: Limits { half_open: 65536, frontends: 1024, backends: 8192, flows: 65536, nat: 65536, ipv6: true, grows: true },
 egress: std::sync::Arc::default(), mirror: None,
             notices: Vec::new(),
         }

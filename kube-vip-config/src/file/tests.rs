@@ -75,7 +75,8 @@ fn the_sample_is_what_it_says() {
             flows: 65536,
             half_open: 65536,
             nat: 65536,
-            ipv6: true
+            ipv6: true,
+            grows: true
         }
     );
 }
@@ -209,7 +210,8 @@ fn limits_grow_with_the_file() {
             flows: 65536,
             half_open: 65536,
             nat: 65536,
-            ipv6: true
+            ipv6: true,
+            grows: true
         }
     );
     assert_eq!(
@@ -586,7 +588,8 @@ fn ten_thousand_load_balancers_fit() {
             flows: 65536,
             half_open: 65536,
             nat: 65536,
-            ipv6: true
+            ipv6: true,
+            grows: true
         }
     );
 }

@@ -6,6 +6,7 @@ use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::client::{ClientEnd, TO_BACKEND, TO_VIP};
 use kube_vip_common::filter::{Bit, TRANSPORT};
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, RESTRICTED};
+use kube_vip_common::growth::Group;
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::PROBE_PRIORITY;
 use kube_vip_common::stats::Reason;
@@ -16,8 +17,8 @@ use super::reverse::key;
 use super::socket::{AddressFamily, Call, SocketAddress};
 use crate::family::{Ports, protocol};
 use crate::ingress::pick;
-use crate::maps::{self, BACKENDS, CLIENTS, FILTER};
-use crate::{abandoned, count, helpers};
+use crate::maps::{self, BACKENDS, CLIENTS_REF, Entries as _, FILTER};
+use crate::{abandoned, budget, count, helpers};
 
 /// The selected backend's socket address and id.
 #[derive(Clone, Copy)]
@@ -83,6 +84,9 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
         helpers::connection_refused();
         return Verdict::Refuse;
     };
+    if known.is_none() {
+        budget::spend(Group::Clients);
+    }
     if !remember(cookie, vip, chosen, protocol, known.is_some()) {
         count::call(Reason::ClientUnrecorded);
     }
@@ -108,7 +112,7 @@ fn excluded(client: Client) -> Verdict {
 /// The backend that earlier datagrams went to.
 #[inline(always)]
 fn known(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
-    let end = maps::endpoint(&CLIENTS, &key(cookie, vip, protocol, TO_BACKEND))?;
+    let end = maps::endpoint(&CLIENTS_REF, &key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(end.backend)?;
     let name = SocketAddress::new(&address, port);
     let there =
@@ -149,11 +153,11 @@ fn remember(cookie: u64, vip: SocketAddress, chosen: Selected, protocol: u8, kno
     let back = key(cookie, chosen.name, protocol, TO_VIP);
     let same = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
     // The lookup refreshes the reverse entry, so that the LRU does not evict it before the forward entry.
-    let shown = maps::endpoint(&CLIENTS, &back).is_some_and(same);
-    let shown = shown || CLIENTS.insert(back, end(vip), 0).is_ok();
+    let shown = maps::endpoint(&CLIENTS_REF, &back).is_some_and(same);
+    let shown = shown || CLIENTS_REF.insert(back, end(vip), 0).is_ok();
     if known || protocol != protocol::UDP {
         return shown;
     }
     let there = key(cookie, vip, protocol, TO_BACKEND);
-    CLIENTS.insert(there, end(chosen.name), 0).is_ok() && shown
+    CLIENTS_REF.insert(there, end(chosen.name), 0).is_ok() && shown
 }

@@ -5,13 +5,13 @@ use kube_vip_common::client::{ClientKey, TO_VIP};
 use super::Verdict;
 use super::socket::{AddressFamily, Call, SocketAddress};
 use crate::frame::Key as _;
-use crate::maps::{self, CLIENTS};
+use crate::maps::{self, CLIENTS_REF};
 
 /// Replaces a backend address with its VIP. Only redirected sockets have an entry, so no namespace check is needed.
 #[inline(always)]
 pub(super) fn vip<N: AddressFamily>(call: &Call) -> Verdict {
     let key = key(call.cookie(), N::name(call), call.protocol() as u8, TO_VIP);
-    if let Some(end) = maps::endpoint(&CLIENTS, &key) {
+    if let Some(end) = maps::endpoint(&CLIENTS_REF, &key) {
         N::set(call, SocketAddress::new(&end.address, end.port));
     }
     Verdict::Proceed

@@ -2,13 +2,15 @@
 
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::fragment::{Fate, FragmentKey, LEFT};
+use kube_vip_common::growth::Group;
 use kube_vip_common::stats::Reason;
 
 use super::{Action, reply};
+use crate::budget;
 use crate::count;
 use crate::family::Family;
 use crate::frame::Key as _;
-use crate::maps::{self, FRAGS};
+use crate::maps::{self, Entries as _, FRAGS_REF};
 
 /// Records the VIP that the first fragment was rewritten to.
 #[inline(always)]
@@ -28,7 +30,8 @@ pub(super) fn remember<F: Family>(
     };
     let key = FragmentKey::from_words(F::fragment_key(source, client, id, LEFT));
     // On failure, later fragments leave unchanged and the client cannot reassemble the packet.
-    let _ = FRAGS.insert(key, fate, 0);
+    let _ = FRAGS_REF.insert(key, fate, 0);
+    budget::spend(Group::Fragments);
 }
 
 /// Rewrites a later fragment if its first fragment was a balanced reply.

@@ -10,6 +10,7 @@ use crate::{device, ethertype};
 
 pub mod clamp;
 pub mod error;
+mod fast;
 mod fence;
 mod fragments;
 mod reply;
@@ -112,6 +113,9 @@ fn process(ctx: &TcContext) -> Action {
             ethertype::IPV6 if family::has_v6() => V6::unusual(ctx, 0),
             _ => Action::Next,
         };
+    }
+    if let Some(action) = fast::handle(ctx) {
+        return action;
     }
     let mut cursor = Cursor::read(ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {

@@ -14,16 +14,13 @@ use crate::family::{Family, Ports, Record as _, protocol, sequence};
 use crate::frame::{Cursor, Word};
 use crate::ingress::transport;
 use crate::maps::{self, FILTER};
+use crate::plain::{TCP_CHECK, UDP_CHECK};
 use crate::{count, helpers, record};
-
-/// Offsets of the checksum in TCP (RFC 9293 §3.1) and UDP (RFC 768) headers.
-const TCP_CHECK: usize = 16;
-const UDP_CHECK: usize = 6;
 
 /// SCTP chunk type (RFC 9260 §3.3.3).
 const INIT_ACK: u8 = 2;
 
-/// Fast path for TCP and UDP without VLAN tags, fragmentation or extension headers. Other packets take the slow path.
+/// Handles TCP and UDP without VLAN tags, fragmentation or extension headers. Other packets take the slow path.
 #[inline(always)]
 pub(super) fn handle<F: Family + SlowPath>(
     ctx: &TcContext,

@@ -1,24 +1,24 @@
 //! The [`Family`] trait abstracts over IPv4 and IPv6, so that each stage is written once.
 
+mod entries;
 mod extensions;
 mod v4;
 mod v6;
 
 use aya_ebpf::Global;
-use aya_ebpf::btf_maps::LruHashMap;
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::address::Address;
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
-use kube_vip_common::flow::{ANSWERED, Endpoint4, Endpoint6};
+use kube_vip_common::growth::Group;
 use kube_vip_common::hash::FlowHash;
-use kube_vip_common::nat::{Nat4, Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
 
-use crate::frame::{Addresses, Cursor, Key as _, Wire};
+use crate::frame::{Addresses, Cursor, Wire};
 use crate::hook::{Frame, Hook};
-use crate::maps::MIN_FLOWS;
+use crate::maps::FlowTable;
 
+pub use self::entries::{NatEntry, Record};
 pub use self::v4::V4;
 pub use self::v6::{Halves, V6};
 
@@ -74,24 +74,19 @@ impl Ports {
     /// The last word of a flow key.
     #[inline(always)]
     fn word(self) -> u64 {
-        let ([a, b], [c, d]) = (self.source.to_ne_bytes(), self.destination.to_ne_bytes());
-        let [e, f, g, h] = u32::from(self.protocol).to_ne_bytes();
-        u64::from_ne_bytes([a, b, c, d, e, f, g, h])
+        halves(quarters(self.source, self.destination), self.protocol.into())
     }
 
     /// Both ports in network byte order.
     #[inline(always)]
-    fn wire(self) -> u64 {
-        let ([a, b], [c, d]) = (self.source.to_be_bytes(), self.destination.to_be_bytes());
-        u64::from_ne_bytes([a, b, c, d, 0, 0, 0, 0])
+    fn wire(self) -> u32 {
+        quarters(self.source.to_be(), self.destination.to_be())
     }
 
     /// The last word of a `FRONTENDS` key.
     #[inline(always)]
     pub fn frontend_word(self) -> u64 {
-        let [a, b] = self.destination.to_ne_bytes();
-        let [c, d] = u16::from(self.protocol).to_ne_bytes();
-        u64::from_ne_bytes([a, b, c, d, 0, 0, 0, 0])
+        halves(quarters(self.destination, self.protocol.into()), 0)
     }
 }
 
@@ -108,6 +103,13 @@ fn halves(first: u32, second: u32) -> u64 {
     // Building this from bytes would cost a mask and an `or` for each.
     let (first, second) = (u64::from(first), u64::from(second));
     if cfg!(target_endian = "little") { first | second << 32 } else { first << 32 | second }
+}
+
+/// Like [`halves`], for 16-bit words.
+#[inline(always)]
+fn quarters(first: u16, second: u16) -> u32 {
+    let (first, second) = (u32::from(first), u32::from(second));
+    if cfg!(target_endian = "little") { first | second << 16 } else { first << 16 | second }
 }
 
 /// One direction of a NAT flow: the family-independent form of a `NAT4` or `NAT6` value.
@@ -223,6 +225,10 @@ pub trait Family {
 
     /// Whether this is IPv4.
     const IS_V4: bool = Self::ICMP == protocol::ICMP;
+    /// The tables of local flows.
+    const FLOW_GROUP: Group = if Self::IS_V4 { Group::Flows4 } else { Group::Flows6 };
+    /// The table of NAT flows.
+    const NAT_GROUP: Group = if Self::IS_V4 { Group::Nat4 } else { Group::Nat6 };
     /// IP protocol number of ICMP or ICMPv6.
     const ICMP: u8;
     /// IP protocol number for encapsulating this IP version.
@@ -230,6 +236,8 @@ pub trait Family {
 
     fn source(ip: &Self::Header) -> Self::Bytes;
     fn destination(ip: &Self::Header) -> Self::Bytes;
+    /// Protocol or next header.
+    fn protocol(ip: &Self::Header) -> u8;
     /// TTL or hop limit.
     fn ttl(ip: &Self::Header) -> u8;
     /// Sets the TTL or hop limit and updates the IPv4 header checksum.
@@ -384,6 +392,13 @@ pub trait Family {
         ip: &Self::Header,
         new: Self::Bytes,
     ) -> Result<(), i64>;
+    /// Like [`store_source`](Self::store_source) for a [plain](crate::plain) packet, whose ports are set in the same call.
+    fn store_source_and_ports(
+        ctx: &TcContext,
+        ip: &Self::Header,
+        new: Self::Bytes,
+        ports: Ports,
+    ) -> Result<(), i64>;
     /// Changes the destination in the header at `at`, and its checksum.
     fn replace_destination(
         ctx: &TcContext,
@@ -394,140 +409,4 @@ pub trait Family {
 }
 
 /// A flow table.
-pub type Records<F> = LruHashMap<<F as Family>::Tuple, <F as Family>::Endpoint, MIN_FLOWS>;
-
-/// Common accessors for IPv4 and IPv6 flow records.
-pub trait Record: Copy {
-    /// Copies the record in aligned words.
-    #[must_use]
-    fn copy(&self) -> Self;
-    /// Reads [`client_port`](Self::client_port).
-    fn substitute_port(&self) -> u16;
-    /// The acknowledgement expected from the client, encoded by [`sequence`]; 0 until the backend has replied.
-    fn answer(&self) -> u64;
-    /// Reads [`stamp`](Self::stamp).
-    fn seen(&self) -> u32;
-    /// Reads [`flags`](Self::flags).
-    fn marks(&self) -> u16;
-    /// Flags such as [`DIRECT`](kube_vip_common::flow::DIRECT).
-    fn flags(&mut self) -> &mut u16;
-    /// Client port to rewrite to, host order, or 0 to keep it.
-    fn client_port(&mut self) -> &mut u16;
-    /// A time or a sequence number.
-    fn stamp(&mut self) -> &mut u32;
-}
-
-macro_rules! record {
-    ($($endpoint:ty),+) => {
-        $(impl Record for $endpoint {
-            #[inline(always)]
-            fn copy(&self) -> Self {
-                self.whole()
-            }
-
-            #[inline(always)]
-            fn substitute_port(&self) -> u16 {
-                self.client_port
-            }
-
-            #[inline(always)]
-            fn answer(&self) -> u64 {
-                if self.flags & ANSWERED != 0 { sequence(self.stamp) } else { 0 }
-            }
-
-            #[inline(always)]
-            fn seen(&self) -> u32 {
-                self.stamp
-            }
-
-            #[inline(always)]
-            fn marks(&self) -> u16 {
-                self.flags
-            }
-
-            #[inline(always)]
-            fn flags(&mut self) -> &mut u16 {
-                &mut self.flags
-            }
-
-            #[inline(always)]
-            fn client_port(&mut self) -> &mut u16 {
-                &mut self.client_port
-            }
-
-            #[inline(always)]
-            fn stamp(&mut self) -> &mut u32 {
-                &mut self.stamp
-            }
-        })+
-    };
-}
-
-record!(Endpoint4, Endpoint6);
-
-/// Common accessors for IPv4 and IPv6 NAT entries. They are read in place, since a copy would take a third of the
-/// stack.
-pub trait NatEntry {
-    /// Bytes of an address.
-    type Bytes;
-    /// Source to rewrite to.
-    fn source(&self) -> Self::Bytes;
-    /// Destination to rewrite to.
-    fn destination(&self) -> Self::Bytes;
-    /// Ports to rewrite to, combined with the packet's `protocol`.
-    fn ports(&self, protocol: u8) -> Ports;
-    /// Index into `BACKENDS`.
-    fn backend(&self) -> u32;
-    /// Whether this is the reply direction.
-    fn is_reply(&self) -> bool;
-    fn link(&self) -> Link;
-    fn tracking(&self) -> NatState;
-}
-
-macro_rules! nat_entry {
-    ($($nat:ty: $bytes:ty = $of:expr;)+) => {
-        $(impl NatEntry for $nat {
-            type Bytes = $bytes;
-
-            #[inline(always)]
-            fn source(&self) -> $bytes {
-                $of(&self.source)
-            }
-
-            #[inline(always)]
-            fn destination(&self) -> $bytes {
-                $of(&self.destination)
-            }
-
-            #[inline(always)]
-            fn ports(&self, protocol: u8) -> Ports {
-                Ports { source: self.source_port, destination: self.destination_port, protocol }
-            }
-
-            #[inline(always)]
-            fn backend(&self) -> u32 {
-                self.backend
-            }
-
-            #[inline(always)]
-            fn is_reply(&self) -> bool {
-                self.flags & REPLY != 0
-            }
-
-            #[inline(always)]
-            fn link(&self) -> Link {
-                Link { ifindex: self.ifindex, addresses: self.link }
-            }
-
-            #[inline(always)]
-            fn tracking(&self) -> NatState {
-                NatState { state: self.state, seen: self.seen }
-            }
-        })+
-    };
-}
-
-nat_entry! {
-    Nat4: [u8; 4] = |bytes: &[u8; 4]| *bytes;
-    Nat6: Halves = Halves::of;
-}
+pub type Records<F> = FlowTable<<F as Family>::Tuple, <F as Family>::Endpoint>;

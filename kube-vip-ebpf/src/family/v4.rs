@@ -11,13 +11,16 @@ use kube_vip_common::hash::{FlowHash, addresses4, ports};
 use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::nat::{Nat4, REPLY};
 use kube_vip_common::node::{Hop, Node};
+use network_types::eth::EthHdr;
 use network_types::ip::Ipv4Hdr;
 
 use super::{Family, Link, NatState, Payload, Ports, Records, Translation, protocol};
 use crate::frame::{Cursor, Key as _};
 use crate::helpers;
 use crate::hook::{Frame, Hook};
-use crate::maps::{self, FLOWS4, HALF4, NAT_CHANGES4, NAT4, REVERSE4, STRAYS4};
+use crate::maps::{
+    self, Entries as _, FLOWS4_REF, HALF4_REF, NAT_CHANGES4, NAT4_REF, REVERSE4_REF, STRAYS4_REF,
+};
 
 /// IPv4 (RFC 791).
 pub struct V4;
@@ -64,15 +67,19 @@ impl Family for V4 {
     }
 
     #[inline(always)]
+    fn protocol(ip: &Ipv4Hdr) -> u8 {
+        ip.proto
+    }
+
+    #[inline(always)]
     fn ttl(ip: &Ipv4Hdr) -> u8 {
         ip.ttl
     }
 
     #[inline(always)]
     fn set_ttl(_: impl Hook, ip: &mut Ipv4Hdr, ttl: u8) {
-        // TTL shares its 16-bit word with the protocol.
-        let old = u16::from_ne_bytes([ip.ttl, ip.proto]);
-        let new = u16::from_ne_bytes([ttl, ip.proto]);
+        // The TTL is the first byte of its 16-bit word.
+        let (old, new) = (u16::from_ne_bytes([ip.ttl, 0]), u16::from_ne_bytes([ttl, 0]));
         let change = Sum::default().remove(old.into()).add(new.into());
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
         ip.ttl = ttl;
@@ -186,7 +193,7 @@ impl Family for V4 {
         let ([a, b, c, d], [e, f, g, h]) = (ip.src_addr, ip.dst_addr);
         helpers::has_connected_socket(
             ctx,
-            &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), ports.wire()],
+            &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), super::halves(ports.wire(), 0)],
             12,
         )
     }
@@ -209,8 +216,12 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn frontend_key([a, b, c, d]: [u8; 4], ports: Ports) -> [u64; 3] {
-        [0, u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]), ports.frontend_word()]
+    fn frontend_key(destination: [u8; 4], ports: Ports) -> [u64; 3] {
+        [
+            0,
+            super::halves(super::quarters(0, 0xffff), u32::from_ne_bytes(destination)),
+            ports.frontend_word(),
+        ]
     }
 
     #[inline(always)]
@@ -280,10 +291,9 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn endpoint([a, b, c, d]: [u8; 4], port: u16, backend: u32) -> Endpoint4 {
-        let ([p, q], [e, f, g, h]) = (port.to_ne_bytes(), backend.to_ne_bytes());
-        let words = [[a, b, c, d, p, q, 0, 0], [e, f, g, h, 0, 0, 0, 0], [0; 8]];
-        Endpoint4::from_words(words.map(u64::from_ne_bytes))
+    fn endpoint(address: [u8; 4], port: u16, backend: u32) -> Endpoint4 {
+        let first = super::halves(u32::from_ne_bytes(address), super::quarters(port, 0));
+        Endpoint4::from_words([first, super::halves(backend, 0), 0])
     }
 
     #[inline(always)]
@@ -293,27 +303,27 @@ impl Family for V4 {
 
     #[inline(always)]
     fn flows() -> &'static Records<Self> {
-        &FLOWS4
+        &FLOWS4_REF
     }
 
     #[inline(always)]
     fn replies() -> &'static Records<Self> {
-        &REVERSE4
+        &REVERSE4_REF
     }
 
     #[inline(always)]
     fn half() -> &'static Records<Self> {
-        &HALF4
+        &HALF4_REF
     }
 
     #[inline(always)]
     fn stray_node(tuple: &Tuple4) -> Option<u32> {
-        maps::read(&STRAYS4, tuple, |stray| stray.node)
+        maps::read(&STRAYS4_REF, tuple, |stray| stray.node)
     }
 
     #[inline(always)]
     fn translation(tuple: &Tuple4) -> Option<&'static Nat4> {
-        maps::in_place(&NAT4, tuple)
+        Some(maps::inlined(&NAT4_REF, tuple)?)
     }
 
     #[inline(always)]
@@ -322,17 +332,17 @@ impl Family for V4 {
             (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
                 && (nat.source, nat.destination) == (flow.destination, flow.source)
         };
-        maps::read(&NAT4, tuple, is_reverse).unwrap_or(false)
+        Self::translation(tuple).is_some_and(is_reverse)
     }
 
     #[inline(always)]
     fn nat_state(tuple: &Tuple4) -> Option<NatState> {
-        maps::read(&NAT4, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
+        maps::read(&NAT4_REF, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
     }
 
     #[inline(always)]
     fn nat_other(tuple: &Tuple4) -> Option<Tuple4> {
-        maps::read(&NAT4, tuple, |nat| {
+        maps::read(&NAT4_REF, tuple, |nat| {
             let ports = Ports {
                 source: nat.destination_port,
                 destination: nat.source_port,
@@ -360,23 +370,23 @@ impl Family for V4 {
 
     #[inline(always)]
     fn nat_insert(tuple: &Tuple4, value: &Nat4) -> bool {
-        NAT4.insert(tuple, value, maps::NO_EXIST).is_ok()
+        NAT4_REF.insert(tuple, value, maps::NO_EXIST).is_ok()
     }
 
     #[inline(always)]
     fn nat_update(tuple: &Tuple4, tracking: NatState, link: Link) {
-        maps::change(&NAT4, tuple, |nat| {
+        if let Some(nat) = maps::inlined(&NAT4_REF, tuple) {
             (nat.state, nat.seen) = (tracking.state, tracking.seen);
             if link.ifindex != 0 {
                 nat.ifindex = link.ifindex;
                 nat.link = link.addresses;
             }
-        });
+        }
     }
 
     #[inline(always)]
     fn nat_remove(tuple: &Tuple4) -> bool {
-        NAT4.remove(tuple).is_ok()
+        maps::remove_inlined(&NAT4_REF, tuple)
     }
 
     #[inline(always)]
@@ -413,6 +423,19 @@ impl Family for V4 {
         let ([a, b], [c, d, e, f]) = (check.to_ne_bytes(), new);
         let word = u64::from_ne_bytes([ip.ttl, ip.proto, a, b, c, d, e, f]);
         ctx.store(at + offset_of!(Ipv4Hdr, ttl), &word, 0)
+    }
+
+    #[inline(always)]
+    fn store_source_and_ports(
+        ctx: &TcContext,
+        ip: &Ipv4Hdr,
+        new: [u8; 4],
+        ports: Ports,
+    ) -> Result<(), i64> {
+        let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
+        let first = super::quarters(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
+        let words = [first, u32::from_ne_bytes(new), u32::from_ne_bytes(ip.dst_addr), ports.wire()];
+        ctx.store(size_of::<EthHdr>() + offset_of!(Ipv4Hdr, ttl), &words, 0)
     }
 
     #[inline(always)]

@@ -11,13 +11,16 @@ use kube_vip_common::hash::{FlowHash, ports};
 use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::nat::{Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
+use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
 
 use super::{Family, Link, NatState, Payload, Ports, Records, Translation, extensions, protocol};
 use crate::frame::{self, Cursor, Key as _};
 use crate::helpers;
 use crate::hook::{Frame, Hook};
-use crate::maps::{self, FLOWS6, HALF6, NAT_CHANGES6, NAT6, REVERSE6, STRAYS6};
+use crate::maps::{
+    self, Entries as _, FLOWS6_REF, HALF6_REF, NAT_CHANGES6, NAT6_REF, REVERSE6_REF, STRAYS6_REF,
+};
 
 /// IPv6 (RFC 8200).
 pub struct V6;
@@ -67,6 +70,11 @@ impl Family for V6 {
     #[inline(always)]
     fn destination(ip: &Ipv6Hdr) -> Halves {
         Halves::of(&ip.dst_addr)
+    }
+
+    #[inline(always)]
+    fn protocol(ip: &Ipv6Hdr) -> u8 {
+        ip.next_hdr
     }
 
     #[inline(always)]
@@ -168,7 +176,7 @@ impl Family for V6 {
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let (from, to) = (Self::source(ip), Self::destination(ip));
-        let tuple = [from.high, from.low, to.high, to.low, ports.wire()];
+        let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
         helpers::has_connected_socket(ctx, &tuple, 36)
     }
 
@@ -266,8 +274,7 @@ impl Family for V6 {
 
     #[inline(always)]
     fn endpoint(address: Halves, port: u16, backend: u32) -> Endpoint6 {
-        let ([p, q], [a, b, c, d]) = (port.to_ne_bytes(), backend.to_ne_bytes());
-        let third = u64::from_ne_bytes([p, q, 0, 0, a, b, c, d]);
+        let third = super::halves(super::quarters(port, 0), backend);
         Endpoint6::from_words([address.high, address.low, third, 0])
     }
 
@@ -278,27 +285,27 @@ impl Family for V6 {
 
     #[inline(always)]
     fn flows() -> &'static Records<Self> {
-        &FLOWS6
+        &FLOWS6_REF
     }
 
     #[inline(always)]
     fn replies() -> &'static Records<Self> {
-        &REVERSE6
+        &REVERSE6_REF
     }
 
     #[inline(always)]
     fn half() -> &'static Records<Self> {
-        &HALF6
+        &HALF6_REF
     }
 
     #[inline(always)]
     fn stray_node(tuple: &Tuple6) -> Option<u32> {
-        maps::read(&STRAYS6, tuple, |stray| stray.node)
+        maps::read(&STRAYS6_REF, tuple, |stray| stray.node)
     }
 
     #[inline(always)]
     fn translation(tuple: &Tuple6) -> Option<&'static Nat6> {
-        maps::in_place(&NAT6, tuple)
+        Some(maps::inlined(&NAT6_REF, tuple)?)
     }
 
     #[inline(always)]
@@ -308,17 +315,17 @@ impl Family for V6 {
                 && (Halves::of(&nat.source), Halves::of(&nat.destination))
                     == (Halves::of(&flow.destination), Halves::of(&flow.source))
         };
-        maps::read(&NAT6, tuple, is_reverse).unwrap_or(false)
+        Self::translation(tuple).is_some_and(is_reverse)
     }
 
     #[inline(always)]
     fn nat_state(tuple: &Tuple6) -> Option<NatState> {
-        maps::read(&NAT6, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
+        maps::read(&NAT6_REF, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
     }
 
     #[inline(always)]
     fn nat_other(tuple: &Tuple6) -> Option<Tuple6> {
-        maps::read(&NAT6, tuple, |nat| {
+        maps::read(&NAT6_REF, tuple, |nat| {
             let ports = Ports {
                 source: nat.destination_port,
                 destination: nat.source_port,
@@ -346,23 +353,23 @@ impl Family for V6 {
 
     #[inline(always)]
     fn nat_insert(tuple: &Tuple6, value: &Nat6) -> bool {
-        NAT6.insert(tuple, value, maps::NO_EXIST).is_ok()
+        NAT6_REF.insert(tuple, value, maps::NO_EXIST).is_ok()
     }
 
     #[inline(always)]
     fn nat_update(tuple: &Tuple6, tracking: NatState, link: Link) {
-        maps::change(&NAT6, tuple, |nat| {
+        if let Some(nat) = maps::inlined(&NAT6_REF, tuple) {
             (nat.state, nat.seen) = (tracking.state, tracking.seen);
             if link.ifindex != 0 {
                 nat.ifindex = link.ifindex;
                 nat.link = link.addresses;
             }
-        });
+        }
     }
 
     #[inline(always)]
     fn nat_remove(tuple: &Tuple6) -> bool {
-        NAT6.remove(tuple).is_ok()
+        maps::remove_inlined(&NAT6_REF, tuple)
     }
 
     #[inline(always)]
@@ -399,6 +406,20 @@ impl Family for V6 {
     #[inline(always)]
     fn store_source(ctx: &TcContext, at: usize, ip: &Ipv6Hdr, new: Halves) -> Result<(), i64> {
         Self::replace_source(ctx, at, Self::source(ip), new)
+    }
+
+    #[inline(always)]
+    fn store_source_and_ports(
+        ctx: &TcContext,
+        ip: &Ipv6Hdr,
+        new: Halves,
+        ports: Ports,
+    ) -> Result<(), i64> {
+        let to = Self::destination(ip);
+        let words = [new.high, new.low, to.high, to.low, super::halves(ports.wire(), 0)];
+        // SAFETY: the first 36 of 40 initialised bytes.
+        let bytes = unsafe { &*words.as_ptr().cast::<[u8; 36]>() };
+        ctx.store(size_of::<EthHdr>() + offset_of!(Ipv6Hdr, src_addr), bytes, 0)
     }
 
     #[inline(always)]

@@ -194,7 +194,10 @@ impl Tc {
             // A partial checksum covers the pseudo-header alone.
             ctx.l4_csum_replace(offset, 0, addresses.into(), (flags | BPF_F_PSEUDO_HDR).into())
                 .ok()?;
-            ctx.l4_csum_replace(offset, 0, ports.into(), flags.into()).ok()?;
+            // Negative zero: the ports are unchanged.
+            if ports != 0xffff {
+                ctx.l4_csum_replace(offset, 0, ports.into(), flags.into()).ok()?;
+            }
         }
         let change = this.get::<PACKET_SUM>();
         if change != 0 {

@@ -6,6 +6,7 @@ use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
 use crate::family::Family;
+use crate::frame::is_same_mac;
 use crate::maps::{self, NODES};
 use crate::ownership;
 
@@ -28,7 +29,7 @@ pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u
 }
 
 #[inline(always)]
-fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool {
+pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool {
     let Some(number) = maps::peer(ethernet.src_addr) else {
         return false;
     };
@@ -37,7 +38,8 @@ fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool {
     };
     // Clients on the peer's host share its MAC address, so exclude its source IP. Tunnel packets always come from its
     // data plane.
-    F::source(ip) != F::of_node(node) || node::tunnelled(number).octets == ethernet.src_addr
+    F::source(ip) != F::of_node(node)
+        || is_same_mac(&node::tunnelled(number).octets, &ethernet.src_addr)
 }
 
 /// Whether clients send packets for `destination` to this host. Rarely called, and not inlined to keep callers' stack

@@ -1,6 +1,6 @@
 //! Looks up a packet's frontend and Maglev slot, then delivers it locally or forwards it.
 
-use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, RESTRICTED};
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS};
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::{self, PROBE_TTL};
 use network_types::eth::EthHdr;
@@ -23,12 +23,12 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
 ) -> Verdict {
     let ports = transport.ports;
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
-        return Verdict::Unbalanced;
+        return Verdict::UNBALANCED;
     };
     let host_address = frontend.flags & HOST_ADDRESS != 0;
     // A peer's health check must reach the exact backend.
     if host_address && F::ttl(ip) == PROBE_TTL {
-        return Verdict::Done(Action::Pass);
+        return Verdict::done(Action::Pass);
     }
     // The stages for other packets have no stack left for this call.
     if PLAIN
@@ -40,7 +40,7 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         && !is_for_other_host(ctx, ethernet)
         && abandoned::yield_routes() != 0
     {
-        return Verdict::Done(Action::Next);
+        return Verdict::done(Action::Next);
     }
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
@@ -54,8 +54,7 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         Arrival::Link => agent::position::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
     };
-    let restricted = frontend.flags & RESTRICTED != 0;
-    let chosen = Chosen { slot, position, host_address, restricted };
+    let chosen = Chosen::new(frontend.flags, slot, position);
     let ours = chosen.is_ours();
     // Includes SYNs, which must remove the NAT entry of an earlier connection from the same port.
     let may_be_translated = transport.is_tcp();
@@ -66,7 +65,7 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
             return verdict;
         }
         if ours {
-            return if is_ongoing { Verdict::Stray(chosen) } else { Verdict::Open(chosen) };
+            return if is_ongoing { Verdict::stray(chosen) } else { Verdict::open(chosen) };
         }
     }
     forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)

@@ -1,14 +1,19 @@
 //! Copies handled frames and their verdicts to `kube-vip capture`.
 
-use kube_vip_common::capture::{CapturedFrame, CapturedPacket, SNAP_LENGTH};
+use kube_vip_common::capture::{CaptureControl, CapturedFrame, CapturedPacket, SNAP_LENGTH};
 use kube_vip_common::stats::Reason;
 
 use super::Action;
 use crate::frame::Cursor;
 use crate::helpers::boot_time;
 use crate::hook::Hook;
-use crate::maps::{CAPTURE, CAPTURE_DRAFT, CAPTURED, STATS};
+use crate::maps::{CAPTURE_DRAFT, CAPTURED, STATS};
 use crate::packet::Packet;
+
+/// The switch. A global variable is read without a map lookup.
+#[unsafe(no_mangle)]
+#[unsafe(link_section = ".data.capture")]
+static mut CAPTURE: CaptureControl = CaptureControl { until: 0, pattern: 0, pad: 0 };
 
 const ARRIVED: u64 = 0;
 const REWRITTEN: u64 = 1;
@@ -29,8 +34,14 @@ pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
 }
 
 #[inline(always)]
-fn is_on() -> bool {
-    CAPTURE.get(0).is_some_and(|control| control.until != 0)
+pub(super) fn is_on() -> bool {
+    deadline() != 0
+}
+
+#[inline(always)]
+fn deadline() -> u64 {
+    // SAFETY: one word, which user space replaces as a whole.
+    unsafe { (&raw const CAPTURE.until).read_volatile() }
 }
 
 global!(fn snapshot[capture_copy, tc_capture_copy](packet, moment) { copy(packet, moment).is_some().into() });
@@ -47,9 +58,9 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     let (parities, draft) = (counter_parities()?, draft()?);
     let frame = if moment == ARRIVED {
         (draft.time, draft.reasons) = (boot_time(), parities);
-        if draft.time > CAPTURE.get(0)?.until {
-            // SAFETY: the element is valid while the program runs. A renewal that this overwrites is repeated.
-            unsafe { (*CAPTURE.get_ptr_mut(0)?).until = 0 };
+        if draft.time > deadline() {
+            // SAFETY: as in `deadline`. A renewal that this overwrites is repeated.
+            unsafe { (&raw mut CAPTURE.until).write_volatile(0) };
         }
         &mut draft.frames[0]
     } else {
@@ -81,7 +92,9 @@ fn counter_parities() -> Option<u64> {
 
 #[inline(always)]
 fn send(ctx: impl Hook, action: u64) -> Option<()> {
-    let (pattern, draft) = (CAPTURE.get(0)?.pattern, draft()?);
+    // SAFETY: as in `deadline`.
+    let pattern = unsafe { (&raw const CAPTURE.pattern).read_volatile() };
+    let draft = draft()?;
     (draft.ifindex, draft.action) = (ctx.ifindex(), action as u32);
     let is_wanted =
         pattern == 0 || contains(&draft.frames[0], pattern) || contains(&draft.frames[1], pattern);

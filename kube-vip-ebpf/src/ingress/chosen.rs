@@ -1,5 +1,6 @@
 //! The result of backend selection, passed to later stages.
 
+use kube_vip_common::frontend;
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::Slot;
 
@@ -23,6 +24,17 @@ const HOST_ADDRESS: u64 = 1 << 36;
 const RESTRICTED: u64 = 1 << 37;
 
 impl Chosen {
+    /// `flags` are the frontend's.
+    #[inline(always)]
+    pub(super) const fn new(flags: u32, slot: Slot, position: Option<u8>) -> Self {
+        Self {
+            slot,
+            position,
+            host_address: flags & frontend::HOST_ADDRESS != 0,
+            restricted: flags & frontend::RESTRICTED != 0,
+        }
+    }
+
     /// Packs the slot (bits 0–31), the position plus one (bits 32–35) and the flags.
     #[inline(always)]
     pub const fn pack(self) -> u64 {
@@ -80,9 +92,9 @@ impl Chosen {
     #[inline(always)]
     pub(super) const fn refuse(self, refusal: Refusal) -> Verdict {
         if self.host_address && !self.from_agent() {
-            Verdict::Done(Action::Pass)
+            Verdict::done(Action::Pass)
         } else {
-            Verdict::Refuse(refusal)
+            Verdict::refuse(refusal)
         }
     }
 }

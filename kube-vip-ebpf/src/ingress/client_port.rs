@@ -9,6 +9,7 @@ use super::deliver::is_over;
 use super::{Chosen, Verdict, transport};
 use crate::family::{Family, Ports, Record as _, protocol};
 use crate::hook::Hook;
+use crate::maps::Entries as _;
 use crate::maps::{self, BACKENDS};
 use crate::packet::Packet;
 use crate::{count, record};
@@ -34,7 +35,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         let replies = Ports { source: backend.port, destination: port, ..ports };
         // Port 0 is reserved (RFC 6335 §6).
         if port != 0 && is_free::<F>(&F::tuple(server, client, replies), turn >= PORT_ATTEMPTS) {
-            return Some(Verdict::Begin(chosen, port));
+            return Some(Verdict::begin(chosen, port));
         }
     }
     count::reason(Reason::FlowTableFull);

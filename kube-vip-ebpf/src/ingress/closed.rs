@@ -10,14 +10,18 @@ use kube_vip_common::node::THIS_NODE;
 use network_types::eth::EthHdr;
 
 use super::{Action, transport};
+use crate::budget;
 use crate::family::{Family, Payload, Ports, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
-use crate::maps::{NODES, SETTINGS};
+use crate::maps::{Entries as _, NODES, SETTINGS};
 use crate::packet::Packet;
 
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
+    if !budget::spend(F::FLOW_GROUP) {
+        return None;
+    }
     let ctx = packet.context();
     let mut cursor = Cursor::new(&mut packet);
     let _ethernet = cursor.take::<EthHdr>()?;

@@ -1,4 +1,4 @@
-//! Records a new flow in the half-open table.
+//! Records a new flow in the half-open table, and delivers its first packet.
 //!
 //! The flow is promoted once the client shows that its address is not spoofed: by the final ACK of the TCP handshake
 //! or the tag of the SCTP INIT ACK (`ingress/stray.rs`), or by a UDP packet after the first reply
@@ -7,14 +7,14 @@
 //! If a connection's slot has moved to another backend, a SYN with the same tuple starts a new flow and breaks the
 //! old one.
 
-use kube_vip_common::flow::DIRECT;
+use kube_vip_common::flow::{DIRECT, ENDS};
 use kube_vip_common::stats::Reason;
 
-use super::{Action, Chosen, Verdict, transport};
+use super::{Action, Chosen, Verdict, deliver, transport};
 use crate::family::{Family, Record as _, protocol};
 use crate::hook::Hook;
-use crate::maps::{self, BACKENDS};
-use crate::packet::Packet;
+use crate::maps::{self, BACKENDS, Entries as _};
+use crate::packet::{Packet, length};
 use crate::{count, record};
 
 stage!(run[begin4, begin6, tc_begin4, tc_begin6] = raw(stage));
@@ -22,7 +22,7 @@ stage!(run[begin4, begin6, tc_begin4, tc_begin6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::port(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
+    verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
 /// `port` is the source port towards the backend; 0 keeps the recorded or original one. `None` if parsing fails.
@@ -32,15 +32,20 @@ fn handle<F: Family>(
     chosen: Chosen,
     port: u16,
 ) -> Option<Verdict> {
-    let (_, ip, transport::Transport { ports, .. }) = transport::headers::<F>(packet)?;
-    let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    Some(if let Some(recorded) = begin::<F>(&flow, chosen.slot.backend(), port) {
-        Verdict::Recorded(chosen, recorded)
+    let ctx = packet.context();
+    let (_, ip, transport) = transport::headers::<F>(packet)?;
+    let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
+    let id = chosen.slot.backend();
+    let backend = BACKENDS.get(id)?;
+    let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
+    Some(if begin::<F>(&flow, &mut endpoint, port).is_some() {
+        let bytes = length(ctx, F::length(ip));
+        deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen)
     } else if port == 0 {
-        Verdict::ClientPort(chosen)
+        Verdict::client_port(chosen)
     } else {
         count::reason(Reason::FlowTableFull);
-        Verdict::Done(Action::Drop)
+        Verdict::done(Action::Drop)
     })
 }
 
@@ -48,18 +53,17 @@ fn handle<F: Family>(
 const OTHER: u32 = 1 << 16;
 const NONE: u32 = 2 << 16;
 
-/// Records both directions of a new flow and returns its substitute port, or 0. `None` if an insert fails or another
+/// Records both directions of a new flow and sets its substitute port. `None` if an insert fails or another
 /// flow has the reply tuple.
 #[inline(always)]
-fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
+fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
-    let backend = BACKENDS.get(id)?;
-    let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
     let port_of_same = |other: &F::Endpoint| {
-        let same = F::parts(other) == F::parts(&endpoint);
+        let same = F::parts(other) == F::parts(endpoint);
         if same { u32::from(other.substitute_port()) } else { OTHER }
     };
-    let known = maps::read(F::flows(), flow, port_of_same).unwrap_or(NONE);
+    let established = maps::inlined(F::flows(), flow);
+    let known = established.as_deref().map_or(NONE, port_of_same);
     let fits = known < OTHER && ports.protocol != protocol::UDP;
     let changed = port != 0 && port != ports.source;
     if port != 0 {
@@ -67,20 +71,24 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
     } else if fits {
         *endpoint.client_port() = known as u16;
     } else {
-        let half = maps::read(F::half(), flow, port_of_same).unwrap_or(NONE);
+        let half = maps::inlined(F::half(), flow).as_deref().map_or(NONE, port_of_same);
         if half < OTHER {
             *endpoint.client_port() = half as u16;
         }
     }
-    let reply = record::reply_tuple::<F>(client, ports, &endpoint);
-    let is_ours = |vip: &F::Endpoint| is_origin::<F>(vip, flow, &reply);
-    let whole = maps::read(F::replies(), &reply, is_ours);
-    if fits && whole == Some(true) {
+    let reply = record::reply_tuple::<F>(client, ports, endpoint);
+    let whole =
+        maps::inlined(F::replies(), &reply).map(|origin| reclaim::<F>(origin, flow, &reply));
+    if fits
+        && whole == Some(true)
+        && let Some(established) = established
+    {
         // An unexpected SYN must not break the established connection; the backend decides which is valid (RFC 5961
         // §4).
-        record::clear_direct::<F>(F::replies(), &reply);
-        record::reopen::<F>(flow);
-        return Some(known as u16);
+        *established.flags() &= !ENDS;
+        *established.stamp() = 0;
+        *endpoint.client_port() = known as u16;
+        return Some(());
     }
     if known != NONE {
         let _ = F::flows().remove(flow);
@@ -91,17 +99,15 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
             // The flow must be confirmed again by a new reply.
             let _ = F::replies().remove(&reply);
         }
-        Some(true) => record::clear_direct::<F>(F::replies(), &reply),
-        None => {}
+        _ => {}
     }
-    if !reserve::<F>(flow, &reply, id) {
+    if !reserve::<F>(flow, &reply, F::parts(endpoint).2) {
         return None;
     }
     if changed {
         count::reason(Reason::PortChanged);
     }
-    let endpoint = &endpoint;
-    F::half().insert(flow, endpoint, 0).ok().map(|()| endpoint.substitute_port())
+    F::half().insert(flow, endpoint, 0).ok()
 }
 
 /// Reserves the reply tuple. Returns false if another flow has it.
@@ -114,14 +120,17 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     if F::half().insert(reply, origin, maps::NO_EXIST).is_ok() {
         return true;
     }
-    let renewed = maps::change(F::half(), reply, |vip| {
-        let is_ours = is_origin::<F>(vip, flow, reply);
-        if is_ours {
-            *vip.flags() &= !DIRECT;
-        }
-        is_ours
-    });
-    renewed == Some(true)
+    maps::change(F::half(), reply, |origin| reclaim::<F>(origin, flow, reply)) == Some(true)
+}
+
+/// Like [`is_origin`], and clears [`DIRECT`] if so, because the client connects to the VIP again.
+#[inline(always)]
+fn reclaim<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
+    let is_ours = is_origin::<F>(origin, flow, reply);
+    if is_ours {
+        *origin.flags() &= !DIRECT;
+    }
+    is_ours
 }
 
 /// Whether the reply record `origin` belongs to `flow`.

@@ -22,7 +22,7 @@ stage!(run[decapsulate4, decapsulate6, tc_decapsulate4, tc_decapsulate6] = raw(s
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    let verdict = handle::<F>(packet).unwrap_or(Verdict::Done(Action::Drop));
+    let verdict = handle::<F>(packet).unwrap_or(Verdict::done(Action::Drop));
     verdict.pack()
 }
 
@@ -30,7 +30,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
-    const NOT_OURS: Option<Verdict> = Some(Verdict::Done(Action::Next));
+    const NEXT: Verdict = Verdict::done(Action::Next);
+    const NOT_OURS: Option<Verdict> = Some(NEXT);
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
@@ -40,7 +41,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             return NOT_OURS;
         };
         if vip.flags & OWN == 0 {
-            return Some(Verdict::Unbalanced);
+            return Some(Verdict::UNBALANCED);
         }
     }
     let Some(inner) = cursor.take::<F::Header>() else {
@@ -61,11 +62,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if sender & LINKED != 0 {
         // A host without peers is not a tunnel endpoint, so it does not reject tunnel packets.
         if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
-            return Some(Verdict::Unbalanced);
+            return Some(Verdict::UNBALANCED);
         }
         count::reason(Reason::TunnelRefused);
         log::rare(ctx, Reason::TunnelRefused, ethernet.src_addr);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
 
     let (destination, ether_type) = (ethernet.dst_addr, ethernet.ether_type);
@@ -77,9 +78,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     stripped.src_addr = node::tunnelled(sender).octets;
     stripped.ether_type = ether_type;
     count::reason(Reason::Decapsulated);
-    Some(match classify::<F>(Arrival::Tunnel, ctx, stripped, cursor) {
+    Some(match classify::handle::<F>(Arrival::Tunnel, ctx, stripped, cursor) {
         // Peers never nest tunnels, and a packet that misses the filter must not reach this host's own ports.
-        Verdict::Decapsulate | Verdict::Done(Action::Next) => Verdict::Unbalanced,
+        Verdict::DECAPSULATE | NEXT => Verdict::UNBALANCED,
         verdict => verdict,
     })
 }

@@ -10,7 +10,7 @@ use super::transport::Transport;
 use super::{Action, Chosen, Verdict};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
-use crate::maps::{self, BACKENDS, SETTINGS};
+use crate::maps::{self, BACKENDS, Entries as _, SETTINGS};
 use crate::{count, record};
 
 /// Delivers a packet of an established flow; `None` if it has no live record.
@@ -51,28 +51,41 @@ pub(super) fn known<F: Family>(
     Some(to::<F>(ctx, ip, transport, endpoint, length, chosen))
 }
 
-/// Rewrites the packet for its backend.
+/// Rewrites and counts a packet for its backend.
 #[inline(always)]
 pub(super) fn to<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
-    mut transport: Transport<'_>,
+    transport: Transport<'_>,
     endpoint: &F::Endpoint,
     length: u64,
     chosen: Chosen,
 ) -> Verdict {
+    count::sent(ctx, rewrite::<F>(ctx, ip, transport, endpoint, chosen.from_agent()), length);
+    Verdict::done(Action::Pass)
+}
+
+/// Returns the backend's id.
+#[inline(always)]
+pub(super) fn rewrite<F: Family>(
+    ctx: impl Hook,
+    ip: &mut F::Header,
+    mut transport: Transport<'_>,
+    endpoint: &F::Endpoint,
+    from_agent: bool,
+) -> u32 {
     let (address, port, backend) = F::parts(endpoint);
-    transport.set_destination(ctx, port, F::change(F::destination(ip), address));
+    let change = F::change(F::destination(ip), address);
+    F::set_destination(ctx, ip, address);
+    transport.set_destination(ctx, port, change);
     if endpoint.substitute_port() != 0 {
         transport.set_source(ctx, endpoint.substitute_port());
     }
-    F::set_destination(ctx, ip, address);
-    if chosen.from_agent() {
+    if from_agent {
         F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
         count::reason(Reason::DeliveredForPeer);
     }
-    count::sent(ctx, backend, length);
-    Verdict::Done(Action::Pass)
+    backend
 }
 
 /// Whether a UDP flow's backend is in service and its client is not idle; refreshes the timestamp. `ingress/open.rs`

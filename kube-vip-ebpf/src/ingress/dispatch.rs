@@ -2,44 +2,53 @@
 //!
 //! Stages are grouped to minimise comparisons, and a final verdict returns early.
 
+use kube_vip_common::stats::Reason;
+
 use super::verdict::{
-    BEGIN, CLIENT_PORT, DECAPSULATE, ERROR, FIRST_FRAGMENT, FOLLOW, GUARDED, KIND, LOCATED,
-    MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, RECORDED, REDIRECT, REFUSE,
+    BEGIN, CLASSIFY, CLIENT_PORT, DECAPSULATE, ERROR, FIRST_FRAGMENT, FOLLOW, GUARDED, KIND,
+    LOCATED, MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, REDIRECT, REFUSE,
     SLOW_PATH, STRAY, TUNNEL, UNBALANCED, UNESTABLISHED, UNKNOWN,
 };
 use super::{
-    Action, Verdict, client_port, create_flow, decapsulate, egress_reply, error, fragments,
-    guarded, located, nat, nat_begin, nat_error, nat_miss, nat_open, nat_port, nat_reply, open,
-    probe, recorded, refuse, second_chance, slow_path, stray, tunnel, unbalanced, uncopied,
+    Action, Verdict, classify, client_port, create_flow, decapsulate, egress_reply, error,
+    fragments, guarded, located, nat, nat_begin, nat_error, nat_miss, nat_open, nat_port,
+    nat_reply, open, probe, refuse, second_chance, slow_path, stray, tunnel, unbalanced, uncopied,
 };
 use crate::family::Family;
-use crate::helpers;
 use crate::hook::Hook;
 use crate::packet::Packet;
+use crate::{budget, count, helpers};
 
 #[inline(always)]
-pub(super) fn finish<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: Verdict) -> Action {
-    let word = match verdict {
-        Verdict::Done(action) => return action,
-        Verdict::Redirect(ifindex) => return redirect(ifindex),
-        verdict => stages::<F>(packet, verdict.pack()),
-    };
+pub(super) fn finish<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
+    let word = stages::<F>(packet, word);
     if word & KIND == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
 }
 
 #[inline(always)]
 fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
-    if word & KIND == DECAPSULATE {
-        word = decapsulate::run::<F>(packet, 0);
-        if Verdict::is_final(word) {
-            return word;
+    if word & KIND != BEGIN {
+        if word & KIND == CLASSIFY {
+            word = classify::run::<F>(packet, 0);
+            if Verdict::is_final(word) {
+                return word;
+            }
+        }
+        if word & KIND == DECAPSULATE {
+            word = decapsulate::run::<F>(packet, 0);
+            if Verdict::is_final(word) {
+                return word;
+            }
+        }
+        if word & KIND == SLOW_PATH {
+            word = unusual::<F>(packet);
+        }
+        if word & KIND == OPEN {
+            word = open::run::<F>(packet, word & !KIND);
         }
     }
-    if word & KIND == SLOW_PATH {
-        word = unusual::<F>(packet);
-    }
-    if word & KIND == OPEN {
-        word = open::<F>(packet, word);
+    if word & KIND == BEGIN {
+        word = begin::<F>(packet, word);
         if Verdict::is_final(word) {
             return word;
         }
@@ -101,19 +110,16 @@ fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
 
 /// Stages for a new flow to a local backend.
 #[inline(always)]
-fn open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
-    word = open::run::<F>(packet, word & !KIND);
-    if word & KIND == BEGIN {
-        word = create_flow::run::<F>(packet, word & !KIND);
+fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
+    if !budget::spend(F::FLOW_GROUP) {
+        return over_budget(word);
     }
+    word = create_flow::run::<F>(packet, word & !KIND);
     if word & KIND == CLIENT_PORT {
         word = client_port::run::<F>(packet, word & !KIND);
         if word & KIND == BEGIN {
             word = create_flow::run::<F>(packet, word & !KIND);
         }
-    }
-    if word & KIND == RECORDED {
-        word = recorded::run::<F>(packet, word & !KIND);
     }
     word
 }
@@ -122,6 +128,9 @@ fn open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
 #[inline(always)]
 fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word = nat_open::run::<F>(packet, word & !KIND);
+    if word & KIND == NAT_PORT && !budget::spend(F::NAT_GROUP) {
+        return over_budget(word);
+    }
     for _ in 0..nat_port::MAX_ROUNDS {
         if word & KIND != NAT_PORT {
             break;
@@ -132,6 +141,12 @@ fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64
         word = nat_begin::run::<F>(packet, word & !KIND);
     }
     word
+}
+
+#[inline(always)]
+fn over_budget(word: u64) -> u64 {
+    count::reason(Reason::FlowTableGrowing);
+    Verdict::done(Action::Drop).pack() | word & FIRST_FRAGMENT
 }
 
 /// Stages for a packet of an unknown connection.

@@ -17,7 +17,7 @@ stage!(run[egress_reply4, egress_reply6, tc_egress_reply4, tc_egress_reply6] = r
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
+    handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
 /// `None` if the packet cannot be such a reply.
@@ -37,10 +37,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         && let Some(node) = maps::egress_tunnel(&address, block)
     {
         let (slot, position) = (Slot::new(0, node.into()), mark::entry(F::ttl(ip)));
-        return Some(Verdict::Tunnel(TunnelTarget { slot, position }));
+        return Some(Verdict::tunnel(TunnelTarget { slot, position }));
     }
     count::reason(Reason::PassedUp);
-    Some(Verdict::Done(Action::Pass))
+    Some(Verdict::done(Action::Pass))
 }
 
 /// The block of the destination port, of an echo reply's identifier, or of the source port that an error quotes.

@@ -73,7 +73,7 @@ pub(super) fn quoting<'a, F: Family>(
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
+    handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
 /// `None` if the quoted packet belongs to no frontend.
@@ -120,15 +120,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
                 count::reason(Reason::DeliveredForPeer);
             }
             count::sent(ctx, backend, bytes);
-            return Some(Verdict::Done(Action::Pass));
+            return Some(Verdict::done(Action::Pass));
         }
         if ours {
             let left = frontend.flags & HOST_ADDRESS != 0 && !from_agent;
             if left || is_for_other_host(ctx, ethernet) {
-                return Some(Verdict::Done(Action::Pass));
+                return Some(Verdict::done(Action::Pass));
             }
             count::reason(Reason::ErrorUnmatched);
-            return Some(Verdict::Done(Action::Drop));
+            return Some(Verdict::done(Action::Drop));
         }
     }
     let hop = NODES.get(slot.node().into()).map(F::hop).filter(|hop| hop.ifindex != 0);

@@ -57,10 +57,10 @@ pub(super) fn handle<F: Family>(
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
     }
     if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) {
-        return Verdict::Nat(chosen);
+        return Verdict::nat(chosen);
     }
     if may_be_translated && chosen.slot.was_here() {
-        return Verdict::MaybeNat(chosen);
+        return Verdict::maybe_nat(chosen);
     }
     to::<F>(ctx, ethernet, ip, hop, chosen.slot)
 }
@@ -89,13 +89,13 @@ pub(super) fn to<F: Family>(
         is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
-        return Verdict::Done(flooded());
+        return Verdict::done(flooded());
     }
     if mark::is_spent(F::ttl(ip)) {
         return dropped(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
     }
     if hop.way != LINK {
-        return Verdict::Tunnel(TunnelTarget { slot, position: mark::entry(F::ttl(ip)) });
+        return Verdict::tunnel(TunnelTarget { slot, position: mark::entry(F::ttl(ip)) });
     }
     if hop.mac.octets == ethernet.src_addr {
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
@@ -123,14 +123,14 @@ pub(super) fn towards<F: Family>(
 #[inline(always)]
 pub(super) fn out(ctx: impl Hook, hop: &Hop) -> Verdict {
     if hop.ifindex == ctx.ifindex() {
-        return Verdict::Done(Action::Transmit);
+        return Verdict::done(Action::Transmit);
     }
-    Verdict::Redirect(hop.ifindex)
+    Verdict::redirect(hop.ifindex)
 }
 
 #[inline(always)]
 pub(super) fn dropped(ctx: impl Hook, reason: Reason, mac: [u8; 6]) -> Verdict {
     count::reason(reason);
     log::rare(ctx, reason, mac);
-    Verdict::Done(Action::Drop)
+    Verdict::done(Action::Drop)
 }

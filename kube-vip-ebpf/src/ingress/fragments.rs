@@ -4,16 +4,18 @@
 //! Later fragments do not appear in the traffic counters.
 
 use kube_vip_common::fragment::{ARRIVED, Fate, FragmentKey};
+use kube_vip_common::growth::Group;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::VIRTUAL;
 use network_types::eth::EthHdr;
 
 use super::{Action, Verdict, is_for_other_host};
+use crate::budget;
 use crate::count;
 use crate::family::{Family, Payload};
 use crate::frame::{Cursor, Key as _, Word};
 use crate::hook::Hook;
-use crate::maps::{self, FRAGS};
+use crate::maps::{self, Entries as _, FRAGS_REF};
 use crate::packet::Packet;
 
 stage!(remember[remember4, remember6, tc_remember4, tc_remember6] = raw(first));
@@ -32,8 +34,9 @@ fn first<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
         && let Some(key) = maps::kept_fragment()
     {
         // Remove any stale entry, so that later fragments do not follow an earlier packet with the same id.
-        let _ = FRAGS.remove(key);
+        let _ = FRAGS_REF.remove(key);
     }
+    budget::spend(Group::Fragments);
     verdict
 }
 
@@ -47,12 +50,12 @@ fn written<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Optio
     let is_virtual =
         |key: &FragmentKey| maps::vip(&key.destination).is_some_and(|vip| vip.flags & VIRTUAL != 0);
     // Record nothing for dropped, unrelated or rejected packets: later fragments must not trigger more errors.
-    let nothing = [Action::Drop, Action::Next].map(|action| Verdict::Done(action).pack());
+    let nothing = [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
     if nothing.contains(&verdict) || Verdict::is_refusal(verdict) {
         return None;
     }
     // Unmodified fragments to a host address pass anyway and need no entry.
-    if verdict == Verdict::Done(Action::Pass).pack()
+    if verdict == Verdict::done(Action::Pass).pack()
         && F::bytes(&key.destination) == F::destination(ip)
         && !is_virtual(key)
     {
@@ -65,20 +68,20 @@ fn written<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Optio
         link,
         ttl: F::ttl(ip).into(),
     };
-    FRAGS.insert(key, fate, 0).ok()
+    FRAGS_REF.insert(key, fate, 0).ok()
 }
 
 /// Applies the first fragment's rewrite and verdict to a later fragment.
 #[inline(always)]
 fn later<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    followed::<F>(packet).unwrap_or(Verdict::Done(Action::Drop).pack())
+    followed::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
 }
 
 #[inline(always)]
 fn followed<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     let ctx = packet.context();
-    const PASS: u64 = Verdict::Done(Action::Pass).pack();
-    const NOT_OURS: u64 = Verdict::Done(Action::Next).pack();
+    const PASS: u64 = Verdict::done(Action::Pass).pack();
+    const NOT_OURS: u64 = Verdict::done(Action::Next).pack();
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;

@@ -20,7 +20,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
         _ => (Reason::NotServed, Action::Drop),
     };
     count::reason(reason);
-    Verdict::Done(action).pack()
+    Verdict::done(action).pack()
 }
 
 /// Whether the packet opens a new flow; `None` if it has no readable transport header.

@@ -16,7 +16,7 @@ stage!(run[located4, located6, tc_located4, tc_located6] = raw(stage));
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let offset = TransportOffset::from_bits(word);
     // A packet with a truncated header matches no frontend.
-    let word = handle::<F>(packet, offset).unwrap_or(Verdict::Unbalanced).pack();
+    let word = handle::<F>(packet, offset).unwrap_or(Verdict::UNBALANCED).pack();
     if offset.is_sctp() { untranslated(word) } else { word }
 }
 
@@ -39,7 +39,7 @@ fn untranslated(word: u64) -> u64 {
             let refusal = Refusal::Unreachable(Reason::NoBackendUnreachable);
             Chosen::unpack(word).refuse(refusal).pack()
         }
-        STRAY => Verdict::Unestablished(Chosen::unpack(word)).pack(),
+        STRAY => Verdict::unestablished(Chosen::unpack(word)).pack(),
         _ => word,
     }
 }

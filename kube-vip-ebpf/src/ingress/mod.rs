@@ -2,16 +2,17 @@
 //! turn.
 //!
 //! ```text
+//! fast: unrelated packets, forwarding and established flows; otherwise:
 //! vlan: pop tags first, push them again at the end
 //! handle ─┬─ arp, nd: answer requests for a VIP, drop conflicting claims
-//!         ├─ classify ─┬─ filter miss: pass unchanged
-//!         │            └─ balance ─┬─> deliver: known flow to a local backend
-//!         │                        └─> forward: to a peer
-//!         └─ dispatch ─┬─ decapsulate: tunnel packet ─> classify
+//!         └─ dispatch ─┬─ classify ─┬─ filter miss: pass unchanged
+//!                      │            └─ balance ─┬─> deliver: known flow to a local backend
+//!                      │                        └─> forward: to a peer
+//!                      ├─ decapsulate: tunnel packet ─> classify
 //!                      ├─ slow_path: not plain TCP or UDP ─┬─> located ─> balance
 //!                      │                                   ├─> fragments: follow the first fragment
 //!                      │                                   └─> nat_error, error: ICMP errors
-//!                      ├─ open: new local flow ─> create_flow ─> recorded ─> deliver
+//!                      ├─ open: new local flow ─> create_flow ─> deliver
 //!                      │                          └─ client_port: resolve a source port collision
 //!                      ├─ nat: known NAT flow
 //!                      ├─ nat_miss: moved slot without a NAT flow ─> forward
@@ -30,16 +31,14 @@
 //!                      └─ refuse ─> reset, unreachable, closed
 //! ```
 
-use kube_vip_common::filter::{ADDRESSES, TRANSPORT};
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use crate::family::{self, Family, V4, V6, protocol};
+use crate::family::{self, V4, V6};
 use crate::frame::Cursor;
 use crate::hook::Hook;
-use crate::maps::{self, FILTER};
 use crate::packet::Packet;
-use crate::{count, ethertype};
+use crate::{count, ethertype, maps};
 
 #[macro_use]
 mod stage;
@@ -49,6 +48,7 @@ pub mod arp;
 mod balance;
 mod capture;
 mod chosen;
+pub mod classify;
 pub mod client_port;
 mod closed;
 pub mod create_flow;
@@ -59,6 +59,7 @@ mod dispatch;
 mod echo;
 pub mod egress_reply;
 pub mod error;
+mod fast;
 mod forward;
 pub mod fragments;
 pub mod guarded;
@@ -76,7 +77,6 @@ pub mod open;
 pub(crate) mod pick;
 pub mod probe;
 mod rate_limit;
-pub mod recorded;
 pub mod refuse;
 mod reset;
 pub mod second_chance;
@@ -104,8 +104,21 @@ pub use self::verdict::{Action, Verdict};
 /// Entry point: processes one incoming frame.
 #[inline(always)]
 pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
+    let word = match fast::handle(packet).map(Verdict::pack) {
+        Some(word) if Verdict::is_final(word) => return Action::from_number(word),
+        Some(word) => word,
+        None => {
+            // LLVM would reserve a register for this constant throughout the fast path.
+            core::hint::black_box(Verdict::CLASSIFY.pack())
+        }
+    };
+    general(packet, word)
+}
+
+/// `word` is the packed verdict that names an IP packet's first stage.
+#[inline(always)]
+fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
     capture::arrival(packet);
-    let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let Some(mut ethernet) = cursor.take::<EthHdr>() else {
         return Action::Next;
@@ -124,19 +137,13 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         ethernet = again;
     }
     let action = match ethernet.ether_type {
-        ethertype::IPV4 => {
-            let verdict = classify::<V4>(Arrival::Link, ctx, ethernet, cursor);
-            finish::<V4>(packet, verdict)
-        }
+        ethertype::IPV4 => finish::<V4>(packet, word),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
         // Solicitations go to a multicast address, which the filter would not match.
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(&cursor) => {
             Action::from_number(nd::run(packet))
         }
-        ethertype::IPV6 => {
-            let verdict = classify::<V6>(Arrival::Link, ctx, ethernet, cursor);
-            finish::<V6>(packet, verdict)
-        }
+        ethertype::IPV6 => finish::<V6>(packet, word),
         ethertype::ARP => Action::from_number(arp::run(packet)),
         _ => Action::Next,
     };
@@ -146,40 +153,6 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::from_number(vlan::push(packet, tags, action as u32).into());
     }
     action
-}
-
-/// Sentinel outside the range of IP protocol numbers.
-const NO_PROTOCOL: u32 = 1 << 8;
-
-#[inline(always)]
-fn classify<F: Family>(
-    arrival: Arrival,
-    ctx: impl Hook,
-    ethernet: &mut EthHdr,
-    mut cursor: Cursor<'_>,
-) -> Verdict {
-    const NOT_OURS: Verdict = Verdict::Done(Action::Next);
-    let Some(ip) = cursor.take::<F::Header>() else {
-        return NOT_OURS;
-    };
-    let bit = F::bit(F::destination(ip));
-    // Avoids `Option`: kernels before 6.3 reject reading the uninitialised payload of `None`.
-    let number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
-    let protocol = number as u8;
-    if number < NO_PROTOCOL
-        && matches!(protocol, protocol::TCP | protocol::UDP)
-        && let Some(transport) = transport::parse(&mut cursor, protocol)
-        && let Some(filter) = FILTER.get(TRANSPORT)
-    {
-        if !bit.is_set(filter) && !bit.with_port(transport.ports.destination).is_set(filter) {
-            return NOT_OURS;
-        }
-        return balance::handle::<F, true>(arrival, ctx, ethernet, ip, transport);
-    }
-    if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
-        return NOT_OURS;
-    }
-    if number == F::ENCAPSULATED.into() { Verdict::Decapsulate } else { Verdict::SlowPath }
 }
 
 /// Errors may be sent only in response to unicast frames (RFC 1122 §3.2.2).

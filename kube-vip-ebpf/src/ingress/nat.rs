@@ -26,7 +26,7 @@ stage!(run[nat4, nat6, tc_nat4, tc_nat6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let verdict = handle::<F>(packet, word);
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
+    verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
 /// `None` if the headers cannot be parsed.
@@ -50,7 +50,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
         }
     }
     let is_lost = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_ongoing;
-    Some(if is_lost { Verdict::Unestablished(chosen()) } else { Verdict::NatOpen(chosen()) })
+    Some(if is_lost { Verdict::unestablished(chosen()) } else { Verdict::nat_open(chosen()) })
 }
 
 /// Whether a second-chance packet came from the VIP's new owner, which also hosts the flow's backend. The flow cannot
@@ -174,12 +174,12 @@ pub(super) fn drop_verdict<F: Family>(
         is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
-        return Some(Verdict::Done(flooded()));
+        return Some(Verdict::done(flooded()));
     }
     // Enforce the TTL like a router, to prevent loops (RFC 1812 §5.3.1).
     if F::ttl(ip) <= 1 {
         count::reason(Reason::NatTtlExceeded);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
     None
 }
@@ -218,9 +218,9 @@ pub(super) fn out<F: Family>(
         count::sent(ctx, to.backend(), bytes);
     }
     if link.ifindex == ctx.ifindex() {
-        return Verdict::Done(Action::Transmit);
+        return Verdict::done(Action::Transmit);
     }
-    Verdict::Redirect(link.ifindex)
+    Verdict::redirect(link.ifindex)
 }
 
 /// Decrements the TTL, avoiding the mark range so that the packet is not mistaken for a peer's.

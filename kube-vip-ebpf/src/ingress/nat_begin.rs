@@ -18,7 +18,7 @@ stage!(run[nat_begin4, nat_begin6, tc_nat_begin4, tc_nat_begin6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::port(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
+    verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
 /// `None` if parsing or a map lookup fails.
@@ -38,7 +38,7 @@ fn handle<F: Family>(
     if !F::nat_insert(&flow, &value) {
         forget::<F>(&flow, &value);
         count::reason(Reason::FlowTableFull);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
     record::replicate::<F>(&flow);
     // Parsing again avoids keeping the header pointers on the stack.

@@ -19,7 +19,7 @@ stage!(run[nat_error4, nat_error6, tc_nat_error4, tc_nat_error6] = raw(stage));
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::Error).pack()
+    handle::<F>(packet).unwrap_or(Verdict::ERROR).pack()
 }
 
 /// `None` if the quoted packet belongs to no NAT flow.
@@ -42,7 +42,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let link = way.link();
     if link.ifindex == 0 {
         count::reason(Reason::NatClientUnknown);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
     if let Some(verdict) = nat::drop_verdict::<F>(ctx, ethernet, ip, &link) {
         return Some(verdict);

@@ -17,7 +17,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     if !transport.opens && has_just_begun::<F>(ip, &transport) {
-        return Some(Verdict::Unestablished(chosen));
+        return Some(Verdict::unestablished(chosen));
     }
     let hop = F::hop(NODES.get(chosen.slot.node().into())?);
     Some(forward::to::<F>(ctx, ethernet, ip, hop, chosen.slot))

@@ -22,7 +22,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::Done(flooded()));
+        return Some(Verdict::done(flooded()));
     }
     let vip = maps::vip(&F::address(F::destination(ip)))?;
     if vip.owner != THIS_NODE.into() && vip.flags & ROUTED == 0 {
@@ -40,7 +40,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     {
         return Some(refusal);
     }
-    Some(Verdict::NatPort(chosen, 0))
+    Some(Verdict::nat_port(chosen, 0))
 }
 
 /// Only the owner gets the replies, so only it may translate.
@@ -65,5 +65,5 @@ fn hand_over<F: Family>(
 fn dropped(ctx: impl Hook, reason: Reason, ethernet: &EthHdr) -> Verdict {
     count::reason(reason);
     log::rare(ctx, reason, ethernet.src_addr);
-    Verdict::Done(Action::Drop)
+    Verdict::done(Action::Drop)
 }

@@ -17,15 +17,15 @@ stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
     let Some(port) = handle::<F>(packet, Chosen::unpack(word)) else {
-        return Verdict::Done(Action::Drop).pack();
+        return Verdict::done(Action::Drop).pack();
     };
     // Unpacking again keeps the fields off the stack during the search.
     let word = core::hint::black_box(word);
     let (chosen, turn) = (Chosen::unpack(word), Verdict::turn(word));
     let verdict = match port {
-        0 if u32::from(turn) + 1 < MAX_ROUNDS => Verdict::NatPort(chosen, turn + 1),
+        0 if u32::from(turn) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, turn + 1),
         0 => exhausted(ctx, chosen),
-        port => Verdict::NatBegin(chosen, port),
+        port => Verdict::nat_begin(chosen, port),
     };
     verdict.pack()
 }
@@ -36,7 +36,7 @@ fn exhausted(ctx: impl Hook, chosen: Chosen) -> Verdict {
     if let Some(backend) = BACKENDS.get(chosen.slot.backend()) {
         event::ports_exhausted(ctx, backend.address);
     }
-    Verdict::Done(Action::Drop)
+    Verdict::done(Action::Drop)
 }
 
 /// Ports tried per call. The verifier walks every loop iteration, but checks a global function only once.

@@ -20,7 +20,7 @@ stage!(run[nat_reply4, nat_reply6, tc_nat_reply4, tc_nat_reply6] = raw(stage));
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
+    handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
 /// `None` if the packet is not a NAT reply.
@@ -49,11 +49,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         }
         // The entry may still be in replication. Drop, because the kernel would send an RST.
         count::reason(Reason::Unsettled);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     };
     if to.link().ifindex == 0 {
         count::reason(Reason::NatClientUnknown);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
     nat::known::<F>(ctx, ethernet, ip, transport, &flow, to, None)
 }

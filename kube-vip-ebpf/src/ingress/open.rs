@@ -34,7 +34,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         let node = node.filter(|_| !transport.is_sctp());
         if node.is_some_and(|node| F::hop(node).way == NAT || is_client_of::<F>(ip, node)) {
             // The peer forwarded this packet to the VIP's owner for NAT.
-            return Some(Verdict::Nat(chosen));
+            return Some(Verdict::nat(chosen));
         }
         local::<F>(ip, transport.ports)
     } else {
@@ -49,14 +49,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         // The peer's table differs, and this host's may be the newer one.
         let elsewhere = chosen.from_agent() && chosen.slot.is_some();
         return Some(match elsewhere {
-            true => Verdict::Unestablished(chosen),
+            true => Verdict::unestablished(chosen),
             false => chosen.refuse(no_backend::<F>(ip, &transport, chosen)),
         });
     }
     if rate_limit::exceeded::<F>(ip, transport.ports) {
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
-    Some(Verdict::Begin(Chosen { slot, ..chosen }, 0))
+    Some(Verdict::begin(Chosen { slot, ..chosen }, 0))
 }
 
 /// Selects a local backend for a packet from a peer whose slot maps to another host.

@@ -1,55 +1,143 @@
-//! Maglev table lookups. The layout is in [`kube_vip_common::table`].
+//! Maglev table lookups. The layouts are in [`kube_vip_common::table`] and [`kube_vip_common::pool`].
 
 use kube_vip_common::frontend::Frontend;
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::history::Past;
-use kube_vip_common::table::{Geometry, SLOTS_PER_LINE, Slot};
+use kube_vip_common::pool::{CHUNK_CELLS, Entry, PooledTable};
+use kube_vip_common::table::{self, DEFAULT_TABLE_SLOTS, Geometry, Line, SLOTS_PER_LINE, Slot};
 
-use crate::maps::{line, table_line};
+use crate::maps::{POOL, POOL_CELLS, TABLES, TABLES_SIZED, line};
+use crate::plain::expected;
 
 /// The packet's slot.
 #[inline(always)]
 pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
-    nth(frontend, 1, hash.slot(frontend.slots))
+    Slot::from_bits(table_slot(frontend.id, frontend.slots, hash.value()))
+}
+
+/// Like [`slot`], without a call unless the table is in `TABLES_SIZED`.
+#[inline(always)]
+pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
+    if frontend.slots == DEFAULT_TABLE_SLOTS {
+        let index = hash.slot(DEFAULT_TABLE_SLOTS);
+        let table = expected!(TABLES.get(frontend.id));
+        return Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index));
+    }
+    match (Table { id: frontend.id, slots: frontend.slots }).pooled() {
+        Some(pooled) => Some(expected!(entry(pooled, hash.slot(frontend.slots))).slot),
+        None => {
+            core::hint::cold_path();
+            Some(slot(*frontend, hash))
+        }
+    }
 }
 
 /// Selects among the local backends only.
 #[inline(always)]
 pub(super) fn local(frontend: Frontend, hash: FlowHash) -> Slot {
-    let Some(first) = table_line(frontend, 0) else {
-        return Slot::NONE;
-    };
-    let geometry = Geometry::of(line::header(first));
-    if geometry.locals == 0 {
-        return Slot::NONE;
-    }
-    nth(frontend, geometry.locals_start(), hash.slot(geometry.locals))
+    Slot::from_bits(table_local(frontend.id, frontend.slots, hash.value()))
 }
 
 /// Whether the table has just changed.
 #[inline(always)]
 pub(super) fn is_settling(frontend: Frontend, now: u32) -> bool {
-    table_line(frontend, 0).is_some_and(|first| line::header(first).is_settling(now))
+    table::is_settling(table_changed(frontend.id, frontend.slots), now)
 }
 
 /// The previous hosts of the packet's slot.
 #[inline(always)]
 pub(super) fn past(frontend: Frontend, hash: FlowHash) -> Past {
-    let start = table_line(frontend, 0).map_or(0, |first| line::header(first).histories);
-    if start == 0 {
-        return Past::NONE;
+    Past { nodes: table_past(frontend.id, frontend.slots, hash.value()).to_ne_bytes() }
+}
+
+// Global functions, so that the verifier walks the three kinds of table only once.
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
+    let (table, index) = (Table { id, slots }, FlowHash::new(hash).slot(slots));
+    match table.pooled() {
+        Some(pooled) => entry(pooled, index).map_or(0, |entry| entry.slot.to_bits()),
+        None => table.word(1, index),
     }
-    let index = hash.slot(frontend.slots);
-    match table_line(frontend, start + index / SLOTS_PER_LINE) {
-        Some(at) => line::past(at, index),
-        None => Past::NONE,
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
+    let (table, hash) = (Table { id, slots }, FlowHash::new(hash));
+    if let Some(pooled) = table.pooled() {
+        return pooled
+            .locals
+            .get(widened(hash.slot(pooled.local_count)))
+            .map_or(0, |slot| slot.to_bits());
+    }
+    match table.line(0).map(|first| Geometry::of(line::header(first))) {
+        Some(geometry) if geometry.locals != 0 => {
+            table.word(geometry.locals_start(), hash.slot(geometry.locals))
+        }
+        _ => 0,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
+    let table = Table { id, slots };
+    match table.pooled() {
+        Some(pooled) => pooled.changed,
+        None => table.line(0).map_or(0, |first| line::header(first).changed),
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn table_past(id: u32, slots: u32, hash: u64) -> u32 {
+    let (table, index) = (Table { id, slots }, FlowHash::new(hash).slot(slots));
+    if let Some(pooled) = table.pooled() {
+        return entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes));
+    }
+    match table.line(0).map_or(0, |first| line::header(first).histories) {
+        0 => 0,
+        start => table.word(start, index),
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Table {
+    id: u32,
+    slots: u32,
+}
+
+impl Table {
+    #[inline(always)]
+    fn pooled(self) -> Option<&'static PooledTable> {
+        let cell = POOL_CELLS.get(self.id)?.checked_sub(1)?;
+        POOL.get(cell / CHUNK_CELLS)?.get(cell % CHUNK_CELLS)
+    }
+
+    #[inline(always)]
+    fn line(self, index: u32) -> Option<&'static Line> {
+        match self.slots {
+            DEFAULT_TABLE_SLOTS => TABLES.get(self.id)?.get(index),
+            _ => TABLES_SIZED.get(self.id)?.get(index),
+        }
+    }
+
+    /// A word of the section that begins at line `start`, or 0.
+    #[inline(always)]
+    fn word(self, start: u32, index: u32) -> u32 {
+        self.line(start + index / SLOTS_PER_LINE).map_or(0, |at| line::slot(at, index).to_bits())
     }
 }
 
 #[inline(always)]
-fn nth(frontend: Frontend, start: u32, index: u32) -> Slot {
-    match table_line(frontend, start + index / SLOTS_PER_LINE) {
-        Some(at) => line::slot(at, index),
-        None => Slot::NONE,
-    }
+fn entry(pooled: &PooledTable, index: u32) -> Option<&Entry> {
+    pooled.entry(widened(index))
+}
+
+/// LLVM would check the bounds of the product that the index is derived from, which tells the verifier nothing.
+#[inline(always)]
+fn widened(index: u32) -> usize {
+    core::hint::black_box(index as usize)
 }

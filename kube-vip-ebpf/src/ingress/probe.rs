@@ -28,7 +28,7 @@ const MIN_FRAME: usize = 60;
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     // Anything but a peer's request is left to the next instance.
-    handle::<F>(packet).unwrap_or(Verdict::Done(Action::Next)).pack()
+    handle::<F>(packet).unwrap_or(Verdict::done(Action::Next)).pack()
 }
 
 #[inline(always)]
@@ -77,7 +77,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if packet.resize_for_reply(claimed, frame.max(MIN_FRAME) as u64).is_none() {
         // The packet was shorter than its IP length, and may already have been trimmed.
         count::reason(Reason::Malformed);
-        return Some(Verdict::Done(Action::Drop));
+        return Some(Verdict::done(Action::Drop));
     }
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
@@ -96,7 +96,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     count::reason(Reason::ProbeAnswered);
     let Some(hop) = hop else {
         turn(ethernet);
-        return Some(Verdict::Done(Action::Transmit));
+        return Some(Verdict::done(Action::Transmit));
     };
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;

@@ -53,7 +53,7 @@ const DROPPED: u64 = 4;
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> u64 {
-    Verdict::Done(answer::<F>(packet, refusal)).pack()
+    Verdict::done(answer::<F>(packet, refusal)).pack()
 }
 
 /// Rate-limits ICMP errors, against reflection by spoofed sources (RFC 1812 §4.3.2.8, RFC 4443 §2.4 (f)). MTU errors

@@ -81,7 +81,7 @@ fn forward_to_next<F: Family>(
         return None;
     }
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::Done(flooded()));
+        return Some(Verdict::done(flooded()));
     }
     // Compare by rank, because one peer may have two `NODES` entries with different paths.
     let sender = match maps::peer(ethernet.src_addr) {
@@ -120,7 +120,7 @@ fn forward_to_next<F: Family>(
     let (hop, _) = hop::<F>(ip, node)?;
     Some(match hop.way {
         LINK => forward::towards::<F>(ctx, ethernet, ip, hop, position),
-        _ => Verdict::Tunnel(TunnelTarget { slot: Slot::new(NO_BACKEND, node.into()), position }),
+        _ => Verdict::tunnel(TunnelTarget { slot: Slot::new(NO_BACKEND, node.into()), position }),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Classifies packets that the fast path in [`classify`](super::classify) does not handle: extension headers, fragments,
+//! Classifies packets that [`classify`](super::classify) does not handle: extension headers, fragments,
 //! and protocols other than TCP and UDP.
 
 use network_types::eth::EthHdr;
@@ -25,13 +25,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, first: &mut u64) -> Ver
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
-        return Verdict::Done(Action::Next);
+        return Verdict::done(Action::Next);
     };
     let payload = F::payload(ctx, ip, &mut cursor);
     match payload {
-        Payload::LaterFragment => return Verdict::Follow,
+        Payload::LaterFragment => return Verdict::FOLLOW,
         Payload::Protocol(protocol) if protocol == F::ICMP && error::is_one::<F>(&cursor) => {
-            return Verdict::Error;
+            return Verdict::ERROR;
         }
         // Fragments addressed to another host are not tracked.
         Payload::FirstFragment(_) if !is_for_other_host(ctx, ethernet) => {
@@ -42,8 +42,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, first: &mut u64) -> Ver
     }
     match payload.protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) => {
-            Verdict::Located(TransportOffset::of::<F>(protocol, &cursor, ctx))
+            Verdict::located(TransportOffset::of::<F>(protocol, &cursor, ctx))
         }
-        _ => Verdict::Unbalanced,
+        _ => Verdict::UNBALANCED,
     }
 }

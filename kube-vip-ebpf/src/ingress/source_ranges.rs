@@ -31,8 +31,8 @@ pub(super) fn refusal<F: Family>(
         return None;
     }
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::Done(flooded()));
+        return Some(Verdict::done(flooded()));
     }
     count::reason(Reason::SourceExcluded);
-    Some(Verdict::Done(Action::Drop))
+    Some(Verdict::done(Action::Drop))
 }

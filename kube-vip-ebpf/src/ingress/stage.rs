@@ -70,7 +70,7 @@ macro_rules! stage {
     };
     (@chosen $function:expr, $packet:ident, $word:ident) => {
         $function($packet, $crate::ingress::Chosen::unpack($word))
-            .unwrap_or($crate::ingress::Verdict::Done($crate::ingress::Action::Drop))
+            .unwrap_or($crate::ingress::Verdict::done($crate::ingress::Action::Drop))
             .pack()
     };
 }

@@ -24,7 +24,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
             return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
         }
     }
-    Some(Verdict::Unknown(chosen))
+    Some(Verdict::unknown(chosen))
 }
 
 /// Looks up a half-open flow, and promotes it if the packet acknowledges the backend's sequence number, which a

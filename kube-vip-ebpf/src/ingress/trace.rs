@@ -17,8 +17,13 @@ use crate::packet::Packet;
 static TRACES: Global<u8> = Global::new(0);
 
 #[inline(always)]
+pub(super) fn is_on() -> bool {
+    TRACES.load() != 0
+}
+
+#[inline(always)]
 pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
-    if TRACES.load() != 0 && action != Action::Next {
+    if is_on() && action != Action::Next {
         run(packet, action as u64);
     }
 }
@@ -29,7 +34,7 @@ global!(fn run[trace, tc_trace](packet, action) { write(packet, action).is_some(
 #[inline(always)]
 fn write(packet: &mut Packet<'_, impl Hook>, action: u64) -> Option<()> {
     // Kernels before 6.8 verify global functions even if they are never called.
-    if TRACES.load() == 0 {
+    if !is_on() {
         return None;
     }
     let (interface, mut cursor) = (packet.context().ifindex(), Cursor::new(packet));

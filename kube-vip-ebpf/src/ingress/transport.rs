@@ -10,6 +10,7 @@ use crate::family::{Family, Ports, protocol, sequence};
 use crate::frame::{Both, Cursor, Word};
 use crate::hook::{ChecksumChange, Hook};
 use crate::packet::Packet;
+use crate::plain;
 
 /// The common header of SCTP (RFC 9260 §3.1): ports, verification tag, checksum.
 type Sctp = Both<Both<[u8; 2], [u8; 2]>, Both<Word, Both<[u8; 2], [u8; 2]>>>;
@@ -104,7 +105,18 @@ fn ports(source: [u8; 2], destination: [u8; 2], protocol: u8) -> Ports {
     }
 }
 
-impl Transport<'_> {
+impl<'a> Transport<'a> {
+    /// Wraps a plain header for rewriting; its flags are not read.
+    #[inline(always)]
+    pub(super) fn plain(ports: Ports, header: &'a mut plain::Transport) -> Self {
+        let ([source, destination, _, udp, _, _, _, _, tcp, _], _) = header.as_chunks_mut() else {
+            unreachable!("the header has 20 bytes")
+        };
+        let check = if ports.protocol == protocol::UDP { udp } else { tcp };
+        let signs = TcpFlags::default();
+        Self { ports, source, destination, check, opens: false, signs, acknowledges: 0 }
+    }
+
     /// Whether the protocol is connection-oriented.
     #[inline(always)]
     pub(super) fn has_connections(&self) -> bool {

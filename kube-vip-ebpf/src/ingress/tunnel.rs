@@ -49,7 +49,7 @@ fn handle<F: Family>(
     let (inner, room) = (F::length(ip), size_of::<F::Header>() as u32);
     if wire_length::<F>(ctx, ip, cursor)? + room > hop.mtu {
         // Never fragment, even without DF; report the MTU to the sender instead (RFC 2003 §5.1, RFC 2473 §7.1).
-        return Some(Verdict::Refuse(Refusal::TooBig(hop.mtu.saturating_sub(room) as u16)));
+        return Some(Verdict::refuse(Refusal::TooBig(hop.mtu.saturating_sub(room) as u16)));
     }
     let ether_type = ethernet.ether_type;
     F::set_ttl(ctx, ip, mark::ttl(position));

@@ -26,14 +26,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
-        return Verdict::Done(Action::Next);
+        return Verdict::done(Action::Next);
     };
     let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
         // A false positive of the filter.
-        return Verdict::Done(Action::Next);
+        return Verdict::done(Action::Next);
     };
     if is_for_other_host(ctx, ethernet) {
-        return Verdict::Done(Action::Pass);
+        return Verdict::done(Action::Pass);
     }
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
@@ -41,7 +41,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         && let Some(transport) = transport::parse(&mut cursor, protocol)
     {
         if vip.flags & OWN != 0 && transport.is_udp() && is_probe(transport.ports.destination) {
-            return Verdict::Probe;
+            return Verdict::PROBE;
         }
         if vip.flags & SERVED != 0 {
             direct::handle::<F>(ip, &transport);
@@ -54,25 +54,25 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         // valid connection. Dropping also keeps tunnels from reaching the host's own ports.
         count::reason(Reason::UnknownFromAgent);
         log::rare(ctx, Reason::UnknownFromAgent, ethernet.src_addr);
-        return Verdict::Done(Action::Drop);
+        return Verdict::done(Action::Drop);
     }
     if vip.flags & (VIRTUAL | GUARDED) == 0 {
-        return Verdict::Done(Action::Next);
+        return Verdict::done(Action::Next);
     }
     if payload.payload() == Payload::Protocol(F::ICMP)
         && let Some(action) = echo::handle::<F>(ctx, ethernet, ip, &mut cursor, vip)
     {
-        return Verdict::Done(action);
+        return Verdict::done(action);
     }
     if vip.flags & HELD == 0 {
         return not_held::<F>(ethernet, payload.payload());
     }
     if vip.flags & GUARDED != 0 {
-        return Verdict::Guarded;
+        return Verdict::GUARDED;
     }
     // The address is local, so the kernel handles its other ports.
     count::reason(Reason::PassedUp);
-    Verdict::Done(Action::Pass)
+    Verdict::done(Action::Pass)
 }
 
 #[inline(always)]
@@ -87,15 +87,15 @@ fn not_held<F: Family>(ethernet: &EthHdr, payload: Payload) -> Verdict {
         Payload::Malformed => Reason::Malformed,
         Payload::LaterFragment => Reason::Fragment,
         Payload::Protocol(protocol::TCP) if is_unicast(ethernet) => {
-            return Verdict::Refuse(Refusal::Reset(Reason::NoFrontendReset));
+            return Verdict::refuse(Refusal::Reset(Reason::NoFrontendReset));
         }
         Payload::Protocol(protocol) | Payload::FirstFragment(protocol)
             if protocol != F::ICMP && protocol != protocol::TCP && is_unicast(ethernet) =>
         {
-            return Verdict::Refuse(Refusal::Unreachable(Reason::NoFrontendUnreachable));
+            return Verdict::refuse(Refusal::Unreachable(Reason::NoFrontendUnreachable));
         }
         _ => Reason::Unanswerable,
     };
     count::reason(reason);
-    Verdict::Done(Action::Drop)
+    Verdict::done(Action::Drop)
 }

@@ -14,7 +14,7 @@ stage!(run[uncopied4, uncopied6, tc_uncopied4, tc_uncopied6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let chosen = Chosen::unpack(word);
-    handle::<F>(packet, chosen).unwrap_or(Verdict::Unknown(chosen)).pack()
+    handle::<F>(packet, chosen).unwrap_or(Verdict::unknown(chosen)).pack()
 }
 
 /// `None` if no copy is in progress, the flow is new, or the connection may be on another host.

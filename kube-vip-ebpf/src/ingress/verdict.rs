@@ -1,5 +1,7 @@
 //! Stage verdicts, and their packed form for passing between global functions.
 
+use core::num::NonZeroU64;
+
 use aya_ebpf::bindings::xdp_action;
 
 use super::{Chosen, Refusal, TransportOffset, TunnelTarget};
@@ -37,56 +39,10 @@ impl Action {
 }
 
 /// The result of a stage: a final action, or the next stage and its arguments.
-pub enum Verdict {
-    /// Processing is complete.
-    Done(Action),
-    /// Transmit on this interface index.
-    Redirect(u32),
-    /// Not plain TCP or UDP; needs the slow path.
-    SlowPath,
-    /// The slow path found a transport header at this offset.
-    Located(TransportOffset),
-    /// A non-first fragment.
-    Follow,
-    /// An ICMP error.
-    Error,
-    /// The first packet of a flow to a local backend.
-    Open(Chosen),
-    /// Record a new flow with this source port towards the backend; 0 keeps the recorded or original port.
-    Begin(Chosen, u16),
-    /// The source port collides with another flow to the same backend.
-    ClientPort(Chosen),
-    /// The flow was recorded with this substitute source port, or 0 for none.
-    Recorded(Chosen, u16),
-    /// The backend is reached by NAT.
-    Nat(Chosen),
-    /// The slot maps to a peer, but the connection may use NAT from before that peer had an agent.
-    MaybeNat(Chosen),
-    /// The first packet of a NAT flow.
-    NatOpen(Chosen),
-    /// A new NAT flow needs a source port; holds the number of failed search rounds.
-    NatPort(Chosen, u8),
-    /// A new NAT flow was allocated this source port.
-    NatBegin(Chosen, u16),
-    /// A mid-connection segment without an established flow record.
-    Stray(Chosen),
-    /// Neither an established flow nor a NAT flow matches.
-    Unestablished(Chosen),
-    /// No established, NAT or half-open flow matches.
-    Unknown(Chosen),
-    /// An IP-in-IP packet.
-    Decapsulate,
-    /// Encapsulate for a peer behind a router.
-    Tunnel(TunnelTarget),
-    /// No frontend matches.
-    Unbalanced,
-    /// No frontend matches at a Service address; only replies may reach the kernel.
-    Guarded,
-    /// A peer's probe.
-    Probe,
-    /// Reject the packet.
-    Refuse(Refusal),
-}
+///
+/// It is one word, as a global function must return. LLVM would also carry all fields of an enum along every path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Verdict(NonZeroU64);
 
 /// Kinds of packed verdicts, in the upper byte.
 const DONE: u64 = 0;
@@ -106,7 +62,7 @@ pub(super) const FOLLOW: u64 = 13 << 56;
 pub(super) const ERROR: u64 = 14 << 56;
 pub(super) const REDIRECT: u64 = 15 << 56;
 pub(super) const BEGIN: u64 = 16 << 56;
-pub(super) const RECORDED: u64 = 17 << 56;
+pub(super) const CLASSIFY: u64 = 17 << 56;
 pub(super) const UNESTABLISHED: u64 = 18 << 56;
 pub(super) const UNKNOWN: u64 = 19 << 56;
 pub(super) const MAYBE_NAT: u64 = 20 << 56;
@@ -121,44 +77,141 @@ const PORT: u32 = 40;
 const TURN: u32 = 40;
 
 impl Verdict {
-    /// Packs the verdict into a stage's return value.
+    /// The fast path declined the packet.
+    pub const CLASSIFY: Self = Self::new(CLASSIFY);
+    /// Not plain TCP or UDP; needs the slow path.
+    pub const SLOW_PATH: Self = Self::new(SLOW_PATH);
+    /// A non-first fragment.
+    pub const FOLLOW: Self = Self::new(FOLLOW);
+    /// An ICMP error.
+    pub const ERROR: Self = Self::new(ERROR);
+    /// An IP-in-IP packet.
+    pub const DECAPSULATE: Self = Self::new(DECAPSULATE);
+    /// No frontend matches.
+    pub const UNBALANCED: Self = Self::new(UNBALANCED);
+    /// No frontend matches at a Service address; only replies may reach the kernel.
+    pub const GUARDED: Self = Self::new(GUARDED);
+    /// A peer's probe.
+    pub const PROBE: Self = Self::new(PROBE);
+
     #[inline(always)]
-    pub const fn pack(self) -> u64 {
-        match self {
-            Self::Done(action) => DONE | action as u64,
-            Self::Open(chosen) => OPEN | chosen.pack(),
-            Self::Begin(chosen, port) => BEGIN | chosen.pack() | (port as u64) << PORT,
-            Self::ClientPort(chosen) => CLIENT_PORT | chosen.pack(),
-            Self::Recorded(chosen, port) => RECORDED | chosen.pack() | (port as u64) << PORT,
-            Self::Nat(chosen) => NAT | chosen.pack(),
-            Self::MaybeNat(chosen) => MAYBE_NAT | chosen.pack(),
-            Self::NatOpen(chosen) => NAT_OPEN | chosen.pack(),
-            Self::NatPort(chosen, turn) => NAT_PORT | chosen.pack() | (turn as u64) << TURN,
-            Self::NatBegin(chosen, port) => NAT_BEGIN | chosen.pack() | (port as u64) << PORT,
-            Self::Stray(chosen) => STRAY | chosen.pack(),
-            Self::Unestablished(chosen) => UNESTABLISHED | chosen.pack(),
-            Self::Unknown(chosen) => UNKNOWN | chosen.pack(),
-            Self::Redirect(ifindex) => REDIRECT | ifindex as u64,
-            Self::Decapsulate => DECAPSULATE,
-            Self::Tunnel(onward) => TUNNEL | onward.pack(),
-            Self::SlowPath => SLOW_PATH,
-            Self::Located(offset) => LOCATED | offset.to_bits(),
-            Self::Follow => FOLLOW,
-            Self::Error => ERROR,
-            Self::Unbalanced => UNBALANCED,
-            Self::Guarded => GUARDED,
-            Self::Probe => PROBE,
-            Self::Refuse(refusal) => REFUSE | refusal.pack(),
+    const fn new(word: u64) -> Self {
+        match NonZeroU64::new(word) {
+            Some(word) => Self(word),
+            // No kind or action is zero.
+            None => Self(NonZeroU64::MIN),
         }
     }
 
-    /// The port in a packed `Begin`, `Recorded` or `NatBegin`.
+    /// Processing is complete.
+    #[inline(always)]
+    pub const fn done(action: Action) -> Self {
+        Self::new(DONE | action as u64)
+    }
+
+    /// Transmit on this interface index.
+    #[inline(always)]
+    pub const fn redirect(ifindex: u32) -> Self {
+        Self::new(REDIRECT | ifindex as u64)
+    }
+
+    /// The slow path found a transport header at this offset.
+    #[inline(always)]
+    pub const fn located(offset: TransportOffset) -> Self {
+        Self::new(LOCATED | offset.to_bits())
+    }
+
+    /// The first packet of a flow to a local backend.
+    #[inline(always)]
+    pub const fn open(chosen: Chosen) -> Self {
+        Self::new(OPEN | chosen.pack())
+    }
+
+    /// Record a new flow with this source port towards the backend; 0 keeps the recorded or original port.
+    #[inline(always)]
+    pub const fn begin(chosen: Chosen, port: u16) -> Self {
+        Self::new(BEGIN | chosen.pack() | (port as u64) << PORT)
+    }
+
+    /// The source port collides with another flow to the same backend.
+    #[inline(always)]
+    pub const fn client_port(chosen: Chosen) -> Self {
+        Self::new(CLIENT_PORT | chosen.pack())
+    }
+
+    /// The backend is reached by NAT.
+    #[inline(always)]
+    pub const fn nat(chosen: Chosen) -> Self {
+        Self::new(NAT | chosen.pack())
+    }
+
+    /// The slot maps to a peer, but the connection may use NAT from before that peer had an agent.
+    #[inline(always)]
+    pub const fn maybe_nat(chosen: Chosen) -> Self {
+        Self::new(MAYBE_NAT | chosen.pack())
+    }
+
+    /// The first packet of a NAT flow.
+    #[inline(always)]
+    pub const fn nat_open(chosen: Chosen) -> Self {
+        Self::new(NAT_OPEN | chosen.pack())
+    }
+
+    /// A new NAT flow needs a source port; holds the number of failed search rounds.
+    #[inline(always)]
+    pub const fn nat_port(chosen: Chosen, turn: u8) -> Self {
+        Self::new(NAT_PORT | chosen.pack() | (turn as u64) << TURN)
+    }
+
+    /// A new NAT flow was allocated this source port.
+    #[inline(always)]
+    pub const fn nat_begin(chosen: Chosen, port: u16) -> Self {
+        Self::new(NAT_BEGIN | chosen.pack() | (port as u64) << PORT)
+    }
+
+    /// A mid-connection segment without an established flow record.
+    #[inline(always)]
+    pub const fn stray(chosen: Chosen) -> Self {
+        Self::new(STRAY | chosen.pack())
+    }
+
+    /// Neither an established flow nor a NAT flow matches.
+    #[inline(always)]
+    pub const fn unestablished(chosen: Chosen) -> Self {
+        Self::new(UNESTABLISHED | chosen.pack())
+    }
+
+    /// No established, NAT or half-open flow matches.
+    #[inline(always)]
+    pub const fn unknown(chosen: Chosen) -> Self {
+        Self::new(UNKNOWN | chosen.pack())
+    }
+
+    /// Encapsulate for a peer behind a router.
+    #[inline(always)]
+    pub const fn tunnel(onward: TunnelTarget) -> Self {
+        Self::new(TUNNEL | onward.pack())
+    }
+
+    /// Reject the packet.
+    #[inline(always)]
+    pub const fn refuse(refusal: Refusal) -> Self {
+        Self::new(REFUSE | refusal.pack())
+    }
+
+    /// A stage's return value.
+    #[inline(always)]
+    pub const fn pack(self) -> u64 {
+        self.0.get()
+    }
+
+    /// The port in a packed `begin` or `nat_begin`.
     #[inline(always)]
     pub(super) const fn port(word: u64) -> u16 {
         (word >> PORT) as u16
     }
 
-    /// The search round in a packed `NatPort`.
+    /// The search round in a packed `nat_port`.
     #[inline(always)]
     pub(super) const fn turn(word: u64) -> u8 {
         (word >> TURN & 0xf) as u8
@@ -180,7 +233,7 @@ impl Verdict {
         word & KIND == STRAY
     }
 
-    /// Whether a packed verdict is [`Self::MaybeNat`].
+    /// Whether a packed verdict is [`Self::maybe_nat`].
     #[inline(always)]
     pub(super) const fn is_maybe_nat(word: u64) -> bool {
         word & KIND == MAYBE_NAT

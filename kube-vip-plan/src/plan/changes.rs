@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::services::Name;
 
-use super::{HeldAddress, PreviousPlan, reporter, routes};
+use super::{HeldAddress, PreviousPlan, ownership, reporter, routes};
 use crate::config::{Protocol, Service, TransportAddr};
 use crate::view::{Link, View};
 
@@ -126,6 +126,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
         && old.config.wireguard == new.config.wireguard
         && old.forwards == new.forwards
+        && ownership::omits_addresses(old) == ownership::omits_addresses(new)
         && old.config.network == new.config.network
         && old.external_addresses == new.external_addresses
         && routes::is_server_up(old) == routes::is_server_up(new)

@@ -45,7 +45,7 @@ pub use self::nat::forwarded;
 pub use self::network::{Attachment, NetworkPlan, Sublink, SublinkKind};
 pub use self::networks::BackendNetworks;
 pub use self::nodes::{run_on_peers, wanted};
-pub use self::ownership::unbalanced;
+pub use self::ownership::{is_unassigned, unbalanced};
 pub use self::paths::degradation;
 pub use self::peers::{standings, targets};
 pub use self::previous::PreviousPlan;

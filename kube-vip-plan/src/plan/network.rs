@@ -212,7 +212,8 @@ fn upnp(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
     let services =
         view.config.network.upnp.keys().filter_map(|name| view.config.services.get(name));
     let search = |vip: &IpAddr| {
-        vips.get(vip).filter(|it| it.held && it.grant.is_some())?;
+        vips.get(vip)
+            .filter(|it| (it.held || super::is_unassigned(view, vip)) && it.grant.is_some())?;
         let link = vips::link(view, vip)?;
         let own = link.addresses.iter().find(|it| is_network(it) && it.contains(vip));
         Some((*vip, (link.index, own.map_or(*vip, IpNet::addr))))

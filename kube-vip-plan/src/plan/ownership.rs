@@ -12,7 +12,7 @@ use super::vips::Vips;
 use super::{
     Announcements, HeldAddress, PreviousPlan, Status, announcements, events, routes, statuses, vips,
 };
-use crate::config::{Service, ServicePorts};
+use crate::config::{Forwarding, Protocol, Service, ServicePorts, Vip};
 use crate::view::View;
 
 /// The ownership-dependent parts of the plan.
@@ -46,7 +46,8 @@ pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>
     }
     let announcements = announcements::replan(view, &vips, last, &changes.addresses);
     let mut addresses = desired.addresses.clone();
-    for vip in &changes.addresses {
+    let with_changed_ports = old.ports.changes(&view.ports).map(|change| &change.key.0);
+    for vip in changes.addresses.iter().chain(with_changed_ports) {
         exchange(&mut addresses, hold(old, before, vip), hold(view, &vips, vip));
     }
     let (mut statuses, mut news) = (desired.statuses.clone(), desired.news.clone());
@@ -63,11 +64,32 @@ fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let owns = planned.grant.is_some();
     let interface = match planned.routed {
         true => routes::device(view, vip, view.config.vips.get(vip)?, owns)?,
+        false if is_unassigned(view, vip) => return None,
         false => view.config.interface_of(vip).filter(|_| planned.held || owns)?,
     };
     let interface = view.config.vips.macvlan(vip).map_or(interface, |it| &it.name);
     view.links.get(interface)?;
     Some(HeldAddress { interface: interface.into(), address: *vip })
+}
+
+/// Whether there are too many VIPs to assign them all. For each one, the kernel walks the interface's whole list
+/// (Linux net/ipv4/devinet.c, `__inet_insert_ifa`), so 10,000 take seconds.
+pub(super) fn omits_addresses(view: &View) -> bool {
+    const MAX_ASSIGNED: usize = 1024;
+    view.config.vips.len() > MAX_ASSIGNED && view.forwards.is_none()
+}
+
+/// Whether the eBPF programs serve a VIP without its address.
+pub fn is_unassigned(view: &View, vip: &IpAddr) -> bool {
+    let config = &view.config;
+    let is_plain =
+        |it: &Vip| it.of_service && !it.is_routed() && !it.egress && it.macvlan.is_none();
+    let ports =
+        || view.ports.starting_at(&(*vip, 0, Protocol::Tcp)).take_while(|(port, _)| port.0 == *vip);
+    omits_addresses(view)
+        && config.vips.get(vip).is_some_and(is_plain)
+        && ports().next().is_some()
+        && ports().all(|(_, port)| port.forwarding != Forwarding::Bypass)
 }
 
 /// The assigned addresses that have no Service port.

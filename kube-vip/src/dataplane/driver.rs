@@ -224,7 +224,12 @@ impl Driver {
         let kernel = self.kernel.as_ref()?;
         let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
         let hook = if self.interfaces.uses_xdp() { Hook::Xdp } else { Hook::Tc };
-        Some(Loading::begin(hook, limits, kernel.pins.as_ref()?))
+        Some(Loading::begin(
+            hook,
+            limits,
+            kernel.pins.as_ref()?,
+            Arc::clone(&kernel.object.maps.flow_tables),
+        ))
     }
 
     /// Adopts reloaded programs. The next [`apply`](Self::apply) attaches them.
@@ -234,11 +239,8 @@ impl Driver {
             publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
         }
         // Readers keep the map handles and ring buffer mappings that they already have.
-        let (maps, known) = (&mut object.maps, &kernel.object.maps.ipv6);
-        if let Err(error) = known.redirect_to(&maps.ipv6) {
-            warn!(error = %chain(&error), "failed to switch flow maps; IPv6 flows are not replicated");
-        }
-        maps.ipv6 = Arc::clone(known);
+        let maps = &mut object.maps;
+        maps.flow_tables = Arc::clone(&kernel.object.maps.flow_tables);
         (maps.events, maps.travels, maps.clock) = (None, None, None);
         maps.records = [None, None];
         kernel.object = *object;
@@ -428,9 +430,11 @@ impl Driver {
         self.kernel.as_ref().and_then(count).unwrap_or_default()
     }
 
-    /// The used entries and the capacity of each fixed-size table.
+    /// The used entries and the limit of each table.
     pub(crate) fn usage(&self) -> impl Iterator<Item = (&'static str, (u64, u64))> {
-        self.kernel.iter().flat_map(|kernel| kernel.map_sync.usage())
+        self.kernel.iter().flat_map(|kernel| {
+            kernel.map_sync.usage().into_iter().chain(kernel.object.maps.flow_tables.usage())
+        })
     }
 
     /// The packets and bytes to and from a backend.

@@ -30,8 +30,14 @@ pub(super) async fn check(subject: &Subject) -> Vec<Finding> {
     let addresses: Vec<IpAddr> =
         peers.iter().filter_map(|it| it.addresses.first().copied()).take(MAX_TARGETS).collect();
     let probe = |address| async move {
-        // A peer that answers no echo request is left to the other checks.
-        let largest = largest_echo(address, mtu).await.ok()?.filter(|it| *it < mtu)?;
+        let largest = match largest_echo(address, mtu).await {
+            // A peer that answers no echo request is left to the other checks.
+            Ok(largest) => largest.filter(|it| *it < mtu)?,
+            Err(error) => {
+                let evidence = format!("the path MTU to {address} was not checked: {error}");
+                return Some(Topic::Mtu.note(evidence, "run as root, once the peer is reachable"));
+            }
+        };
         Some(Topic::Mtu.error(
             format!("{address} answers packets of {largest} bytes, but those of {mtu} vanish without an ICMP error"),
             format!("raise the network's MTU to {mtu}, or on all hosts: ip link set {interface} mtu {largest}"),

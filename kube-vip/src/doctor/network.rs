@@ -98,6 +98,11 @@ pub(super) async fn backends(subject: &Subject) -> Vec<Finding> {
             );
         }
     }
+    for proxy in &subject.config.http_balancers {
+        if subject.running.is_none() || proxy.health_check.is_none() {
+            targets.extend(proxy.backends.iter().map(|it| (&*proxy.name, it.address)));
+        }
+    }
     let mut found = Vec::from_iter(truncation(Topic::Backend, targets.len()));
     let attempts: Vec<_> =
         targets.iter().take(MAX_TARGETS).map(|(_, address)| connect(*address)).collect();

@@ -356,6 +356,9 @@ pub struct VipStatus {
     pub owner: Option<String>,
     /// The VIP is assigned to a local interface.
     pub held: bool,
+    /// The VIP is served without being assigned, because there are too many.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unassigned: bool,
     /// The VIP's interface, or `none`.
     pub interface: String,
     /// `NAMESPACE/NAME` of the VIP's Lease, with Lease election.

@@ -237,6 +237,7 @@ fn vips(out: &mut String, status: &Status, style: Style) {
         };
         let here = match (vip.owned, vip.held) {
             (true, true) => ready("owned"),
+            (true, false) if vip.unassigned => ready("owned"),
             (true, false) => not_ready("owned, not held"),
             (false, true) => not_ready("held, not owned"),
             (false, false) => Cell::plain("-"),

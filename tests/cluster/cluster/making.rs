@@ -55,8 +55,23 @@ fn grows_from_the_first_node_to_three_as_the_readme_says() -> Result<()> {
         let path = "jsonpath={.items[*].metadata.name}";
         let nodes = shared.site.kubectl("n3", &format!("get nodes -o '{path}'"))?;
         ensure!(nodes == NODES.join(" "), "the cluster has {nodes:?}");
-        Ok(())
+        merge_answers(&shared.site)
     })
+}
+
+/// `kubectl vip` asks all three agents, which agree.
+fn merge_answers(site: &Site) -> Result<()> {
+    site.node("n2").shell("ln -sf \"$(command -v kube-vip)\" /run/kubectl-vip")?;
+    let explain = format!("explain tcp 10.77.0.201:40000 {}:6443", lab::VIPS[0]);
+    for (command, nodes) in [("status", &NODES[..]), (&explain, &NODES[..]), ("doctor", &[])] {
+        lab::eventually(6 * lab::TIMEOUT, command, || {
+            let text = site.node("n2").shell(&format!("PATH=$PATH:/run; kubectl vip {command}"))?;
+            println!("$ kubectl vip {command}\n{text}");
+            ensure!(nodes.iter().all(|node| text.contains(node)), "{text}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 #[test]

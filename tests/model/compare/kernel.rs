@@ -7,9 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::{env, fs};
 
-use aya::maps::{
-    Array, ArrayOfMaps, HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, RingBuf,
-};
+use aya::maps::{Array, ArrayOfMaps, HashMap, LpmTrie, MapData, PerCpuArray, RingBuf};
 use aya::programs::{SchedClassifier, TestRun as _, TestRunOptions, TestRunResult, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use kube_vip_common::address::{Address, MacAddress};
@@ -23,6 +21,7 @@ use kube_vip_common::history::Past;
 use kube_vip_common::lease::Lease;
 use kube_vip_common::nat::{Nat4, Nat6};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
+use kube_vip_common::pool::PooledTable;
 use kube_vip_common::settings::{Settings, TRANSLATES};
 use kube_vip_common::source::Source;
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
@@ -32,6 +31,7 @@ use kube_vip_common::table::{
 };
 use kube_vip_common::vip::Vip;
 
+use super::inner_maps::{FLOW_TABLES, Pool, install_flow_tables, take};
 use super::values::{
     Tuples, backend_of, frontend_of, key, lease_of, node_of, slot_of, source_of, tuple_of, v4_of,
     v6_of, vip_of,
@@ -96,6 +96,7 @@ pub(crate) struct Kernel {
     backend_stats: PerCpuArray<MapData, BackendTraffic>,
     events: RingBuf<MapData>,
     event_times: Array<MapData, EventTime>,
+    pool: Pool,
     flows4: HashMap<MapData, Tuple4, Endpoint4>,
     fragments: HashMap<MapData, FragmentKey, Fate>,
     flows6: HashMap<MapData, Tuple6, Endpoint6>,
@@ -135,11 +136,6 @@ pub(crate) fn fits_skb(frame: &[u8]) -> bool {
     frame.len() >= least
 }
 
-fn take<M: TryFrom<Map, Error = MapError>>(programs: &mut Ebpf, name: &str) -> M {
-    let map = programs.take_map(name).unwrap_or_else(|| panic!("no map {name}"));
-    map.try_into().unwrap_or_else(|error| panic!("map {name}: {error}"))
-}
-
 impl Kernel {
     pub(crate) fn load(object: &[u8], hook: Hook) -> Self {
         let mut loader = EbpfLoader::new();
@@ -152,18 +148,12 @@ impl Kernel {
             ("FRONTEND_STATS", frontends),
             ("BACKENDS", BACKENDS),
             ("BACKEND_STATS", BACKENDS),
-            ("FLOWS4", FLOWS),
-            ("FLOWS6", FLOWS),
-            ("REVERSE4", FLOWS),
-            ("REVERSE6", FLOWS),
-            ("HALF4", FLOWS),
-            ("HALF6", FLOWS),
-            ("NAT4", FLOWS),
-            ("NAT6", FLOWS),
-            ("STRAYS4", FLOWS),
-            ("STRAYS6", FLOWS),
+            ("POOL_CELLS", frontends),
         ] {
             loader.map_max_entries(name, size);
+        }
+        for name in FLOW_TABLES {
+            loader.map_max_entries(name, FLOWS);
         }
         let mut programs = loader.load(object).expect("the object is read (root needed)");
         let balancer = match hook {
@@ -174,6 +164,8 @@ impl Kernel {
         classifier(&mut programs, "kube_vip_egress")
             .load()
             .expect("the verifier takes kube_vip_egress");
+        let pool = Pool::new(&mut programs);
+        install_flow_tables(&mut programs);
         type Outer = ArrayOfMaps<MapData, Array<MapData, Line>>;
         let [mut usual, mut sized]: [Outer; 2] =
             ["TABLES", "TABLES_SIZED"].map(|name| take(&mut programs, name));
@@ -200,6 +192,7 @@ impl Kernel {
             listed: take(p, "FRONTEND_LIST"),
             source_ranges: take(p, "SOURCE_RANGES"),
             tables,
+            pool,
             backends: take(p, "BACKENDS"),
             nodes: take(p, "NODES"),
             peers: take(p, "PEERS"),
@@ -399,6 +392,11 @@ impl Kernel {
         // The clock stays at 0, so `u32::MAX` is one second ago.
         let changed = if table.settling { u32::MAX } else { 0 };
         let (slots, locals) = (slots(&table.slots), slots(&table.locals));
+        // One small table stays out of the pool.
+        self.pool.set(
+            id,
+            PooledTable::new(&slots, &locals, &pasts, changed).filter(|_| id != 1).as_ref(),
+        );
         geometry.write(&mut all, &slots, &locals, &pasts, changed);
         for (index, line) in (0..).zip(all) {
             self.tables[id as usize].set(index, line, 0).expect("a table");

@@ -1,5 +1,6 @@
 //! Compares the reference model with the eBPF programs.
 
+mod inner_maps;
 pub(crate) mod kernel;
 pub(crate) mod run;
 pub(crate) mod show;

@@ -16,7 +16,7 @@ use lab::{
 const ESTABLISHED: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Flood duration. A brief run has smaller flow tables, so a shorter flood fills them equally.
+/// Flood duration.
 fn window() -> Duration {
     Duration::from_secs(brief_or(2, 5))
 }
@@ -214,7 +214,7 @@ fn recovered(cluster: &Cluster, vip: IpAddr) -> Result<Duration> {
     }
 }
 
-/// Anonymous memory of all agents, in bytes. eBPF maps have a fixed size and are not counted.
+/// Anonymous memory of all agents, in bytes. eBPF maps are bounded by `limits` and not counted.
 fn anonymous(cluster: &mut Cluster) -> Result<u64> {
     cluster.agents.all().iter_mut().map(|agent| agent.process().anonymous()).sum()
 }

@@ -3,6 +3,7 @@
 pub(crate) mod connections;
 pub(crate) mod floods;
 pub(crate) mod fragments;
+mod growth;
 pub(crate) mod health;
 pub(crate) mod http;
 pub(crate) mod local_clients;

@@ -298,7 +298,7 @@ fn call(from: IpAddr, to: SocketAddr) -> Result<()> {
 
 #[test]
 fn sixty_thousand_connections_at_once_to_one_backend() -> Result<()> {
-    plain_as(1, Setup::with_default_limits(), |cluster| {
+    plain_as(1, Setup::default(), |cluster| {
         let (vip, client, server) = (VIPS[0], cluster.lab.host("c1"), cluster.lab.host("x1"));
         let many = SocketAddr::from((server.v4(), 9000));
         // Disable health checks, which the servers would count as connections.

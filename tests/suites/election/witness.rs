@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Agent, Config, Intervals, Lab, Launch, OwnerPoller, SECRET, STATE_DIR, TIMEOUT, VIPS,
-    by_quorum, eventually, expect_one_answer, expect_one_owner,
+    Agent, Config, Intervals, Lab, Launch, OwnerPoller, TIMEOUT, VIPS, by_quorum, eventually,
+    expect_one_answer, expect_one_owner,
 };
 
 fn start(lab: &Lab, name: &str) -> Result<Agent> {
@@ -13,14 +13,9 @@ fn start(lab: &Lab, name: &str) -> Result<Agent> {
         by_quorum(&mut config);
         return Agent::start(host, &config);
     }
-    let Config { local, remotes, .. } = config;
-    let file = format!(
-        "localPeer: {local}\nremotePeers: [{}, {}]\nsecret: {SECRET}\nquorum: {{witness: true, stateDir: {STATE_DIR}}}\n",
-        remotes[0], remotes[1]
-    );
     Agent::start_as(
         host,
-        &file,
+        &config.as_witness(),
         &Launch::default().through(&["setpriv", "--inh-caps=-all", "--bounding-set=-all"]),
     )
 }

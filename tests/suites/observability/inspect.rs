@@ -43,6 +43,8 @@ fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
         ("BACKENDS", &["address", "port", "flags", "protocol"][..]),
         ("BACKEND_STATS", &["sent", "replies", "packets", "bytes"]),
         ("CLIENTS", &["cookie", "address", "port", "protocol", "direction", "backend"]),
+        ("BUDGETS", &["remaining", "threshold"]),
+        ("POOL_CHUNK", &["locals", "entries", "indices"]),
         ("CLOCK", &["seconds"]),
         ("EVENT_TIMES", &["time"]),
         ("FLOWS4", tuple),
@@ -64,7 +66,10 @@ fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
 }
 
 /// Pins without formatted elements: ring buffers, transient records, map and program IDs, text and a program.
-const BARE: [&str; 12] = [
+const BARE: [&str; 15] = [
+    "CAPTURE",
+    "LOW_BUDGETS",
+    "POOL",
     "CAPTURED",
     "CAPTURE_DRAFT",
     "EVENTS",
@@ -114,6 +119,7 @@ fn every_map_shows_its_fields_by_name() -> Result<()> {
                 // Links are pinned beside the maps, and tables in a directory of their own.
                 if BARE.contains(&name)
                     || name.contains('-')
+                    || name.ends_with("_REF")
                     || ["tables", "ingress", "object"].contains(&name)
                 {
                     continue;

@@ -84,3 +84,42 @@ fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
         expect_held("10.78.0.1", true)
     })
 }
+
+#[test]
+fn more_than_1024_vips_are_served_without_addresses() -> Result<()> {
+    Services::start(&[])?.explain(|cluster| {
+        for node in NODES {
+            cluster.run_pod(node, "web")?;
+        }
+        let vip: IpAddr = WEB[0].parse()?;
+        cluster.serve("web", "web", &annotated(&[WEB[0]]))?;
+        cluster.expect_all_pods(vip)?;
+        let mut connection = lab::Connection::open(cluster.lab.host("c1"), (vip, 80).into())?;
+        let expect_assigned = |cluster: &Services, wanted: bool| {
+            eventually(3 * TIMEOUT, "the owner's addresses", || {
+                let owner = cluster.lab.owner_of(vip)?;
+                ensure!(has(cluster.lab.host(&owner), WEB[0])? == wanted, "assigned: {}", !wanted);
+                Ok(owner)
+            })
+        };
+        expect_assigned(cluster, true)?;
+
+        cluster.admin.apply(&(0..1024).map(other).collect::<Vec<_>>().join("\n---\n"))?;
+        let owner = expect_assigned(cluster, false)?;
+        connection.echo("still open")?;
+        cluster.expect_all_pods(vip)?;
+        let visitor = [env!("CARGO_BIN_EXE_visitor"), "tcp", &format!("{vip}:80"), "5"];
+        cluster.lab.host(&owner).run(&visitor).context("a client on the owner")?;
+        let status = cluster.agent(&owner).cli(&["status", "--service", "web"])?;
+        ensure!(status.contains("owned") && !status.contains("not held"), "{status}");
+
+        cluster.agent(&owner).stop()?;
+        cluster.lab.owner_other_than(&owner, vip)?;
+        cluster.agent(&owner).restart()?;
+        cluster.expect_all_pods(vip)?;
+        for number in 0..3 {
+            cluster.admin.delete(&format!("/api/v1/namespaces/default/services/s{number}"))?;
+        }
+        expect_assigned(cluster, true).map(drop)
+    })
+}

@@ -336,6 +336,7 @@ fn vips<'a>(
                 owned: vip.grant.is_some() && (lease.is_some() || !deadlines),
                 owner: vip.owner.map(|owner| owner.to_string()),
                 held: vip.held,
+                unassigned: plan::is_unassigned(&state.view, address),
                 interface: tunnel
                     .or(state.config.interface_of(address))
                     .map_or("none", String::as_str)

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use super::services::services;
 use super::{frontends, head, vips};
 use crate::agent::state::State;
+use crate::config::Protocol;
 use crate::plan::{ForwardingPath, Frontend};
 use crate::publish::diagnosis::diagnose;
 use crate::publish::{Finding, Overview, Status, Topic};
@@ -40,15 +41,25 @@ pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
         .filter(|(address, _)| state.conflicts.of(**address, now).next().is_some());
     let unowned = planned.vips.iter().filter(|(_, vip)| vip.owner.is_none());
     let with_conditions = state.config.services.values().filter(|it| !it.troubles.is_empty());
-    let local = state
-        .config
-        .services
-        .values()
-        .filter(|it| it.troubles.is_empty() && &*it.policy == "Local");
+    let is_proxied_here = |vip: &IpAddr| {
+        let mut ports = planned
+            .frontends
+            .starting_at(&(*vip, 0, Protocol::Tcp))
+            .take_while(|(port, _)| port.0 == *vip)
+            .peekable();
+        planned.vips.get(vip).is_some_and(|it| it.grant.is_some())
+            && (ports.peek().is_none() || ports.any(|(_, it)| it.delegated.is_some()))
+    };
+    let local = state.config.services.values().filter(|it| {
+        it.troubles.is_empty() && &*it.policy == "Local" && it.vips.iter().any(is_proxied_here)
+    });
+    let mut with_problems = services(state, with_conditions.take(MAX_ROWS));
+    let local = local.flat_map(|it| services(state, std::iter::once(it)));
+    with_problems.extend(local.filter(|it| !it.troubles.is_empty()).take(MAX_ROWS));
     let mut found =
         diagnose(&Status {
             vips: vips(state, contested.chain(unowned.take(MAX_ROWS))),
-            services: services(state, with_conditions.chain(local).take(MAX_ROWS)),
+            services: with_problems,
             // The first frontend shows whether anything needs balancing.
             frontends: frontends(
                 state,

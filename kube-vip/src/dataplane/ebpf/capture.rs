@@ -17,6 +17,10 @@ use crate::host::boot_time;
 /// The programs stop capturing this long after the last renewal, in case the reader is killed.
 const LIFETIME_NS: u64 = 2_000_000_000;
 
+/// The ELF section of the switch, and its pin. Loading the programs resets it until the next renewal.
+pub(super) const SECTION: &str = ".data.capture";
+pub(super) const PIN: &str = "CAPTURE";
+
 pub(crate) struct Capture {
     control: Array<MapData, CaptureControl>,
     drafts: PerCpuArray<MapData, CapturedPacket>,
@@ -48,9 +52,9 @@ impl Capture {
         let lock =
             File::open(place).with_context(|| format!("failed to open {}", place.display()))?;
         lock.try_lock().context("another capture is running; stop it first")?;
-        let control = open(&place.join("CAPTURE"))?;
+        let control = open(&place.join(PIN))?;
         let mut capture = Self {
-            pin: (place.join("CAPTURE"), control.info()?.id()),
+            pin: (place.join(PIN), control.info()?.id()),
             control: Map::Array(control).try_into()?,
             drafts: Map::PerCpuArray(open(&place.join("CAPTURE_DRAFT"))?).try_into()?,
             ring: sys::poll(RingBuf::try_from(Map::RingBuf(open(&place.join("CAPTURED"))?))?)?,

@@ -1,6 +1,7 @@
 //! Carries each slot's previous hosts over to a new Maglev table, using [`history::follow`].
 
 use kube_vip_common::history::{self, Hosts, OldSlot, Past};
+use kube_vip_common::pool::{Entry, PooledTable};
 use kube_vip_common::table::{SLOTS_PER_LINE, Slot};
 
 /// One element of a table map, as raw words.
@@ -37,6 +38,19 @@ impl PreviousTable {
             }
         }
         Some(Self(before))
+    }
+
+    pub(crate) fn pooled(table: &PooledTable, slots: u32) -> Self {
+        let entries = (0..slots as usize).map_while(|index| table.entry(index));
+        Self(
+            entries
+                .map(|&Entry { slot, past }| OldSlot {
+                    was_here: slot.was_here(),
+                    past,
+                    ..OldSlot::new(slot)
+                })
+                .collect(),
+        )
     }
 
     /// Whether any slot's history names a host outside `kept`.

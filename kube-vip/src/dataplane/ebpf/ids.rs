@@ -109,12 +109,12 @@ impl<K: Ord + Clone> Ids<K> {
         Some(id)
     }
 
-    /// Releases spare memory.
     /// The number of ids in use, and of all.
     pub(crate) fn usage(&self) -> (u64, u64) {
         (self.taken.len() as u64, (self.limit - self.first).into())
     }
 
+    /// Releases spare memory.
     pub(crate) fn pack(&mut self) {
         pack(&mut self.taken);
     }

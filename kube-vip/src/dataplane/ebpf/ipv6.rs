@@ -1,13 +1,14 @@
 //! Replaces programs that were loaded without IPv6 when the first IPv6 VIP appears.
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 use super::attach::chain;
-use super::maps::unpin_undersized_maps;
+use super::flow_tables::FlowTables;
 use super::object::{Hook, LoadError, Object};
 use super::pins::Pins;
 use crate::config::Limits;
@@ -104,11 +105,11 @@ pub struct Loaded {
 }
 
 impl Loading {
-    /// Starts loading with the pinned maps, replacing those that are too small.
-    pub(crate) fn begin(hook: Hook, limits: Limits, pins: &Pins) -> Self {
+    /// Starts loading with the pinned maps, after growing the IPv6 flow tables.
+    pub(crate) fn begin(hook: Hook, limits: Limits, pins: &Pins, tables: Arc<FlowTables>) -> Self {
         let (maps, of) = (pins.maps().clone(), limits.clone());
         let load = move || {
-            unpin_undersized_maps(&maps, &of);
+            tables.raise_limits(&of)?;
             Object::load_for(hook, &of, Some(&maps))
         };
         Self { task: spawn_blocking(load), limits }

@@ -10,6 +10,7 @@ use tracing::{info, warn};
 use super::attach::chain;
 use super::cleanup::remove_filters;
 use super::closed_port::ClosedPort;
+use super::flow_tables::{FlowTables, Monitor, sizes};
 use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, refused};
 use super::pins::{Leftover, Pins};
 use super::preload::PreloadedPrograms;
@@ -32,6 +33,7 @@ pub(crate) struct Kernel {
     pub(crate) begins_anew: bool,
     /// Distinguishes this instance's filters from another's.
     pub(crate) tag: u32,
+    _monitor: Option<Monitor>,
 }
 
 impl Kernel {
@@ -61,9 +63,12 @@ impl Kernel {
             preloaded.zip(pins.as_ref()).and_then(|(it, pins)| it.put_in_place(pins, limits));
         // Without pins, programs with IPv6 could not replace these later.
         let ipv6 = limits.ipv6 || pins.is_none();
-        let limits = Limits { ipv6, ..limits.clone() };
+        let mut limits = Limits { ipv6, ..limits.clone() };
         let (mut adopt, mut taken) = (false, None);
         if let Some(found) = pins.as_ref().filter(|_| preloaded.is_none()) {
+            if let Err(error) = FlowTables::recover(found.maps()) {
+                warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
+            }
             match found.left() {
                 Ok(left) if left.is_empty() => {}
                 Ok(left) if found.are(&left) && fits(found, &left[0], &limits)? => adopt = true,
@@ -118,8 +123,20 @@ impl Kernel {
                 |error| warn!(%error, "failed to reserve the closed port used for TCP resets"),
             )
             .ok();
+        let tables = &object.maps.flow_tables;
+        tables.set_pins(pins.as_ref().map(Pins::maps));
+        let monitor = match Monitor::start(tables) {
+            Ok(monitor) => Some(monitor),
+            Err(error) => {
+                warn!("failed to watch the flow tables; allocating them whole: {error:#}");
+                limits.grows = false;
+                tables.raise_limits(&limits)?;
+                None
+            }
+        };
         let (begins_anew, tag) = (!adopt, tag(instance));
-        let mut kernel = Self { object, limits, map_sync, pins, closed, begins_anew, tag };
+        let mut kernel =
+            Self { object, limits, map_sync, pins, closed, begins_anew, tag, _monitor: monitor };
         // Addresses are added before the first plan rewrites the settings.
         kernel.set_vacated(false);
         Ok(kernel)
@@ -176,5 +193,14 @@ fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError
         // Early releases pinned no layout description; their directory's version number implies this one.
         None => pin_layout(pins, &layout).is_ok(),
     };
-    Ok(same && pins.fit(|name| wanted.info(name)))
+    let expected = |name: &str, entries: u32| {
+        let mut info = wanted.info(name)?;
+        if let Some((group, spec)) = sizes::all().find(|(_, spec)| spec.name == name) {
+            // The table may have grown.
+            info.max_entries =
+                entries.max(info.max_entries).min(sizes::entries(group, spec, limits, u32::MAX));
+        }
+        Some(info)
+    };
+    Ok(same && pins.fit(expected))
 }

@@ -1,8 +1,6 @@
 //! Typed handles to the eBPF maps, and their sizes.
 
-use std::fs::remove_file;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
-use std::path::Path;
 use std::sync::Arc;
 
 use aya::Ebpf;
@@ -19,12 +17,11 @@ use kube_vip_common::settings::Settings;
 use kube_vip_common::source::Source;
 use kube_vip_common::stats::{BackendTraffic, Count, Traffic};
 use kube_vip_common::vip::Vip;
-use tracing::debug;
 
 use super::affinity::Sessions;
+use super::flow_tables::{FlowTables, sizes};
 use super::object::LoadError;
-use super::records::{Ipv6Maps, Records, ReplicationMaps};
-use super::sys::map_info;
+use super::records::{Records, ReplicationMaps};
 use crate::config::Limits;
 
 /// The eBPF maps. Each field is the lower-case name of its map.
@@ -49,6 +46,9 @@ pub struct Maps {
     pub table: MapData,
     pub tables: MapData,
     pub tables_sized: MapData,
+    pub(crate) pool: OwnedFd,
+    pub(crate) pool_cells: OwnedFd,
+    pub(crate) pool_chunk: OwnedFd,
     pub backends: Array<MapData, Backend>,
     /// A second descriptor of `BACKENDS`, for batch operations.
     pub backends_fd: OwnedFd,
@@ -63,12 +63,11 @@ pub struct Maps {
     pub settings: Array<MapData, Settings>,
     /// `None` once the clock writer has taken it.
     pub clock: Option<Array<MapData, Clock>>,
-    /// `FLOWS4` and `HALF4`.
+    /// `FLOWS4` and `HALF4`, as they were before any growth.
     pub flows4: [MapData; 2],
-    /// `FLOWS6` and `HALF6`.
+    /// `FLOWS6` and `HALF6`, likewise.
     pub flows6: [MapData; 2],
-    /// The IPv6 flow maps, shared with `records` and `travels`.
-    pub(crate) ipv6: Arc<Ipv6Maps>,
+    pub(crate) flow_tables: Arc<FlowTables>,
     /// Two handles to the flow maps: one for next-hop tracking and one for session affinity.
     pub records: [Option<Records>; 2],
     /// The handles for flow replication, until they are taken.
@@ -80,8 +79,12 @@ pub struct Maps {
     pub events: Option<RingBuf<MapData>>,
 }
 
-/// The pinned maps: all except the log, which belongs to a single load of the programs.
-pub(crate) const MAP_NAMES: &[&str] = &[
+/// The pinned maps: all except the log and the global variables, which belong to a single load of the programs.
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+    FIXED_MAPS.iter().copied().chain(sizes::all().flat_map(|(_, spec)| [spec.name, spec.outer]))
+}
+
+const FIXED_MAPS: &[&str] = &[
     "FILTER",
     "VIPS",
     "LEASES",
@@ -92,6 +95,11 @@ pub(crate) const MAP_NAMES: &[&str] = &[
     "TABLE",
     "TABLES",
     "TABLES_SIZED",
+    "POOL",
+    "POOL_CELLS",
+    "POOL_CHUNK",
+    "BUDGETS",
+    "LOW_BUDGETS",
     "BACKENDS",
     "NODES",
     "PEERS",
@@ -101,7 +109,6 @@ pub(crate) const MAP_NAMES: &[&str] = &[
     "VIP_MACS",
     "EGRESS_TUNNELS",
     "MIRROR",
-    "CAPTURE",
     "CAPTURE_DRAFT",
     "CAPTURED",
     "NEXT",
@@ -112,40 +119,22 @@ pub(crate) const MAP_NAMES: &[&str] = &[
     "BACKEND_STATS",
     "EVENTS",
     "EVENT_TIMES",
-    "FLOWS4",
-    "FLOWS6",
-    "REVERSE4",
-    "REVERSE6",
-    "HALF4",
-    "HALF6",
-    "RATES",
     "AFFINITIES",
-    "FRAGS",
     "FRAG_KEY",
-    "NAT4",
-    "NAT6",
     "NAT_CHANGES4",
     "NAT_CHANGES6",
     "NAT_PORTS",
-    "STRAYS4",
-    "STRAYS6",
-    "CLIENTS",
 ];
 
 impl Maps {
     /// Moves the maps out of a loaded object.
-    pub(crate) fn take(programs: &mut Ebpf) -> Result<Self, LoadError> {
+    pub(crate) fn take(
+        programs: &mut Ebpf,
+        flow_tables: Arc<FlowTables>,
+    ) -> Result<Self, LoadError> {
         let fd = |name| owned_fd(programs, name);
-        let ipv6 = Ipv6Maps { nat: fd("NAT6")?, flows: fd("FLOWS6")?, strays: fd("STRAYS6")? };
-        let ipv6 = Arc::new(ipv6);
         let records = || -> Result<Records, LoadError> {
-            Ok(Records {
-                nat4: fd("NAT4")?,
-                flows4: fd("FLOWS4")?,
-                strays4: fd("STRAYS4")?,
-                ipv6: Arc::clone(&ipv6),
-                stats: fd("STATS")?,
-            })
+            Ok(Records { tables: Arc::clone(&flow_tables), stats: fd("STATS")? })
         };
         let (own, records) = ([Some(records()?), Some(records()?)], records()?);
         Ok(Self {
@@ -156,7 +145,10 @@ impl Maps {
             frontend_ids_fd: fd("FRONTEND_IDS")?,
             frontend_list_fd: fd("FRONTEND_LIST")?,
             affinities: fd("AFFINITIES")?,
-            ipv6: Arc::clone(&ipv6),
+            pool: fd("POOL")?,
+            pool_cells: fd("POOL_CELLS")?,
+            pool_chunk: fd("POOL_CHUNK")?,
+            flow_tables,
             records: own,
             travels: Some(ReplicationMaps {
                 records,
@@ -218,42 +210,11 @@ pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
         ("BACKENDS", limits.backends),
         ("FRONTEND_STATS", limits.frontends),
         ("BACKEND_STATS", limits.backends),
-        ("FLOWS4", limits.flows),
-        ("REVERSE4", limits.flows),
-        ("STRAYS4", limits.flows),
-        // These maps hold one entry per direction.
-        ("HALF4", limits.half_open.saturating_mul(2)),
-        ("NAT4", limits.nat.saturating_mul(2)),
-        ("CLIENTS", limits.flows),
+        ("POOL_CELLS", limits.frontends),
     ];
-    sizes.into_iter().chain(of_ipv6(limits))
-}
-
-/// The names and sizes of the IPv6 flow maps. Without an IPv6 VIP each has one entry, to save memory.
-fn of_ipv6(limits: &Limits) -> [(&'static str, u32); 5] {
-    let size = |size: u32| if limits.ipv6 { size } else { 1 };
-    [
-        ("FLOWS6", size(limits.flows)),
-        ("REVERSE6", size(limits.flows)),
-        ("STRAYS6", size(limits.flows)),
-        // These maps hold one entry per direction.
-        ("HALF6", size(limits.half_open.saturating_mul(2))),
-        ("NAT6", size(limits.nat.saturating_mul(2))),
-    ]
-}
-
-/// Unpins the IPv6 maps that are too small, so that the next load creates larger ones.
-pub(crate) fn unpin_undersized_maps(pins: &Path, limits: &Limits) {
-    for (name, size) in of_ipv6(limits) {
-        let pin = pins.join(name);
-        let known = MapData::from_pin(&pin).ok();
-        let info = known.and_then(|map| map_info(map.fd().as_fd(), name).ok());
-        if info.is_some_and(|info| info.max_entries < size)
-            && let Err(error) = remove_file(&pin)
-        {
-            debug!(path = %pin.display(), %error, "failed to unpin a map that is too small");
-        }
-    }
+    let flow_tables =
+        sizes::all().map(|(group, spec)| (spec.name, sizes::entries(group, spec, limits, 0)));
+    sizes.into_iter().chain(flow_tables)
 }
 
 pub(crate) fn map_fd<'a>(programs: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a>> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::panic::resume_unwind;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::thread;
 
 use aya::maps::MapError;
@@ -14,12 +15,13 @@ use aya::{Ebpf, EbpfLoader};
 use kube_vip_common::event::Event;
 use tracing::debug;
 
-use super::context_tags;
+use super::flow_tables::{FlowTables, sizes};
 use super::layout::{Elements, Layout, Types};
-use super::maps::{self, MAP_NAMES, Maps, map_fd};
+use super::maps::{self, Maps, map_fd};
 use super::signal_mask::with_signals_blocked;
 use super::sys::{self, MapInfo, map_info};
 use super::trace;
+use super::{capture, context_tags};
 use crate::config::Limits;
 use crate::host::memory;
 
@@ -72,10 +74,16 @@ pub enum LoadError {
     /// The object is from another version.
     #[error("the eBPF object has no {0}")]
     Missing(&'static str),
-    #[error("failed to read the eBPF maps")]
+    #[error("failed to prepare the eBPF maps")]
     Mirror(#[source] crate::dataplane::SyncError),
     #[error("map {name} has an unexpected type")]
     Map { name: &'static str, source: MapError },
+}
+
+impl From<sys::SysError> for LoadError {
+    fn from(error: sys::SysError) -> Self {
+        Self::Mirror(error.into())
+    }
 }
 
 /// The loaded programs with their maps. Dropping it detaches what is not pinned.
@@ -150,14 +158,24 @@ impl Object {
         let number = if hands_on { &1_u8 } else { &0 };
         loader.override_global("HAS_TAIL_CALLS", number, false);
         if let Some(pins) = pins {
-            for name in MAP_NAMES {
+            loader.map_pin_path(capture::SECTION, pins.join(capture::PIN));
+            for name in maps::names() {
                 loader.map_pin_path(name, pins.join(name));
             }
         }
         let mut programs = loader.load(object)?;
-        with_signals_blocked(|| load_both(&mut programs, hook))?;
+        let tables = Arc::new(FlowTables::new(&programs, limits, pins)?);
+        thread::scope(|scope| {
+            let installed = scope.spawn(|| tables.install());
+            with_signals_blocked(|| load_both(&mut programs, hook))?;
+            installed.join().unwrap_or_else(|panic| resume_unwind(panic)).map_err(LoadError::from)
+        })?;
         trace::forward(&mut programs);
-        let maps = Maps::take(&mut programs)?;
+        let maps = Maps::take(&mut programs, tables)?;
+        if limits.grows {
+            // These descriptors would keep outgrown maps alive.
+            sizes::all().for_each(|(_, spec)| drop(programs.take_map(spec.name)));
+        }
         memory::return_freed();
         Ok(Self { maps, programs, hands_on })
     }
@@ -265,6 +283,7 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
 /// Loads only the XDP program, without multi-buffer support.
 pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadError> {
     let mut programs = loader.load(&without_frags(&object()?))?;
+    FlowTables::new(&programs, &Limits::default(), None)?.install()?;
     let program = xdp(&mut programs)?;
     with_signals_blocked(|| load_xdp(program))?;
     Ok(programs)
@@ -306,13 +325,13 @@ fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
 /// The key and value fields of this build's maps.
 pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
     let types = Types::of(OBJECT);
-    let elements = |name: &&str| {
+    let elements = |name: &str| {
         let (types, info) = (types.as_ref()?, info(name)?);
         let key = types.fields(info.btf_key_type_id)?;
         let value = types.fields(info.btf_value_type_id)?;
-        Some(((*name).to_owned(), Elements { key, value }))
+        Some((name.to_owned(), Elements { key, value }))
     };
-    Layout(MAP_NAMES.iter().filter_map(elements).collect())
+    Layout(maps::names().filter_map(elements).collect())
 }
 
 /// This build's maps without programs, for comparison with pinned ones. Each has one element, because full-size

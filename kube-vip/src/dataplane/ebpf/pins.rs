@@ -14,10 +14,9 @@ use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use tracing::warn;
 
 use super::attach::chain;
-use super::maps::MAP_NAMES;
 use super::sys::{self, MapInfo, map_info};
 use super::table_pins::TablePins;
-use super::{hidden_pins, xdp_chain};
+use super::{capture, hidden_pins, maps, xdp_chain};
 
 const BPFFS: &str = "/sys/fs/bpf";
 
@@ -274,12 +273,13 @@ impl Pins {
         std::fs::remove_dir(self.version.join(LIVE))
     }
 
-    /// Whether each pinned map has the type and size that `wanted` returns. aya reuses pinned maps without checking.
-    pub(crate) fn fit(&self, wanted: impl Fn(&str) -> Option<MapInfo>) -> bool {
-        MAP_NAMES.iter().all(|name| {
+    /// Whether each pinned map has the type and size that `wanted` returns for its name and present size. aya reuses
+    /// pinned maps without checking.
+    pub(crate) fn fit(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
+        maps::names().all(|name| {
             let pinned = MapData::from_pin(self.version.join(name)).ok();
             let pinned = pinned.and_then(|it| map_info(it.fd().as_fd(), "a pinned map").ok());
-            let both = pinned.zip(wanted(name));
+            let both = pinned.and_then(|it| Some((it, wanted(name, it.max_entries)?)));
             both.is_some_and(|(pinned, wanted)| pinned.shape() == wanted.shape())
         })
     }
@@ -304,7 +304,7 @@ impl Pins {
 
     /// Removes the pins by name, for when no file descriptor is left to list the directory.
     fn remove_named(&self, error: io::Error) -> io::Result<()> {
-        for name in MAP_NAMES {
+        for name in maps::names().chain([capture::PIN]) {
             let _ = std::fs::remove_file(self.version.join(name));
         }
         let _ = std::fs::remove_dir(&self.version);

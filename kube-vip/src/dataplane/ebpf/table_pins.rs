@@ -1,4 +1,4 @@
-//! Pins Maglev tables at `tables/<frontend id>` in the map directory.
+//! Pins Maglev tables at `tables/<frontend id>` in the map directory, and the pool at `tables/pool-<index>`.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -59,6 +59,33 @@ impl TablePins {
         if let Err(error) = std::fs::rename(&new, directory.join(id.to_string())) {
             warn!(path = %new.display(), %error, "failed to pin a Maglev table");
         }
+    }
+
+    pub(crate) fn remove(&self, id: u32) {
+        if let Some(directory) = &self.directory {
+            // A leftover pin only wastes memory.
+            let _ = std::fs::remove_file(directory.join(id.to_string()));
+        }
+    }
+
+    pub(crate) fn pin_chunk(&self, index: u32, chunk: BorrowedFd<'_>) {
+        let Some(path) = self.chunk_path(index) else { return };
+        let _ = std::fs::remove_file(&path);
+        if let Err(error) = sys::pin(&path, chunk) {
+            warn!(path = %path.display(), %error, "failed to pin Maglev tables");
+        }
+    }
+
+    pub(crate) fn chunk(&self, index: u32) -> Option<OwnedFd> {
+        sys::pinned(&self.chunk_path(index)?).ok()
+    }
+
+    pub(crate) fn chunks(&self) -> Vec<OwnedFd> {
+        (0..).map_while(|index| self.chunk(index)).collect()
+    }
+
+    fn chunk_path(&self, index: u32) -> Option<PathBuf> {
+        Some(self.directory.as_ref()?.join(format!("pool-{index}")))
     }
 
     fn coming(&self, id: u32) -> Option<PathBuf> {

@@ -21,8 +21,8 @@ const MAX_BACKENDS_PER_NAMESPACE: usize = 1 << 17;
 /// Services may share backends, so the sum over all ports may exceed the backend capacity by this factor.
 const MAX_SHARING_FACTOR: usize = 16;
 
-/// Size of each flow table when only API servers are balanced. It fits a few connections from each of 5,000 nodes on
-/// a single server, and halves the maps' memory use.
+/// Limit of each flow table when only API servers are balanced. It fits a few connections from each of 5,000 nodes on
+/// a single server, and halves the memory that a flood can take.
 const CONTROL_PLANE_FLOWS: u32 = 32768;
 
 /// The remedy included in capacity errors.
@@ -48,6 +48,7 @@ pub(super) fn usual(limits: &Limits) -> Limits {
     Limits {
         frontends: limits.frontends.max(DEFAULT_FRONTENDS),
         backends: limits.backends.max(DEFAULT_BACKENDS + DEFAULT_FRONTENDS),
+        grows: true,
         ..limits.clone()
     }
 }
@@ -60,7 +61,7 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
 /// The limits for an agent that serves no Services.
 pub(super) fn of_api_servers(limits: &Limits) -> Limits {
     let total = CONTROL_PLANE_FLOWS;
-    Limits { flows: total, half_open: total, nat: total, ..limits.clone() }
+    Limits { flows: total, half_open: total, nat: total, grows: true, ..limits.clone() }
 }
 
 /// Like [`usual`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.

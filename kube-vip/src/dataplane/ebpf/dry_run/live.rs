@@ -10,6 +10,7 @@ use kube_vip_common::backend::Backend;
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, FrontendKey};
 use kube_vip_common::hash;
 use kube_vip_common::node::{Node, THIS_NODE, Uplink};
+use kube_vip_common::pool::{CHUNK_CELLS, PooledTable};
 use kube_vip_common::rate::Client;
 use kube_vip_common::stray::Stray;
 use kube_vip_common::table::{DEFAULT_TABLE_SLOTS, SLOTS_PER_LINE, Slot};
@@ -109,12 +110,25 @@ impl Live {
             0 => None,
             _ => self.get("AFFINITIES", &client)?,
         };
-        let backend = match (affinity, sys::inner_id(self.map(outer)?.as_fd(), outer, id)?) {
-            (Some(affinity), _) => self.backend_in(affinity.slot)?,
+        let known = affinity.map(|it| it.slot).or(self.pooled_slot(id, slot)?);
+        let backend = match (known, sys::inner_id(self.map(outer)?.as_fd(), outer, id)?) {
+            (Some(slot), _) => self.backend_in(slot)?,
             (None, Some(table)) => self.backend(id, table, slot)?,
             (None, None) => None,
         };
         Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
+    }
+
+    /// `None` unless the frontend's table is pooled.
+    fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
+        let Some(cell) = self.get("POOL_CELLS", &id)?.and_then(|cell: u32| cell.checked_sub(1))
+        else {
+            return Ok(None);
+        };
+        let Some(chunk) = self.tables.chunk(cell / CHUNK_CELLS) else { return Ok(None) };
+        let table: Option<PooledTable> =
+            sys::lookup(chunk.as_fd(), "POOL_CHUNK", &(cell % CHUNK_CELLS))?;
+        Ok(table.and_then(|table| Some(table.entry(slot as usize)?.slot)))
     }
 
     /// Reads the backend in a slot of frontend `id`. `table` is the kernel's map id.

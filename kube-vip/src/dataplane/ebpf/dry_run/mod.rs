@@ -26,7 +26,7 @@ use super::{counters, maps};
 
 /// The maps that the programs only read. The exception is `SETTINGS`, which ARP and neighbour discovery update after
 /// an agent dies, but dry runs send neither.
-const SHARED: [&str; 15] = [
+const SHARED: [&str; 17] = [
     "VIPS",
     "LEASES",
     "FRONTENDS",
@@ -35,6 +35,8 @@ const SHARED: [&str; 15] = [
     "SOURCE_RANGES",
     "TABLES",
     "TABLES_SIZED",
+    "POOL",
+    "POOL_CELLS",
     "BACKENDS",
     "NODES",
     "PEERS",

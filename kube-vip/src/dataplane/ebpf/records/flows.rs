@@ -1,13 +1,13 @@
 //! Reads and writes local flows (`FLOWS4`, `FLOWS6`) and strays, the flows that peers report (`STRAYS4`, `STRAYS6`).
 
 use std::net::SocketAddr;
-use std::os::fd::{AsFd as _, OwnedFd};
 
 use kube_vip_common::stray::Stray;
 
 use super::ip_version::{Version, flow};
-use super::{FLOWS, Flow, Put, Recorded, STRAYS};
-use crate::dataplane::ebpf::sys::{self, SysError};
+use super::{Flow, Put, Recorded};
+use crate::dataplane::ebpf::flow_tables::FlowTable;
+use crate::dataplane::ebpf::sys::SysError;
 
 /// The tolerance for comparing start times, in seconds. Peers report ages in whole seconds, and with a delay.
 const AGE_TOLERANCE: u32 = 3;
@@ -20,10 +20,10 @@ fn is_newer(one: u32, other: u32) -> bool {
 
 /// Visits the flows that are still open.
 pub(super) fn live<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     each: &mut impl FnMut(Recorded),
 ) -> Result<(), SysError> {
-    sys::read_batches(map.as_fd(), FLOWS, |keys: &[V::Tuple], values: &[V::Endpoint]| {
+    map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
         for (key, endpoint) in keys.iter().zip(values) {
             if let Some(since) = V::since(endpoint) {
                 each(Recorded { flow: flow::<V>(key), since });
@@ -33,10 +33,10 @@ pub(super) fn live<V: Version>(
 }
 
 pub(super) fn get<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     key: &V::Tuple,
 ) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
-    let found = sys::lookup::<_, V::Endpoint>(map.as_fd(), FLOWS, key)?;
+    let found = map.lookup::<_, V::Endpoint>(key)?;
     Ok(found.map(|endpoint| {
         let (server, since) = V::server(&endpoint);
         (flow::<V>(key), server, since)
@@ -44,10 +44,10 @@ pub(super) fn get<V: Version>(
 }
 
 pub(super) fn all<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     each: &mut impl FnMut(&Flow, SocketAddr, u32),
 ) -> Result<(), SysError> {
-    sys::read_batches(map.as_fd(), FLOWS, |keys: &[V::Tuple], values: &[V::Endpoint]| {
+    map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
         for (key, endpoint) in keys.iter().zip(values) {
             let (server, stamp) = V::server(endpoint);
             each(&flow::<V>(key), server, stamp);
@@ -56,8 +56,8 @@ pub(super) fn all<V: Version>(
 }
 
 pub(super) fn put_strays<'a, V: Version>(
-    flows: &OwnedFd,
-    strays: &OwnedFd,
+    flows: &FlowTable,
+    strays: &FlowTable,
     reported: impl Iterator<Item = &'a Recorded>,
     node: u32,
 ) -> Result<Vec<Recorded>, SysError> {
@@ -71,18 +71,18 @@ pub(super) fn put_strays<'a, V: Version>(
             continue;
         }
         if here.is_some_and(|here| is_newer(*since, here)) {
-            sys::remove(flows.as_fd(), FLOWS, &key)?;
+            flows.remove(&key)?;
         }
         keys.push(key);
         values.push(Stray { node, since: *since });
     }
-    sys::update_batch(strays.as_fd(), STRAYS, &keys, &values)?;
+    strays.update_batch(&keys, &values)?;
     Ok(newer)
 }
 
 pub(super) fn offer_stray<V: Version>(
-    flows: &OwnedFd,
-    strays: &OwnedFd,
+    flows: &FlowTable,
+    strays: &FlowTable,
     reported: &Recorded,
     node: u32,
 ) -> Result<(Put, Option<Recorded>), SysError> {
@@ -93,18 +93,18 @@ pub(super) fn offer_stray<V: Version>(
         return Ok((Put::Kept, is_newer(last, since).then_some(Recorded { flow, since: last })));
     }
     // Without a start time, any other host's report overrides this entry.
-    sys::update(strays.as_fd(), STRAYS, &key, &Stray { node, since: 0 })?;
+    strays.update(&key, &Stray { node, since: 0 })?;
     Ok((Put::Written, None))
 }
 
 /// The start times of conflicting flows with the same key: a local one, and one on a host other than `node`.
 fn conflicting_flows<V: Version>(
-    flows: &OwnedFd,
-    strays: &OwnedFd,
+    flows: &FlowTable,
+    strays: &FlowTable,
     key: &V::Tuple,
     node: u32,
 ) -> Result<(Option<u32>, Option<u32>), SysError> {
-    let here = sys::lookup::<_, V::Endpoint>(flows.as_fd(), FLOWS, key)?;
-    let other = sys::lookup::<_, Stray>(strays.as_fd(), STRAYS, key)?;
+    let here = flows.lookup::<_, V::Endpoint>(key)?;
+    let other = strays.lookup::<_, Stray>(key)?;
     Ok((here.and_then(|it| V::since(&it)), other.filter(|it| it.node != node).map(|it| it.since)))
 }

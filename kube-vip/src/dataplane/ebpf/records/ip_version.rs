@@ -10,22 +10,22 @@ use super::{Flow, Link};
 use crate::view::Mac;
 
 /// A value of `NAT4` or `NAT6`.
-pub(super) struct Direction {
-    pub(super) source: SocketAddr,
-    pub(super) destination: SocketAddr,
-    pub(super) backend: u32,
-    pub(super) seen: u32,
-    pub(super) ifindex: u32,
-    pub(super) link: [u32; 3],
-    pub(super) state: u16,
-    pub(super) flags: u16,
+pub(crate) struct Direction {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+    pub backend: u32,
+    pub seen: u32,
+    pub ifindex: u32,
+    pub link: [u32; 3],
+    pub state: u16,
+    pub flags: u16,
 }
 
 /// The flow map types of one IP version.
-pub(super) trait Version {
+pub(crate) trait Version {
     type Tuple: Pod + Default;
-    type Nat: Pod + Default;
-    type Endpoint: Pod + Default;
+    type Nat: Pod + Default + PartialEq;
+    type Endpoint: Pod + Default + PartialEq;
 
     fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> Self::Tuple;
     fn parts(tuple: &Self::Tuple) -> (SocketAddr, SocketAddr, u8);
@@ -33,12 +33,15 @@ pub(super) trait Version {
     fn since(endpoint: &Self::Endpoint) -> Option<u32>;
     /// The flow's backend and timestamp.
     fn server(endpoint: &Self::Endpoint) -> (SocketAddr, u32);
+    fn flags(endpoint: &Self::Endpoint) -> u16;
+    /// The client's address after the record has been applied.
+    fn client(endpoint: &Self::Endpoint, before: SocketAddr) -> SocketAddr;
     fn direction(nat: &Self::Nat) -> Direction;
     fn nat(direction: &Direction) -> Self::Nat;
 }
 
-pub(super) struct V4;
-pub(super) struct V6;
+pub(crate) struct V4;
+pub(crate) struct V6;
 
 macro_rules! version {
     ($version:ty, $tuple:ident, $nat:ident, $endpoint:ident, $socket:ident, $socket_of:expr) => {
@@ -73,6 +76,17 @@ macro_rules! version {
 
             fn server(endpoint: &$endpoint) -> (SocketAddr, u32) {
                 ($socket_of(endpoint.address.into(), endpoint.port), endpoint.stamp)
+            }
+
+            fn flags(endpoint: &$endpoint) -> u16 {
+                endpoint.flags
+            }
+
+            fn client(endpoint: &$endpoint, before: SocketAddr) -> SocketAddr {
+                match endpoint.client_port {
+                    0 => before,
+                    port => SocketAddr::new(before.ip(), port),
+                }
             }
 
             fn direction(nat: &$nat) -> Direction {

@@ -4,29 +4,27 @@
 //! These maps are used independently of the driver.
 
 mod flows;
-mod ip_version;
+pub(super) mod ip_version;
 mod nat;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
 use kube_vip_common::flow::{Tuple4, Tuple6};
 use kube_vip_common::frontend::Protocol;
+use kube_vip_common::growth::Group;
 use kube_vip_common::stats::{Count, Reason};
 
 use self::ip_version::{V4, V6, Version as _};
 use super::affinity::Sessions;
 use super::clock;
+use super::flow_tables::{FlowTable, FlowTables};
 use super::sys::{self, SysError};
 use crate::config::TransportAddr;
 use crate::view::Mac;
-
-const NAT: &str = "a NAT map";
-const FLOWS: &str = "a flow map";
-const STRAYS: &str = "a stray flow map";
 
 /// The data plane handles that flow replication needs.
 pub struct ReplicationMaps {
@@ -37,29 +35,10 @@ pub struct ReplicationMaps {
     pub sessions: Sessions,
 }
 
-/// Descriptors of the flow, NAT and stray maps.
+/// A handle to the flow, NAT and stray tables.
 pub struct Records {
-    pub(crate) nat4: OwnedFd,
-    pub(crate) flows4: OwnedFd,
-    pub(crate) strays4: OwnedFd,
-    pub(crate) ipv6: Arc<Ipv6Maps>,
+    pub(crate) tables: Arc<FlowTables>,
     pub(crate) stats: OwnedFd,
-}
-
-/// The IPv6 flow maps. They are placeholders until the first IPv6 VIP appears.
-pub(crate) struct Ipv6Maps {
-    pub(crate) nat: OwnedFd,
-    pub(crate) flows: OwnedFd,
-    pub(crate) strays: OwnedFd,
-}
-
-impl Ipv6Maps {
-    /// Repoints these descriptors at the maps of `others`, for all their users.
-    pub(crate) fn redirect_to(&self, others: &Self) -> Result<(), SysError> {
-        sys::replace(&self.nat, others.nat.as_fd(), NAT)?;
-        sys::replace(&self.flows, others.flows.as_fd(), FLOWS)?;
-        sys::replace(&self.strays, others.strays.as_fd(), STRAYS)
-    }
 }
 
 /// A connection, as its client sees it.
@@ -166,6 +145,16 @@ pub enum Put {
 }
 
 impl Records {
+    fn table(&self, group: Group) -> &FlowTable {
+        &self.tables.of(group)[0]
+    }
+
+    /// The table, with room for more `flows`.
+    fn reserved(&self, group: Group, flows: usize) -> &FlowTable {
+        self.tables.reserve(group, flows as u32);
+        self.table(group)
+    }
+
     /// The current time in `CLOCK` seconds.
     pub fn now() -> u32 {
         clock::seconds()
@@ -175,8 +164,8 @@ impl Records {
     /// because they cannot survive a failover.
     pub fn translation(&self, key: &Key) -> Result<Option<Translation>, SysError> {
         match key {
-            Key::V4(tuple) => nat::get::<V4>(&self.nat4, tuple),
-            Key::V6(tuple) => nat::get::<V6>(&self.ipv6.nat, tuple),
+            Key::V4(tuple) => nat::get::<V4>(self.table(Group::Nat4), tuple),
+            Key::V6(tuple) => nat::get::<V6>(self.table(Group::Nat6), tuple),
         }
     }
 
@@ -186,35 +175,36 @@ impl Records {
         mut each: impl FnMut(Vec<Translation>) -> bool,
     ) -> Result<(), SysError> {
         let mut wanted = true;
-        nat::all::<V4>(&self.nat4, &mut wanted, &mut each)?;
-        nat::all::<V6>(&self.ipv6.nat, &mut wanted, &mut each)
+        nat::all::<V4>(self.table(Group::Nat4), &mut wanted, &mut each)?;
+        nat::all::<V6>(self.table(Group::Nat6), &mut wanted, &mut each)
     }
 
     /// Writes a NAT flow. With `keeps`, an existing entry takes precedence.
     pub fn put_translation(&self, to: &Translation, keeps: bool) -> Result<Put, SysError> {
         match to.server.ip() {
-            IpAddr::V4(_) => nat::put::<V4>(&self.nat4, to, keeps),
-            IpAddr::V6(_) => nat::put::<V6>(&self.ipv6.nat, to, keeps),
+            IpAddr::V4(_) => nat::put::<V4>(self.reserved(Group::Nat4, 1), to, keeps),
+            IpAddr::V6(_) => nat::put::<V6>(self.reserved(Group::Nat6, 1), to, keeps),
         }
     }
 
     /// Updates the next hop of NAT replies to these clients. If a client's flag marks it as routed, all flows that
     /// shared its old next hop move too. Returns the number of changed flows.
     pub fn lead_back(&self, ways: &BTreeMap<IpAddr, (Link, bool)>) -> Result<usize, SysError> {
-        Ok(nat::lead_back::<V4>(&self.nat4, ways)? + nat::lead_back::<V6>(&self.ipv6.nat, ways)?)
+        Ok(nat::lead_back::<V4>(self.table(Group::Nat4), ways)?
+            + nat::lead_back::<V6>(self.table(Group::Nat6), ways)?)
     }
 
     /// Visits the open flows to local backends.
     pub fn flows(&self, mut each: impl FnMut(Recorded)) -> Result<(), SysError> {
-        flows::live::<V4>(&self.flows4, &mut each)?;
-        flows::live::<V6>(&self.ipv6.flows, &mut each)
+        flows::live::<V4>(self.table(Group::Flows4), &mut each)?;
+        flows::live::<V6>(self.table(Group::Flows6), &mut each)
     }
 
     /// Looks up a flow to a local backend, and returns it with its backend and start time.
     pub fn delivery(&self, key: &Key) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
         match key {
-            Key::V4(tuple) => flows::get::<V4>(&self.flows4, tuple),
-            Key::V6(tuple) => flows::get::<V6>(&self.ipv6.flows, tuple),
+            Key::V4(tuple) => flows::get::<V4>(self.table(Group::Flows4), tuple),
+            Key::V6(tuple) => flows::get::<V6>(self.table(Group::Flows6), tuple),
         }
     }
 
@@ -227,8 +217,8 @@ impl Records {
     ) -> Result<(), SysError> {
         match delivered {
             true => {
-                flows::all::<V4>(&self.flows4, &mut each)?;
-                flows::all::<V6>(&self.ipv6.flows, &mut each)
+                flows::all::<V4>(self.table(Group::Flows4), &mut each)?;
+                flows::all::<V6>(self.table(Group::Flows6), &mut each)
             }
             false => self.translations(|some| {
                 some.iter().for_each(|it| each(&it.flow, it.server, it.seen));
@@ -241,10 +231,15 @@ impl Records {
     /// with the same key is removed. Returns the known flows that are newer than the peer's, and so supersede them.
     pub fn put_strays(&self, reported: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
         let of = |v4| reported.iter().filter(move |it| it.flow.vip.is_ipv4() == v4);
-        let mut newer = flows::put_strays::<V4>(&self.flows4, &self.strays4, of(true), node)?;
+        let mut newer = flows::put_strays::<V4>(
+            self.table(Group::Flows4),
+            self.reserved(Group::Strays4, of(true).count()),
+            of(true),
+            node,
+        )?;
         newer.extend(flows::put_strays::<V6>(
-            &self.ipv6.flows,
-            &self.ipv6.strays,
+            self.table(Group::Flows6),
+            self.reserved(Group::Strays6, of(false).count()),
             of(false),
             node,
         )?);
@@ -259,10 +254,18 @@ impl Records {
         node: u32,
     ) -> Result<(Put, Option<Recorded>), SysError> {
         match reported.flow.vip.ip() {
-            IpAddr::V4(_) => flows::offer_stray::<V4>(&self.flows4, &self.strays4, reported, node),
-            IpAddr::V6(_) => {
-                flows::offer_stray::<V6>(&self.ipv6.flows, &self.ipv6.strays, reported, node)
-            }
+            IpAddr::V4(_) => flows::offer_stray::<V4>(
+                self.table(Group::Flows4),
+                self.reserved(Group::Strays4, 1),
+                reported,
+                node,
+            ),
+            IpAddr::V6(_) => flows::offer_stray::<V6>(
+                self.table(Group::Flows6),
+                self.reserved(Group::Strays6, 1),
+                reported,
+                node,
+            ),
         }
     }
 

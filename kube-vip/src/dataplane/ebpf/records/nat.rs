@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd as _, OwnedFd};
 
 use kube_vip_common::nat::REPLY;
 
 use super::ip_version::{Direction, Version, flow, link, words};
-use super::{Flow, Link, NAT, Put, Translation};
-use crate::dataplane::ebpf::sys::{self, SysError};
+use super::{Flow, Link, Put, Translation};
+use crate::dataplane::ebpf::flow_tables::FlowTable;
+use crate::dataplane::ebpf::sys::SysError;
 
 pub(super) fn get<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     key: &V::Tuple,
 ) -> Result<Option<Translation>, SysError> {
-    let read = |key: &V::Tuple| sys::lookup::<_, V::Nat>(map.as_fd(), NAT, key);
+    let read = |key: &V::Tuple| map.lookup::<_, V::Nat>(key);
     let Some(nat) = read(key)? else { return Ok(None) };
     let (direction, protocol) = (V::direction(&nat), V::parts(key).2);
     if direction.flags & REPLY == 0 {
@@ -27,7 +27,7 @@ pub(super) fn get<V: Version>(
 
 /// Assembles both directions of a flow from its client-to-backend entry.
 fn assemble<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     key: &V::Tuple,
     there: &Direction,
 ) -> Result<Option<Translation>, SysError> {
@@ -36,7 +36,7 @@ fn assemble<V: Version>(
         return Ok(None);
     }
     let back = V::tuple(there.destination, there.source, flow.protocol);
-    let back = sys::lookup::<_, V::Nat>(map.as_fd(), NAT, &back)?;
+    let back = map.lookup::<_, V::Nat>(&back)?;
     let back = back.map(|nat| V::direction(&nat));
     // Another connection may have reused the reply entry.
     let back = back.filter(|back| back.destination == flow.client && back.source == flow.vip);
@@ -54,12 +54,12 @@ fn assemble<V: Version>(
 }
 
 pub(super) fn all<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     wanted: &mut bool,
     each: &mut impl FnMut(Vec<Translation>) -> bool,
 ) -> Result<(), SysError> {
     let mut failed = Ok(());
-    sys::read_batches(map.as_fd(), NAT, |keys: &[V::Tuple], values: &[V::Nat]| {
+    map.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
         if !*wanted {
             return;
         }
@@ -77,7 +77,7 @@ pub(super) fn all<V: Version>(
 
 /// Updates a known flow if a peer reports a later connection state.
 fn follow<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     known: &Translation,
     to: &Translation,
 ) -> Result<Put, SysError> {
@@ -90,12 +90,12 @@ fn follow<V: Version>(
 }
 
 pub(super) fn lead_back<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     ways: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
     // Visits the reply entries that have a next hop.
     let replies = |each: &mut dyn FnMut(&V::Tuple, &Direction, Link)| {
-        sys::read_batches(map.as_fd(), NAT, |keys: &[V::Tuple], values: &[V::Nat]| {
+        map.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
             for (key, nat) in keys.iter().zip(values) {
                 let to = V::direction(nat);
                 if let Some(known) = link(&to).filter(|_| to.flags & REPLY != 0) {
@@ -120,16 +120,16 @@ pub(super) fn lead_back<V: Version>(
         }
     })?;
     for (key, link) in &moved {
-        if let Some(nat) = sys::lookup::<_, V::Nat>(map.as_fd(), NAT, key)? {
+        if let Some(nat) = map.lookup::<_, V::Nat>(key)? {
             let to = Direction { ifindex: link.interface, link: words(link), ..V::direction(&nat) };
-            sys::update(map.as_fd(), NAT, key, &V::nat(&to))?;
+            map.update(key, &V::nat(&to))?;
         }
     }
     Ok(moved.len())
 }
 
 pub(super) fn put<V: Version>(
-    map: &OwnedFd,
+    map: &FlowTable,
     to: &Translation,
     keeps: bool,
 ) -> Result<Put, SysError> {
@@ -149,14 +149,14 @@ pub(super) fn put<V: Version>(
             return follow::<V>(map, &known, to);
         }
         // Claim the NAT port with the reply entry first, or replies could reach another client.
-        let free = sys::insert(map.as_fd(), NAT, &back_key, &back)?;
-        let written = free && sys::insert(map.as_fd(), NAT, &there_key, &there)?;
+        let free = map.insert(&back_key, &back)?;
+        let written = free && map.insert(&there_key, &there)?;
         if free && !written {
-            sys::remove(map.as_fd(), NAT, &back_key)?;
+            map.remove(&back_key)?;
         }
         return Ok(if written { Put::Written } else { Put::Kept });
     }
-    sys::update(map.as_fd(), NAT, &back_key, &back)?;
-    sys::update(map.as_fd(), NAT, &there_key, &there)?;
+    map.update(&back_key, &back)?;
+    map.update(&there_key, &there)?;
     Ok(Put::Written)
 }

@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
 use std::time::Instant;
 
 use aya::Pod;
-use aya::maps::MapData;
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
+use kube_vip_common::growth::Group;
 
 use super::backend_refs::Touched;
 use super::frontends::protocol_of;
 use crate::config::TransportAddr;
+use crate::dataplane::ebpf::flow_tables::FlowTable;
 use crate::dataplane::ebpf::maps::Maps;
-use crate::dataplane::ebpf::sys::{self, SysError};
+use crate::dataplane::ebpf::sys::SysError;
 use crate::plan::DataPlane;
 
 /// When each local backend began to drain; `None` once its flows have been ended.
@@ -22,13 +22,13 @@ pub(super) struct Drains(BTreeMap<TransportAddr, Option<Instant>>);
 
 /// Lists the backends that have flows, including those that a previous agent removed.
 pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
-    let ([v4, _], [v6, _]) = (&maps.flows4, &maps.flows6);
+    let [v4, v6] = [Group::Flows4, Group::Flows6].map(|group| &maps.flow_tables.of(group)[0]);
     let mut here = BTreeSet::new();
-    sys::read_batches(v4.fd().as_fd(), MAP_NAME, |keys: &[Tuple4], values: &[Endpoint4]| {
+    v4.read_batches(|keys: &[Tuple4], values: &[Endpoint4]| {
         let pairs = keys.iter().zip(values);
         here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
     })?;
-    sys::read_batches(v6.fd().as_fd(), MAP_NAME, |keys: &[Tuple6], values: &[Endpoint6]| {
+    v6.read_batches(|keys: &[Tuple6], values: &[Endpoint6]| {
         let pairs = keys.iter().zip(values);
         here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
     })?;
@@ -60,12 +60,12 @@ impl Drains {
         if ended.is_empty() {
             return Ok(());
         }
-        for map in &maps.flows4 {
+        for map in forward_tables(maps, Group::Flows4) {
             forget(map, |tuple: &Tuple4, endpoint: &Endpoint4| {
                 ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
             })?;
         }
-        for map in &maps.flows6 {
+        for map in forward_tables(maps, Group::Flows6) {
             forget(map, |tuple: &Tuple6, endpoint: &Endpoint6| {
                 ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
             })?;
@@ -75,20 +75,23 @@ impl Drains {
     }
 }
 
-const MAP_NAME: &str = "a flow map";
+/// The tables of established and of half-open flows.
+fn forward_tables(maps: &Maps, group: Group) -> [&FlowTable; 2] {
+    [0, 2].map(|index| &maps.flow_tables.of(group)[index])
+}
 
 fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
     (address, port, protocol_of(protocol as u16))
 }
 
 fn forget<K: Pod + Default, V: Pod + Default>(
-    map: &MapData,
+    map: &FlowTable,
     ended: impl Fn(&K, &V) -> bool,
 ) -> Result<(), SysError> {
     let mut gone = Vec::new();
-    sys::read_batches(map.fd().as_fd(), MAP_NAME, |keys: &[K], values: &[V]| {
+    map.read_batches(|keys: &[K], values: &[V]| {
         let pairs = keys.iter().zip(values).filter(|(key, value)| ended(key, value));
         gone.extend(pairs.map(|(key, _)| *key));
     })?;
-    gone.iter().try_for_each(|key| sys::remove(map.fd().as_fd(), MAP_NAME, key))
+    gone.iter().try_for_each(|key| map.remove(key))
 }

@@ -1,10 +1,10 @@
-//! Writes the Maglev tables (`TABLES`, `TABLES_SIZED`), `FRONTENDS` and the frontend cache.
+//! Writes the Maglev tables (`POOL`, `TABLES`, `TABLES_SIZED`), `FRONTENDS` and the frontend cache.
 
 use std::array::from_fn;
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::panic::resume_unwind;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::thread::{self, ScopedJoinHandle, available_parallelism};
 
 use kube_vip_common::frontend::{
@@ -12,6 +12,7 @@ use kube_vip_common::frontend::{
     RESTRICTED, SILENT,
 };
 use kube_vip_common::history::Hosts;
+use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
 use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, TableSize};
 
@@ -30,14 +31,33 @@ const BATCH_SIZE: usize = 512;
 /// The smallest number of tables that justifies a thread.
 const MIN_TABLES_PER_THREAD: usize = 32;
 
-/// A filled table map that is not installed yet.
+/// A table that is not installed yet.
 struct Filled {
     /// The frontend id.
     id: u32,
     recipe: Arc<TableSpec>,
-    table: OwnedFd,
-    /// The table has a temporary pin, which must replace the old one after installation.
-    succeeds: bool,
+    storage: Storage,
+}
+
+enum Storage {
+    Pooled(Box<PooledTable>),
+    Map {
+        table: OwnedFd,
+        /// The table has a temporary pin, which must replace the old one after installation.
+        succeeds: bool,
+    },
+}
+
+impl Filled {
+    fn own_map(&self) -> Option<(u32, u32)> {
+        let Storage::Map { table, .. } = &self.storage else { return None };
+        Some((self.id, sys::number(table.as_fd())))
+    }
+
+    fn pooled(&self) -> Option<&PooledTable> {
+        let Storage::Pooled(table) = &self.storage else { return None };
+        Some(table)
+    }
 }
 
 /// A map of tables, and its name.
@@ -126,12 +146,18 @@ impl MapSync {
         for usual in [true, false] {
             let (map, name) = outer(maps, usual);
             let tables = filled.iter().filter(|it| it.recipe.size.is_usual() == usual);
-            let (ids, fds): (Vec<u32>, Vec<u32>) =
-                tables.map(|it| (it.id, it.table.as_raw_fd().cast_unsigned())).unzip();
+            let (ids, fds): (Vec<u32>, Vec<u32>) = tables.filter_map(Filled::own_map).unzip();
             sys::update_batch(map, name, &ids, &fds)?;
         }
-        let successors = filled.iter().filter(|it| it.succeeds);
+        let successors =
+            filled.iter().filter(|it| matches!(it.storage, Storage::Map { succeeds: true, .. }));
         successors.for_each(|it| self.table_pins.replace(it.id));
+        let tables: Vec<_> = filled.iter().map(|it| (it.id, it.pooled())).collect();
+        self.pool.write().unwrap_or_else(PoisonError::into_inner).set(
+            maps,
+            &self.table_pins,
+            &tables,
+        )?;
         Ok(filled.into_iter().map(|it| (it.id, it.recipe)).collect())
     }
 
@@ -142,9 +168,8 @@ impl MapSync {
         recipes: &[(u32, &Arc<TableSpec>)],
         known: &HistoryInputs,
     ) -> Result<Vec<Filled>, SyncError> {
-        let outer = [true, false].map(|usual| outer(maps, usual));
         let fill = |some: &[(u32, &Arc<TableSpec>)]| -> Result<Vec<Filled>, SyncError> {
-            let filled = some.iter().map(|(id, recipe)| self.fill(outer, *id, recipe, known));
+            let filled = some.iter().map(|(id, recipe)| self.fill(maps, *id, recipe, known));
             filled.filter_map(Result::transpose).collect()
         };
         if recipes.len() <= MIN_TABLES_PER_THREAD {
@@ -166,7 +191,7 @@ impl MapSync {
     /// Builds a frontend's new table; `None` if the current one is up to date.
     fn fill(
         &self,
-        outer: [Outer<'_>; 2],
+        maps: &Maps,
         id: u32,
         recipe: &Arc<TableSpec>,
         HistoryInputs { kept, hops, all_kept }: &HistoryInputs,
@@ -175,7 +200,7 @@ impl MapSync {
         if same && *all_kept {
             return Ok(None);
         }
-        let before = self.table_before(outer, id, recipe.size)?;
+        let before = self.table_before(maps, id, recipe.size)?;
         if same && before.as_ref().is_none_or(|before| !before.names_other_than(kept)) {
             return Ok(None);
         }
@@ -185,6 +210,10 @@ impl MapSync {
             None => PreviousTable::of(&new.slots),
         });
         let pasts = before.follow(&mut new.slots, kept, hops);
+        let filled = |storage| Ok(Some(Filled { id, recipe: Arc::clone(recipe), storage }));
+        if let Some(table) = PooledTable::new(&new.slots, &new.locals, &pasts, clock::seconds()) {
+            return filled(Storage::Pooled(Box::new(table)));
+        }
         let lines = new.lines(&pasts, clock::seconds());
         // Default-size tables have a fixed length, and their unused lines stay empty.
         let (entries, length) = match recipe.size.is_usual() {
@@ -196,7 +225,7 @@ impl MapSync {
         sys::update_batch::<u32, Line>(table.as_fd(), "a table", &keys, &lines)?;
         let is_first = !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id);
         let succeeds = self.table_pins.prepare(id, table.as_fd(), is_first);
-        Ok(Some(Filled { id, recipe: Arc::clone(recipe), table, succeeds }))
+        filled(Storage::Map { table, succeeds })
     }
 
     /// Appends the table inputs of all unchanged frontends.
@@ -211,14 +240,19 @@ impl MapSync {
     /// Reads the frontend's current table from the kernel.
     fn table_before(
         &self,
-        [usual, sized]: [Outer<'_>; 2],
+        maps: &Maps,
         id: u32,
         size: TableSize,
     ) -> Result<Option<PreviousTable>, SyncError> {
         if !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id) {
             return Ok(None);
         }
-        let (map, name) = if size.is_usual() { usual } else { sized };
+        if let Some(table) =
+            self.pool.read().unwrap_or_else(PoisonError::into_inner).get(maps, id)?
+        {
+            return Ok(Some(PreviousTable::pooled(&table, size.slots())));
+        }
+        let (map, name) = outer(maps, size.is_usual());
         let Some(number) = sys::inner_id(map, name, id)? else {
             return Ok(None);
         };

@@ -20,7 +20,7 @@ mod source_ranges;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use aya::maps::MapError;
 use kube_vip_base::{CowMap, Symbol};
@@ -50,6 +50,7 @@ use super::maps::Maps;
 use super::snapshot::FrontendSnapshot;
 use super::sys::{MapTemplate, SysError, network_namespace};
 use super::table_pins::TablePins;
+use super::table_pool::TablePool;
 use super::tables::TableSpec;
 use crate::config::{Limits, LocalClients, TransportAddr};
 use crate::host::memory::pack;
@@ -126,6 +127,8 @@ pub struct MapSync {
     drains: Drains,
     affinities: Affinities,
     table_pins: TablePins,
+    /// Tables are built and installed on several threads.
+    pool: RwLock<TablePool>,
     pattern: MapTemplate,
     /// As in [`Settings::namespace`].
     namespace: u64,
@@ -200,6 +203,7 @@ impl MapSync {
             drains: Drains::default(),
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
+            pool: RwLock::new(TablePool::new(maps)?),
             pattern: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
             namespace: network_namespace().unwrap_or(0),
             progress: Box::new(|| {}),
@@ -228,6 +232,10 @@ impl MapSync {
                 self.leftover_tables.insert(frontend.id);
                 self.ports.insert(port, frontend);
             }
+        }
+        let pool = self.pool.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = pool.recover(maps, &self.table_pins) {
+            warn!(%error, "failed to read the table pool; its free cells stay unused");
         }
         self.sources = source_ranges::recover(maps);
         let known = |(address, vip): (Address, Vip)| (address.to_ip(), vip);

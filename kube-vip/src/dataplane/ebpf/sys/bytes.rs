@@ -103,6 +103,15 @@ impl RawMap {
         }
     }
 
+    pub(crate) fn count(&self) -> Result<u32, SysError> {
+        let mut count = 0;
+        self.read(|keys, _| {
+            count += keys.len() as u32 / self.info.key_size;
+            Ok(())
+        })?;
+        Ok(count)
+    }
+
     /// Reads one entry at a time, because LPM tries lack batch operations before Linux 5.13.
     fn read_singly(
         &self,

@@ -28,6 +28,7 @@ pub(super) struct Update {
 
 /// `union bpf_attr` for `BPF_MAP_*_BATCH`.
 #[repr(C)]
+#[derive(Default)]
 pub(super) struct Batch {
     pub(super) in_batch: u64,
     pub(super) out_batch: u64,
@@ -188,5 +189,23 @@ pub(crate) fn remove<K: Pod>(
             Err(SysError { call: "BPF_MAP_DELETE_ELEM", what, source })
         }
         _ => Ok(()),
+    }
+}
+
+/// Removes entries in one call, or else one by one.
+pub(crate) fn remove_batch<K: Pod>(
+    map: BorrowedFd<'_>,
+    what: &'static str,
+    keys: &[K],
+) -> Result<(), SysError> {
+    let mut attr = Batch {
+        keys: keys.as_ptr() as u64,
+        count: keys.len() as u32,
+        map_fd: number(map),
+        ..Batch::default()
+    };
+    match bpf(command::MAP_DELETE_BATCH, &mut attr) {
+        Ok(_) => Ok(()),
+        Err(_) => keys.iter().try_for_each(|key| remove(map, what, key)),
     }
 }

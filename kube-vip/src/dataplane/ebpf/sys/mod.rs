@@ -17,7 +17,9 @@ use aya::Pod;
 pub use crate::host::poll::poll;
 
 pub(crate) use self::bytes::RawMap;
-pub(crate) use self::elements::{insert, lookup, read_batches, remove, update, update_batch};
+pub(crate) use self::elements::{
+    insert, lookup, read_batches, remove, remove_batch, update, update_batch,
+};
 pub(crate) use self::loader::loader;
 
 /// `enum bpf_cmd` (include/uapi/linux/bpf.h). The values must be `c_long`: on 32-bit targets a wider type would shift
@@ -38,6 +40,7 @@ mod command {
     pub(crate) const BTF_GET_FD_BY_ID: c_long = 19;
     pub(crate) const MAP_LOOKUP_BATCH: c_long = 24;
     pub(crate) const MAP_UPDATE_BATCH: c_long = 26;
+    pub(crate) const MAP_DELETE_BATCH: c_long = 27;
     pub(crate) const LINK_UPDATE: c_long = 29;
 }
 
@@ -216,17 +219,17 @@ impl MapTemplate {
         Ok(Self { btf, info })
     }
 
-    /// Creates an inner array with `entries` elements.
+    /// Creates an inner map with `entries` elements.
     ///
     /// Minimum kernel: 5.10 for [`Length::Any`].
     ///
     /// # Errors
     ///
-    /// `E2BIG` or `ENOMEM` if the array is too large.
+    /// `E2BIG` or `ENOMEM` if the map is too large.
     pub(crate) fn create(&self, entries: u32, length: Length) -> Result<OwnedFd, SysError> {
         let mut attr = MapCreate {
-            map_type: ARRAY,
-            key_size: size_of::<u32>() as u32,
+            map_type: self.info.kind,
+            key_size: self.info.key_size,
             value_size: self.info.value_size,
             max_entries: entries,
             map_flags: if length == Length::Any { INNER_MAP } else { 0 },
@@ -291,20 +294,6 @@ pub(crate) fn pin(path: &Path, object: BorrowedFd<'_>) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = GetPinned { path: path.as_ptr() as u64, fd: number(object), flags: 0 };
     bpf(command::OBJ_PIN, &mut attr).map(drop)
-}
-
-/// Atomically repoints `old` at the map of `new`, even while other threads use it.
-pub(crate) fn replace(
-    old: &OwnedFd,
-    new: BorrowedFd<'_>,
-    what: &'static str,
-) -> Result<(), SysError> {
-    // SAFETY: both descriptors are open and remain so, and no process memory is affected.
-    let result = unsafe { libc::dup3(new.as_raw_fd(), old.as_raw_fd(), libc::O_CLOEXEC) };
-    if result < 0 {
-        return Err(SysError { call: "dup3", what, source: io::Error::last_os_error() });
-    }
-    Ok(())
 }
 
 /// Atomically replaces the program of a pinned link.

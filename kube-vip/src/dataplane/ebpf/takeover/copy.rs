@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 
+use kube_vip_common::frontend::Frontend;
 use kube_vip_common::table::DEFAULT_TABLE_SLOTS;
 
 use super::TakeoverError;
@@ -12,6 +13,10 @@ use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::pins::{Leftover, Pins};
 use crate::dataplane::ebpf::sys::{self, RawMap, SysError};
 use crate::dataplane::ebpf::table_pins::TablePins;
+use crate::dataplane::ebpf::table_pool;
+
+/// A batch takes as long as a single update, but needs a descriptor per table.
+const TABLES_PER_BATCH: usize = 512;
 
 /// An incremental copy from an old map to a new one.
 pub(super) struct Transfer {
@@ -125,26 +130,43 @@ pub(super) fn reuse_tables(
     (new, new_layout): (&Pins, &Layout),
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
-    let form = |layout: &Layout| layout.0.get("TABLE").cloned();
-    if form(old_layout) != form(new_layout) {
+    let is_same = |name| old_layout.0.get(name) == new_layout.0.get(name);
+    let (from, to) = (old.tables(), TablePins::beside(new));
+    let chunks = from.chunks();
+    if !is_same("TABLE") || !chunks.is_empty() && !is_same("POOL_CHUNK") {
         return Err(TakeoverError::Tables);
     }
-    let outer = |name| RawMap::pinned(&old.map(name), name);
-    let (usual, sized) = (outer("TABLES")?, outer("TABLES_SIZED")?);
-    let (from, to) = (old.tables(), TablePins::beside(new));
-    for (_, frontend) in maps.frontends.iter().filter_map(Result::ok) {
-        let (id, is_usual) = (frontend.id, frontend.slots == DEFAULT_TABLE_SLOTS);
-        let (old, map, name) = match is_usual {
-            true => (&usual, &maps.tables, "TABLES"),
-            false => (&sized, &maps.tables_sized, "TABLES_SIZED"),
-        };
-        let Some(number) = sys::inner_id(old.map().as_fd(), name, id)? else { continue };
-        let opened = from.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
-        let table = opened.map_err(|_| TakeoverError::Table(id))?;
-        let fd = table.as_raw_fd().cast_unsigned();
-        to.prepare(id, table.as_fd(), true);
-        sys::update(map.fd().as_fd(), name, &id, &fd)?;
-        to.replace(id);
+    (0..).zip(&chunks).for_each(|(index, chunk)| to.pin_chunk(index, chunk.as_fd()));
+    table_pool::install(maps, 0, &chunks)?;
+
+    let frontends: Vec<_> = maps.frontends.iter().filter_map(|entry| Some(entry.ok()?.1)).collect();
+    if let Ok(cells) = sys::pinned(&old.map("POOL_CELLS")) {
+        for Frontend { id, .. } in &frontends {
+            let cell: u32 = sys::lookup(cells.as_fd(), "POOL_CELLS", id)?.unwrap_or(0);
+            sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", id, &cell)?;
+        }
+    }
+    for (map, name, is_usual) in
+        [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)]
+    {
+        let outer = RawMap::pinned(&old.map(name), name)?;
+        for batch in frontends.chunks(TABLES_PER_BATCH) {
+            let mut tables = Vec::new();
+            for &Frontend { id, .. } in
+                batch.iter().filter(|it| (it.slots == DEFAULT_TABLE_SLOTS) == is_usual)
+            {
+                let Some(number) = sys::inner_id(outer.map().as_fd(), name, id)? else { continue };
+                let opened = from.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
+                let table = opened.map_err(|_| TakeoverError::Table(id))?;
+                if to.prepare(id, table.as_fd(), true) {
+                    to.replace(id);
+                }
+                tables.push((id, table));
+            }
+            let (ids, fds): (Vec<_>, Vec<_>) =
+                tables.iter().map(|(id, table)| (*id, sys::number(table.as_fd()))).unzip();
+            sys::update_batch(map.fd().as_fd(), name, &ids, &fds)?;
+        }
     }
     Ok(())
 }

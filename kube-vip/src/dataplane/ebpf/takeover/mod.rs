@@ -28,6 +28,7 @@ use tracing::{info, warn};
 use self::copy::{Transfer, reuse_tables};
 use self::second_egress::{SecondEgress, filters};
 use super::attach::chain;
+use super::flow_tables::{FlowTables, sizes};
 use super::kernel::publish_xdp_program;
 use super::layout::{ConversionError, Layout};
 use super::object::{Direction, Hook, LoadError, Object, layout_of};
@@ -55,12 +56,6 @@ const CONFIG_MAPS: [&str; 17] = [
     "AFFINITIES",
     "SOURCE_RANGES",
     "FILTER",
-];
-
-/// The maps that programs write, which are copied repeatedly. The frontend cache and the counters are not copied.
-const STATE_MAPS: [&str; 13] = [
-    "HALF4", "HALF6", "FLOWS4", "FLOWS6", "REVERSE4", "REVERSE6", "NAT4", "NAT6", "STRAYS4",
-    "STRAYS6", "CLIENTS", "FRAGS", "RATES",
 ];
 
 /// The map with the text of a [`Layout`].
@@ -144,19 +139,24 @@ pub(crate) fn take_over(
     let layout = pinned_layout(&next);
     pin_layout(&next, &layout)?;
 
-    let mut moving = Vec::new();
     for old in left.iter().zip(&known) {
         for name in CONFIG_MAPS {
             Transfer::new(old, (&next, &layout), name)?.iter_mut().try_for_each(Transfer::round)?;
         }
-        for name in STATE_MAPS {
-            moving.extend(Transfer::new(old, (&next, &layout), name)?);
-        }
         reuse_tables(old, (&next, &layout), &object.maps)?;
+    }
+    let sockets = load_sockets(&mut object, left);
+    reserve(&object.maps.flow_tables, left)?;
+    // Programs write the flow tables, so those are copied repeatedly. The frontend cache and counters are not copied.
+    let mut moving = Vec::new();
+    for old in left.iter().zip(&known) {
+        // Half-open connections first, or one that is promoted during a round could be missed in both tables.
+        for (_, spec) in sizes::all().rev() {
+            moving.extend(Transfer::new(old, (&next, &layout), spec.name)?);
+        }
     }
     round(&mut moving)?;
     set_takeover_flag(&mut object, true)?;
-    let sockets = load_sockets(&mut object, left);
     round(&mut moving)?;
     // Attach as late as possible: the old balancer depends on the old egress program recording replies.
     let ahead =
@@ -198,6 +198,17 @@ pub(crate) fn take_over(
         "took over the flow tables"
     );
     Ok(object)
+}
+
+/// Grows the new tables to hold the entries of the old ones.
+fn reserve(tables: &FlowTables, left: &[Leftover]) -> Result<(), SysError> {
+    for (group, spec) in sizes::all() {
+        let old =
+            left.iter().filter_map(|left| RawMap::pinned(&left.map(spec.name), spec.name).ok());
+        let entries: u32 = old.map(|map| map.count()).sum::<Result<_, _>>()?;
+        tables.reserve(group, entries / spec.entries_per_flow);
+    }
+    Ok(())
 }
 
 /// Copies what has changed since the last round.

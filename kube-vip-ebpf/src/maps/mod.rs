@@ -2,41 +2,43 @@
 //!
 //! The sizes here are minimums; the agent sets the real ones at load time.
 
+mod flow_tables;
+
 use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::btf_maps::{
-    Array, ArrayOfMaps, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf, lpm_trie,
+    Array, ArrayOfMaps, HashMap, LpmTrie, PerCpuArray, ProgramArray, RingBuf, lpm_trie,
 };
 use aya_ebpf::helpers::generated::bpf_ringbuf_query;
 use aya_ebpf::macros::btf_map;
 use kube_vip_common::address::Address;
 use kube_vip_common::affinity::{self, Affinity};
 use kube_vip_common::backend::Backend;
-use kube_vip_common::capture::{CaptureControl, CapturedPacket};
-use kube_vip_common::client::{ClientEnd, ClientKey};
+use kube_vip_common::capture::CapturedPacket;
 use kube_vip_common::clock::Clock;
 use kube_vip_common::device::{Device, Mirror};
 use kube_vip_common::egress::{self, Tunnels};
 use kube_vip_common::event::{Event, EventTime, KINDS};
 use kube_vip_common::filter::{FILTERS, Filter, WORDS};
-use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
-use kube_vip_common::fragment::{FRAGMENTS, Fate, FragmentKey};
+use kube_vip_common::flow::{Tuple4, Tuple6};
+use kube_vip_common::fragment::{Fate, FragmentKey};
 use kube_vip_common::frontend::{CACHE_BUCKETS, Frontend, FrontendKey, Listed, place};
+use kube_vip_common::growth::{Budget, Group};
 use kube_vip_common::lease::{self, Lease};
-use kube_vip_common::nat::{Nat4, Nat6};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
+use kube_vip_common::pool::{CHUNK_CELLS, MAX_CHUNKS, PooledTable};
 use kube_vip_common::rate::{Allowance, Client};
 use kube_vip_common::settings::{
     HAS_AFFINITIES, MIGRATING_FLOWS, PARTITIONED, SKIP_UDP_SOCKETS, Settings,
 };
 use kube_vip_common::source::{RANGES, Source};
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
-use kube_vip_common::stray::Stray;
-use kube_vip_common::table::{DEFAULT_TABLE_LINES, DEFAULT_TABLE_SLOTS, Line, Slot};
+use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, Slot};
 use kube_vip_common::vip::Vip;
 
-use crate::family::Record;
+pub use self::flow_tables::*;
 use crate::frame::{Key, numbers, octets};
 use crate::helpers::{boot_time, look_up};
+use crate::{budget, plain};
 
 /// `BPF_F_INNER_MAP` (Linux 5.10): tables of different lengths fit into one outer map.
 const INNER_MAP: usize = 0x1000;
@@ -44,16 +46,13 @@ const INNER_MAP: usize = 0x1000;
 /// `BPF_F_NO_PREALLOC` (Linux 4.6): allocate elements on demand.
 const NO_PREALLOC: usize = 1;
 
-/// `BPF_NOEXIST`: insert only if the key is absent.
-pub const NO_EXIST: u64 = 1;
-
 /// One bit per hashed address or port; see [`kube_vip_common::filter`].
 #[btf_map]
 pub static FILTER: Array<Filter, FILTERS> = Array::new();
 
 /// VIPs and other addresses that the programs handle.
 #[btf_map]
-pub static VIPS: HashMap<Address, Vip, 1024> = HashMap::new();
+pub static VIPS: HashMap<Address, Vip, 1024, NO_PREALLOC> = HashMap::new();
 
 /// Deadlines of this host's VIP ownership.
 #[btf_map]
@@ -84,6 +83,19 @@ pub static TABLES: ArrayOfMaps<Array<Line, { DEFAULT_TABLE_LINES as usize }>, 16
 /// Frontend id → Maglev table of any other size.
 #[btf_map]
 pub static TABLES_SIZED: ArrayOfMaps<Array<Line, 1, INNER_MAP>, 16> = ArrayOfMaps::new();
+
+/// Frontend id → the number of its table in `POOL` plus one, or 0 if the table has a map of its own.
+#[btf_map]
+pub static POOL_CELLS: Array<u32, 16> = Array::new();
+
+/// Small Maglev tables, in maps that the agent adds as it needs them.
+#[btf_map]
+pub static POOL: ArrayOfMaps<Array<PooledTable, { CHUNK_CELLS as usize }>, MAX_CHUNKS> =
+    ArrayOfMaps::new();
+
+/// Inner map template for `POOL`; always empty.
+#[btf_map]
+pub static POOL_CHUNK: Array<PooledTable, 1> = Array::new();
 
 /// Backend id → address and port.
 #[btf_map]
@@ -130,41 +142,13 @@ pub static NEXT: ProgramArray<16384> = ProgramArray::new();
 /// Size of each NAT ring buffer: about 5,000 IPv6 tuples with their 8-byte record headers.
 const CHANGES: usize = 1 << 18;
 
-/// Placeholder capacity of the flow tables, overridden at load time.
-pub const MIN_FLOWS: usize = 1024;
-
-/// Connections delivered here, by the tuple client → VIP.
+/// The room in each [`Group`] of flow tables.
 #[btf_map]
-pub static FLOWS4: LruHashMap<Tuple4, Endpoint4, MIN_FLOWS> = LruHashMap::new();
+pub static BUDGETS: Array<Budget, { Group::ALL.len() }> = Array::new();
 
-/// As `FLOWS4`, for IPv6.
+/// The groups whose budget has fallen to its threshold.
 #[btf_map]
-pub static FLOWS6: LruHashMap<Tuple6, Endpoint6, MIN_FLOWS> = LruHashMap::new();
-
-/// Replies of local backends, by the tuple backend → client.
-#[btf_map]
-pub static REVERSE4: LruHashMap<Tuple4, Endpoint4, MIN_FLOWS> = LruHashMap::new();
-
-/// As `REVERSE4`, for IPv6.
-#[btf_map]
-pub static REVERSE6: LruHashMap<Tuple6, Endpoint6, MIN_FLOWS> = LruHashMap::new();
-
-/// Both directions of half-open connections. They are kept separate so that a SYN flood cannot evict established
-/// flows.
-#[btf_map]
-pub static HALF4: LruHashMap<Tuple4, Endpoint4, MIN_FLOWS> = LruHashMap::new();
-
-/// As `HALF4`, for IPv6.
-#[btf_map]
-pub static HALF6: LruHashMap<Tuple6, Endpoint6, MIN_FLOWS> = LruHashMap::new();
-
-/// Connections that are on another host although their slot maps to this one.
-#[btf_map]
-pub static STRAYS4: LruHashMap<Tuple4, Stray, MIN_FLOWS> = LruHashMap::new();
-
-/// As `STRAYS4`, for IPv6.
-#[btf_map]
-pub static STRAYS6: LruHashMap<Tuple6, Stray, MIN_FLOWS> = LruHashMap::new();
+pub static LOW_BUDGETS: RingBuf<u32, 4096> = RingBuf::new();
 
 /// Allowed client CIDRs of restricted frontends. The values are unused.
 #[btf_map]
@@ -175,25 +159,9 @@ pub static SOURCE_RANGES: LpmTrie<Source, u32, RANGES> = LpmTrie::new();
 pub static AFFINITIES: HashMap<Client, Affinity, { affinity::CLIENTS }, NO_PREALLOC> =
     HashMap::new();
 
-/// Per-client token buckets of rate-limited frontends.
-#[btf_map]
-pub static RATES: LruHashMap<Client, Allowance, 16384> = LruHashMap::new();
-
-/// Fragment key → verdict and rewritten headers of the first fragment.
-#[btf_map]
-pub static FRAGS: LruHashMap<FragmentKey, Fate, FRAGMENTS> = LruHashMap::new();
-
 /// Per-CPU scratch space: the current first fragment's key before rewriting.
 #[btf_map]
 pub static FRAG_KEY: PerCpuArray<FragmentKey, 1> = PerCpuArray::new();
-
-/// Both directions of this host's NAT flows.
-#[btf_map]
-pub static NAT4: LruHashMap<Tuple4, Nat4, 1024> = LruHashMap::new();
-
-/// As `NAT4`, for IPv6.
-#[btf_map]
-pub static NAT6: LruHashMap<Tuple6, Nat6, 1024> = LruHashMap::new();
 
 /// Keys of new or changed NAT flows, in either direction, for the agent to replicate.
 #[btf_map]
@@ -207,10 +175,6 @@ pub static NAT_CHANGES6: RingBuf<Tuple6, CHANGES> = RingBuf::new();
 #[btf_map]
 pub static NAT_PORTS: Array<u32, 1> = Array::new();
 
-/// Redirects of local sockets, in both directions.
-#[btf_map]
-pub static CLIENTS: LruHashMap<ClientKey, ClientEnd, 1024> = LruHashMap::new();
-
 /// Counters by [`Reason`].
 #[btf_map]
 pub static STATS: PerCpuArray<Count, { Reason::ALL.len() }> = PerCpuArray::new();
@@ -222,10 +186,6 @@ pub static FRONTEND_STATS: PerCpuArray<Traffic, 16> = PerCpuArray::new();
 /// Sent and reply traffic by backend id.
 #[btf_map]
 pub static BACKEND_STATS: PerCpuArray<BackendTraffic, 16> = PerCpuArray::new();
-
-/// The switch of `kube-vip capture`.
-#[btf_map]
-pub static CAPTURE: Array<CaptureControl, 1> = Array::new();
 
 /// The record of the packet that is being captured; too large for the stack.
 #[btf_map]
@@ -268,7 +228,7 @@ pub fn vip(address: &Address) -> Option<&'static Vip> {
 /// verification.
 #[inline(always)]
 pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
-    if let Some(entry) = listed(key) {
+    if let Some(entry) = cached_frontend(key) {
         return Some(entry.whole());
     }
     let entry = hashed(key)?.whole();
@@ -280,13 +240,16 @@ pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
 /// Whether a port is balanced.
 #[inline(always)]
 pub fn is_frontend(key: [u64; 3]) -> bool {
-    listed(key).is_some() || hashed(key).is_some()
+    cached_frontend(key).is_some() || hashed(key).is_some()
 }
 
+/// Looks only in the cache.
 #[inline(always)]
-fn listed(key: [u64; 3]) -> Option<&'static Frontend> {
-    let listed = FRONTEND_LIST.get(FRONTEND_IDS.get(place(key))?.checked_sub(1)?)?;
-    is_same(listed.key.to_words(), key).then_some(&listed.frontend)
+pub fn cached_frontend(key: [u64; 3]) -> Option<&'static Frontend> {
+    // An empty bucket gives an index beyond the list.
+    let id = plain::expected!(FRONTEND_IDS.get(place(key))).wrapping_sub(1);
+    let listed = plain::expected!(FRONTEND_LIST.get(id));
+    if is_same(listed.key.to_words(), key) { Some(&listed.frontend) } else { plain::decline() }
 }
 
 #[inline(always)]
@@ -303,23 +266,6 @@ pub fn unread_events() -> u64 {
     let map = core::ptr::from_ref(&EVENTS).cast_mut().cast();
     // SAFETY: the map is a ring buffer.
     unsafe { bpf_ringbuf_query(map, BPF_RB_AVAIL_DATA.into()) }
-}
-
-#[inline(always)]
-pub fn table_line(frontend: Frontend, index: u32) -> Option<&'static Line> {
-    if frontend.slots == DEFAULT_TABLE_SLOTS {
-        return TABLES.get(frontend.id)?.get(index);
-    }
-    // SAFETY: an element of a map, which stays while the program runs.
-    unsafe { sized_line(frontend.id, index).as_ref() }
-}
-
-/// A line of a table in `TABLES_SIZED`, or null. Not inlined: LLVM would merge this lookup with the one in `TABLES`,
-/// which the verifier could then not inline.
-#[inline(never)]
-fn sized_line(id: u32, index: u32) -> *const Line {
-    let line = TABLES_SIZED.get(id).and_then(|table| table.get(index));
-    line.map_or(core::ptr::null(), core::ptr::from_ref)
 }
 
 /// The index into `NODES` of the agent with that Ethernet address.
@@ -361,8 +307,11 @@ pub fn vip_mac(vip: &Address, ifindex: u32) -> Option<[u8; 6]> {
 /// The node for a block in `EGRESS_TUNNELS`.
 #[inline(always)]
 pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u8> {
-    // SAFETY: one byte, copied.
-    let node = unsafe { EGRESS_TUNNELS.get(vip)?.nodes[usize::from(block)] };
+    let (map, key) = (&raw const EGRESS_TUNNELS, core::ptr::from_ref(vip));
+    // SAFETY: the key and value types match the map; one byte is copied.
+    let node = unsafe {
+        look_up(map.cast(), key.cast()).cast::<Tunnels>().as_ref()?.nodes[usize::from(block)]
+    };
     (node != 0).then_some(node)
 }
 
@@ -469,25 +418,6 @@ pub fn next_try() -> u32 {
     }
 }
 
-/// Copies a value out of an LRU map.
-#[inline(always)]
-pub fn endpoint<K, V: Copy, const N: usize>(map: &LruHashMap<K, V, N>, key: &K) -> Option<V> {
-    read(map, key, |value| *value)
-}
-
-/// Borrows a value from an LRU map, which saves the stack space of a copy.
-#[inline(always)]
-pub fn in_place<K, V, const N: usize>(map: &LruHashMap<K, V, N>, key: &K) -> Option<&'static V> {
-    // SAFETY: as in `read`, and the element stays allocated while the program runs.
-    unsafe { map.get(key).map(|value| &*core::ptr::from_ref(value)) }
-}
-
-/// Copies a flow record with [`Record::copy`].
-#[inline(always)]
-pub fn record<K, V: Record, const N: usize>(map: &LruHashMap<K, V, N>, key: &K) -> Option<V> {
-    read(map, key, Record::copy)
-}
-
 /// Saves a first fragment's key for the rest of this program run.
 #[inline(always)]
 pub fn keep_fragment(key: [u64; 5]) {
@@ -507,35 +437,7 @@ pub fn kept_fragment() -> Option<&'static FragmentKey> {
 /// Looks up the result recorded for a first fragment.
 #[inline(always)]
 pub fn fate(key: &FragmentKey) -> Option<Fate> {
-    let (map, key) = (&raw const FRAGS, core::ptr::from_ref(key));
-    // SAFETY: the key and value types match the map; the value is copied immediately, as in `read`.
-    unsafe { look_up(map.cast(), key.cast()).cast::<Fate>().as_ref().copied() }
-}
-
-/// Reads a value in place, since copying a large one would use too much stack.
-#[inline(always)]
-pub fn read<K, V, T, const N: usize>(
-    map: &LruHashMap<K, V, N>,
-    key: &K,
-    read: impl FnOnce(&V) -> T,
-) -> Option<T> {
-    // SAFETY: read at once. An element that is evicted meanwhile may be reused for another connection
-    // within the reading; the kernel offers nothing better for LRU maps (Linux
-    // Documentation/bpf/map_hash.rst, "Concurrency"), and the next packet reads it right.
-    unsafe { map.get(key).map(read) }
-}
-
-/// Modifies a value in place and returns the closure's result; `None` if the key is missing.
-#[inline(always)]
-pub fn change<K, V, T, const N: usize>(
-    map: &LruHashMap<K, V, N>,
-    key: &K,
-    change: impl FnOnce(&mut V) -> T,
-) -> Option<T> {
-    let value = map.get_ptr_mut(key)?;
-    // SAFETY: the element stays allocated while the program runs; readers on other CPUs copy single
-    // words.
-    Some(change(unsafe { &mut *value }))
+    endpoint(&FRAGS_REF, key)
 }
 
 /// Whether a frontend's source ranges cover the whole prefix given by an address and its
@@ -554,21 +456,19 @@ pub fn may_use(frontend: u32, [high, low]: [u64; 2], bits: u32) -> bool {
 #[inline(always)]
 pub fn admits(client: &Client, interval: u32) -> bool {
     let now = boot_time();
-    let known = RATES.get_ptr_mut(client);
-    let before = match known {
-        // SAFETY: as in `change`. Two CPUs may take the same token, which is acceptable for a rate limit.
-        Some(allowance) => unsafe { *allowance },
-        None => Allowance::default(),
+    // Two CPUs may take the same token, which is acceptable for a rate limit.
+    let take = |allowance: &mut Allowance| {
+        allowance.take(now, interval).map(|after| *allowance = after).is_some()
     };
-    let Some(after) = before.take(now, interval) else {
+    if let Some(is_taken) = change(&RATES_REF, client, take) {
+        return is_taken;
+    }
+    let Some(first) = Allowance::default().take(now, interval) else {
         return false;
     };
-    match known {
-        // SAFETY: as above.
-        Some(allowance) => unsafe { *allowance = after },
-        // Fail open if the insert fails.
-        None => drop(RATES.insert(client, after, 0)),
-    }
+    budget::spend(Group::Rates);
+    // Fail open if the insert fails.
+    let _ = RATES_REF.insert(client, first, 0);
     true
 }
 
@@ -581,7 +481,6 @@ fn is_same([a, b, c]: [u64; 3], [d, e, f]: [u64; 3]) -> bool {
 /// Safe accessors for the [`Line`] union. Every bit pattern is valid for each field; the line's index determines
 /// which is meaningful.
 pub mod line {
-    use kube_vip_common::history::Past;
     use kube_vip_common::table::{Header, Line, SLOTS_PER_LINE, Slot};
 
     /// The header in line 0.
@@ -596,12 +495,5 @@ pub mod line {
     pub fn slot(line: &Line, slot: u32) -> Slot {
         // SAFETY: as above.
         unsafe { line.slots[(slot % SLOTS_PER_LINE) as usize] }
-    }
-
-    /// Reads a slot's history, by table-wide index, from the line that contains it.
-    #[inline(always)]
-    pub fn past(line: &Line, slot: u32) -> Past {
-        // SAFETY: as above.
-        unsafe { line.pasts[(slot % SLOTS_PER_LINE) as usize] }
     }
 }

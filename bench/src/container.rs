@@ -1,0 +1,65 @@
+//! A memory cgroup, read as the kubelet reads a container's.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::{fs, process};
+
+use anyhow::{Context as _, Result};
+use lab::Launch;
+
+const ROOT: &str = "/sys/fs/cgroup";
+
+/// Removed on drop, so it must outlive its process.
+pub(crate) struct Container {
+    directory: PathBuf,
+    is_v1: bool,
+}
+
+impl Container {
+    pub(crate) fn new() -> Result<Self> {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let own = fs::read_to_string("/proc/self/cgroup")?;
+        let v1 =
+            own.lines().find_map(|line| Some(format!("memory{}", line.split_once(":memory:")?.1)));
+        let name =
+            format!("kube-vip-bench-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let directory = Path::new(ROOT).join(v1.as_deref().unwrap_or_default()).join(name);
+        fs::create_dir(&directory)
+            .with_context(|| format!("failed to create {}", directory.display()))?;
+        Ok(Self { directory, is_v1: v1.is_some() })
+    }
+
+    pub(crate) fn enter(&self, launch: Launch) -> Launch {
+        // Lab hosts mount their own /sys.
+        let procs =
+            format!("/proc/{}/root{}/cgroup.procs", process::id(), self.directory.display());
+        launch.through(&["sh", "-c", r#"echo 0 > "$0" && exec "$@""#, &procs])
+    }
+
+    /// Usage without inactive file pages, in MiB.
+    pub(crate) fn working_set(&self) -> Result<f64> {
+        let usage = self
+            .mebibytes(if self.is_v1 { "memory.usage_in_bytes" } else { "memory.current" }, "")?;
+        Ok(usage - self.mebibytes("memory.stat", "inactive_file ")?)
+    }
+
+    pub(crate) fn peak(&self) -> Result<f64> {
+        self.mebibytes(if self.is_v1 { "memory.max_usage_in_bytes" } else { "memory.peak" }, "")
+    }
+
+    fn mebibytes(&self, file: &str, key: &str) -> Result<f64> {
+        let text = fs::read_to_string(self.directory.join(file))
+            .with_context(|| format!("failed to read {file}"))?;
+        let bytes = text
+            .lines()
+            .find_map(|line| line.strip_prefix(key))
+            .with_context(|| format!("{file} has no {key}"))?;
+        Ok(bytes.parse::<f64>()? / f64::from(1 << 20))
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.directory);
+    }
+}

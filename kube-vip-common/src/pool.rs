@@ -1,0 +1,110 @@
+//! `POOL` and `POOL_CELLS`: small Maglev tables, packed into shared maps.
+//!
+//! A map of its own costs a [table](crate::table) of 953 slots 8 KiB and a pin. Most have few distinct slots, so a
+//! pooled table stores those once, and one byte for each slot.
+
+use crate::assert_size;
+use crate::history::Past;
+use crate::table::Slot;
+
+/// Tables in each inner map of `POOL`.
+pub const CHUNK_CELLS: u32 = 128;
+/// Capacity of `POOL`: a cell for each of 2^20 frontends, and spare ones for replacing tables.
+pub const MAX_CHUNKS: usize = 8200;
+
+const MAX_SLOTS: usize = 960;
+const MAX_ENTRIES: usize = 64;
+const MAX_LOCALS: usize = 14;
+
+/// A slot with its history.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Entry {
+    pub slot: Slot,
+    pub past: Past,
+}
+
+/// An element of an inner map of `POOL`. It does not change while `POOL_CELLS` refers to it.
+#[repr(C, align(8))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PooledTable {
+    /// As [`Header::changed`](crate::table::Header::changed).
+    pub changed: u32,
+    /// The number of `locals` in use.
+    pub local_count: u32,
+    /// The backends on this host.
+    pub locals: [Slot; MAX_LOCALS],
+    entries: [Entry; MAX_ENTRIES],
+    /// Each slot's index into `entries`.
+    indices: [u8; MAX_SLOTS],
+}
+
+assert_size!(Entry: 8, PooledTable: 1536);
+
+impl Default for PooledTable {
+    fn default() -> Self {
+        Self {
+            changed: 0,
+            local_count: 0,
+            locals: [Slot::NONE; MAX_LOCALS],
+            entries: [Entry { slot: Slot::NONE, past: Past::NONE }; MAX_ENTRIES],
+            indices: [0; MAX_SLOTS],
+        }
+    }
+}
+
+impl PooledTable {
+    /// `None` if the table does not fit. `pasts` may be empty if no slot has a history.
+    pub fn new(slots: &[Slot], locals: &[Slot], pasts: &[Past], changed: u32) -> Option<Self> {
+        let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
+        table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
+        let mut used = 0;
+        for (number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
+            let entry = Entry {
+                slot: slots[number],
+                past: pasts.get(number).copied().unwrap_or(Past::NONE),
+            };
+            let position = table.entries[..used].iter().position(|it| *it == entry).unwrap_or(used);
+            *table.entries.get_mut(position)? = entry;
+            used = used.max(position + 1);
+            *index = position as u8;
+        }
+        Some(table)
+    }
+
+    #[inline(always)]
+    pub fn entry(&self, slot: usize) -> Option<&Entry> {
+        self.entries.get(usize::from(*self.indices.get(slot)?) % MAX_ENTRIES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::vec::Vec;
+
+    use super::*;
+
+    fn slots(length: u32, backends: u32) -> Vec<Slot> {
+        (0..length).map(|index| Slot::new(index % backends, 2)).collect()
+    }
+
+    #[test]
+    fn keeps_each_slot_with_its_history() {
+        let slots = slots(953, 21);
+        let pasts: Vec<_> =
+            (0..953).map(|index| Past { nodes: [(index / 400) as u8, 0, 0, 0] }).collect();
+        let table = PooledTable::new(&slots, &slots[..3], &pasts, 7).unwrap();
+        for (index, (slot, past)) in slots.iter().copied().zip(pasts).enumerate() {
+            assert_eq!(table.entry(index), Some(&Entry { slot, past }));
+        }
+        assert_eq!(table.locals[..table.local_count as usize], slots[..3]);
+    }
+
+    #[test]
+    fn rejects_tables_that_do_not_fit() {
+        assert!(PooledTable::new(&slots(953, 64), &slots(14, 14), &[], 0).is_some());
+        assert!(PooledTable::new(&slots(953, 65), &[], &[], 0).is_none());
+        assert!(PooledTable::new(&slots(953, 15), &slots(15, 15), &[], 0).is_none());
+        assert!(PooledTable::new(&slots(1021, 2), &[], &[], 0).is_none());
+    }
+}

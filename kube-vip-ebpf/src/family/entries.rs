@@ -1,0 +1,143 @@
+//! Accessors that IPv4 and IPv6 table entries have in common.
+
+use kube_vip_common::flow::{ANSWERED, Endpoint4, Endpoint6};
+use kube_vip_common::nat::{Nat4, Nat6, REPLY};
+
+use super::{Halves, Link, NatState, Ports, sequence};
+use crate::frame::Key as _;
+
+/// Common accessors for IPv4 and IPv6 flow records.
+pub trait Record: Copy {
+    /// Copies the record in aligned words.
+    #[must_use]
+    fn copy(&self) -> Self;
+    /// Reads [`client_port`](Self::client_port).
+    fn substitute_port(&self) -> u16;
+    /// The acknowledgement expected from the client, encoded by [`sequence`]; 0 until the backend has replied.
+    fn answer(&self) -> u64;
+    /// Reads [`stamp`](Self::stamp).
+    fn seen(&self) -> u32;
+    /// Reads [`flags`](Self::flags).
+    fn marks(&self) -> u16;
+    /// Flags such as [`DIRECT`](kube_vip_common::flow::DIRECT).
+    fn flags(&mut self) -> &mut u16;
+    /// Client port to rewrite to, host order, or 0 to keep it.
+    fn client_port(&mut self) -> &mut u16;
+    /// A time or a sequence number.
+    fn stamp(&mut self) -> &mut u32;
+}
+
+macro_rules! record {
+    ($($endpoint:ty),+) => {
+        $(impl Record for $endpoint {
+            #[inline(always)]
+            fn copy(&self) -> Self {
+                self.whole()
+            }
+
+            #[inline(always)]
+            fn substitute_port(&self) -> u16 {
+                self.client_port
+            }
+
+            #[inline(always)]
+            fn answer(&self) -> u64 {
+                if self.flags & ANSWERED != 0 { sequence(self.stamp) } else { 0 }
+            }
+
+            #[inline(always)]
+            fn seen(&self) -> u32 {
+                self.stamp
+            }
+
+            #[inline(always)]
+            fn marks(&self) -> u16 {
+                self.flags
+            }
+
+            #[inline(always)]
+            fn flags(&mut self) -> &mut u16 {
+                &mut self.flags
+            }
+
+            #[inline(always)]
+            fn client_port(&mut self) -> &mut u16 {
+                &mut self.client_port
+            }
+
+            #[inline(always)]
+            fn stamp(&mut self) -> &mut u32 {
+                &mut self.stamp
+            }
+        })+
+    };
+}
+
+record!(Endpoint4, Endpoint6);
+
+/// Common accessors for IPv4 and IPv6 NAT entries. They are read in place, since a copy would take a third of the
+/// stack.
+pub trait NatEntry {
+    /// Bytes of an address.
+    type Bytes;
+    /// Source to rewrite to.
+    fn source(&self) -> Self::Bytes;
+    /// Destination to rewrite to.
+    fn destination(&self) -> Self::Bytes;
+    /// Ports to rewrite to, combined with the packet's `protocol`.
+    fn ports(&self, protocol: u8) -> Ports;
+    /// Index into `BACKENDS`.
+    fn backend(&self) -> u32;
+    /// Whether this is the reply direction.
+    fn is_reply(&self) -> bool;
+    fn link(&self) -> Link;
+    fn tracking(&self) -> NatState;
+}
+
+macro_rules! nat_entry {
+    ($($nat:ty: $bytes:ty = $of:expr;)+) => {
+        $(impl NatEntry for $nat {
+            type Bytes = $bytes;
+
+            #[inline(always)]
+            fn source(&self) -> $bytes {
+                $of(&self.source)
+            }
+
+            #[inline(always)]
+            fn destination(&self) -> $bytes {
+                $of(&self.destination)
+            }
+
+            #[inline(always)]
+            fn ports(&self, protocol: u8) -> Ports {
+                Ports { source: self.source_port, destination: self.destination_port, protocol }
+            }
+
+            #[inline(always)]
+            fn backend(&self) -> u32 {
+                self.backend
+            }
+
+            #[inline(always)]
+            fn is_reply(&self) -> bool {
+                self.flags & REPLY != 0
+            }
+
+            #[inline(always)]
+            fn link(&self) -> Link {
+                Link { ifindex: self.ifindex, addresses: self.link }
+            }
+
+            #[inline(always)]
+            fn tracking(&self) -> NatState {
+                NatState { state: self.state, seen: self.seen }
+            }
+        })+
+    };
+}
+
+nat_entry! {
+    Nat4: [u8; 4] = |bytes: &[u8; 4]| *bytes;
+    Nat6: Halves = Halves::of;
+}

@@ -1,0 +1,212 @@
+//! The fast path: [`balance`](super::balance) for [plain](crate::plain) packets in the usual situations.
+//!
+//! In any other it returns `None`, before it has changed or counted anything. Fields are read again from the packet
+//! where they are needed, because only four registers survive a map lookup.
+
+use core::hint::cold_path;
+
+use kube_vip_common::filter::TRANSPORT;
+use kube_vip_common::flow::{CLIENT_DONE, ENDS, has_ended};
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend};
+use kube_vip_common::hash::FlowHash;
+use kube_vip_common::mark::{self, DELIVERED_TTL, PROBE_TTL};
+use kube_vip_common::nat::TcpFlags;
+use kube_vip_common::node::{LINK, NAT, THIS_NODE};
+use kube_vip_common::table::Slot;
+use network_types::eth::EthHdr;
+
+use super::transport::Transport;
+use super::{Action, Chosen, TunnelTarget, Verdict, agent, capture, deliver, forward, pick, trace};
+use crate::family::{self, Family, Ports, Record, V4, V6, protocol};
+use crate::frame::{self, Both, Cursor, is_same_mac};
+use crate::hook::Hook;
+use crate::maps::{self, FILTER, NODES};
+use crate::packet::{Packet, length};
+use crate::plain::{self, ACK, FIN, FLAGS, Headers, RST, SYN, decline, expected, is_udp, ports};
+use crate::{abandoned, count, ethertype, record};
+
+#[inline(always)]
+pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
+    let ctx = packet.context();
+    let headers = expected!(Cursor::new(packet).take::<Headers<V4>>());
+    if headers.0.ether_type == ethertype::IPV4 {
+        return balance::<V4>(ctx, headers);
+    }
+    if !family::has_v6() || headers.0.ether_type != ethertype::IPV6 {
+        return decline();
+    }
+    balance::<V6>(ctx, expected!(Cursor::new(packet).take()))
+}
+
+#[inline(always)]
+fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdict> {
+    let Both(ethernet, Both(ip, transport)) = headers;
+    if !plain::is_plain::<F>(ip) {
+        return decline();
+    }
+    let filter = expected!(FILTER.get(TRANSPORT));
+    let bit = F::bit(F::destination(ip));
+    if !bit.is_set(filter) && !bit.with_port(ports::<F>(ip, transport).destination).is_set(filter) {
+        return Some(Verdict::done(Action::Next));
+    }
+    if capture::is_on() || trace::is_on() {
+        return decline();
+    }
+    let frontend =
+        maps::cached_frontend(F::frontend_key(F::destination(ip), ports::<F>(ip, transport)))?;
+    if frontend.flags & CLIENT_AFFINITY != 0 {
+        return decline();
+    }
+
+    let slot = if (PROBE_TTL..=mark::ttl(mark::POSITIONS - 1)).contains(&F::ttl(ip)) {
+        if !is_marked::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
+            return decline();
+        }
+        // The peer has selected this host, so an established flow needs no slot.
+        Slot::NONE
+    } else {
+        if (is_udp::<F>(ip) || transport[FLAGS] & SYN != 0)
+            && abandoned::watches_routes(!is_udp::<F>(ip))
+        {
+            return decline();
+        }
+        let slot = pick::inlined(frontend, hash::<F>(frontend, ip, transport))?;
+        if slot.node() > THIS_NODE {
+            return forward::<F>(ctx, ethernet, ip, frontend, slot);
+        }
+        slot
+    };
+
+    let flow = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
+    if !opens::<F>(ip, transport)
+        && let Some(endpoint) = maps::inlined(F::flows(), &flow)
+    {
+        return deliver::<F>(ctx, ip, transport, frontend, endpoint);
+    }
+    cold_path();
+    count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
+    let chosen = match is_marked::<F>(ip) {
+        true => Chosen::new(
+            frontend.flags,
+            pick::slot(*frontend, hash::<F>(frontend, ip, transport)),
+            Some(0),
+        ),
+        false => Chosen::new(frontend.flags, slot, None),
+    };
+    if !opens::<F>(ip, transport) {
+        return Some(if is_udp::<F>(ip) { Verdict::open(chosen) } else { Verdict::stray(chosen) });
+    }
+    let is_admitted =
+        chosen.slot.node() == THIS_NODE && !chosen.restricted && frontend.interval == 0;
+    let verdict = if is_admitted { Verdict::begin(chosen, 0) } else { Verdict::open(chosen) };
+    if chosen.slot.has_history() {
+        record::remove_if_closed::<F>(&flow);
+    }
+    Some(verdict)
+}
+
+#[inline(always)]
+fn hash<F: Family>(frontend: &Frontend, ip: &F::Header, transport: &plain::Transport) -> FlowHash {
+    F::hash_flow(frontend.seed, F::source(ip), F::destination(ip), ports::<F>(ip, transport))
+}
+
+#[inline(always)]
+fn opens<F: Family>(ip: &F::Header, transport: &plain::Transport) -> bool {
+    transport[FLAGS] & (SYN | ACK | RST) == SYN && !is_udp::<F>(ip)
+}
+
+/// Whether the TTL is the mark of a first forwarding.
+#[inline(always)]
+fn is_marked<F: Family>(ip: &F::Header) -> bool {
+    F::ttl(ip) == mark::ttl(0)
+}
+
+#[inline(always)]
+fn forward<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    frontend: &Frontend,
+    slot: Slot,
+) -> Option<Verdict> {
+    if slot.was_here() || F::ttl(ip) <= DELIVERED_TTL {
+        return decline();
+    }
+    let node = expected!(NODES.get(slot.node().into()));
+    let hop = F::hop(node);
+    if hop.ifindex != ctx.ifindex()
+        || !is_same_mac(&ethernet.dst_addr, &hop.source_mac.octets)
+        || forward::is_client_of::<F>(ip, node)
+    {
+        return decline();
+    }
+    if hop.way != LINK {
+        cold_path();
+        count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
+        return match hop.way {
+            NAT => Some(Verdict::nat(Chosen::new(frontend.flags, slot, None))),
+            _ => Some(Verdict::tunnel(TunnelTarget { slot, position: 0 })),
+        };
+    }
+    if is_same_mac(&ethernet.src_addr, &hop.mac.octets) {
+        return decline();
+    }
+    frame::set_addresses(ethernet, frame::addresses_of(hop));
+    F::set_ttl(ctx, ip, mark::ttl(0));
+    let bytes = length(ctx, F::length(ip));
+    count::frontend(ctx, frontend.id, bytes);
+    count::sent(ctx, slot.backend(), bytes);
+    Some(Verdict::done(Action::Transmit))
+}
+
+#[inline(always)]
+fn deliver<F: Family>(
+    ctx: impl Hook,
+    ip: &mut F::Header,
+    transport: &mut plain::Transport,
+    frontend: &Frontend,
+    endpoint: &mut F::Endpoint,
+) -> Option<Verdict> {
+    let backend = if is_udp::<F>(ip) {
+        // The general path refreshes the timestamp, once a second.
+        if maps::clock() != endpoint.seen() || !deliver::is_in_service::<F>(endpoint) {
+            return decline();
+        }
+        rewrite::<F>(ctx, ip, transport, protocol::UDP, endpoint)
+    } else {
+        if transport[FLAGS] & (FIN | RST) != 0 || endpoint.marks() & ENDS != 0 {
+            cold_path();
+            track_close(endpoint, transport[FLAGS])?;
+        }
+        rewrite::<F>(ctx, ip, transport, protocol::TCP, endpoint)
+    };
+    let bytes = length(ctx, F::length(ip));
+    count::frontend(ctx, frontend.id, bytes);
+    count::sent(ctx, backend, bytes);
+    Some(Verdict::done(Action::Pass))
+}
+
+/// `None` if the connection ended so long ago that the segment may belong to another one.
+#[inline(always)]
+fn track_close(endpoint: &mut impl Record, bits: u8) -> Option<()> {
+    let now = maps::clock();
+    if has_ended(endpoint.marks(), endpoint.seen(), now) {
+        return decline();
+    }
+    let has = |flag| bits & flag != 0;
+    let flags = TcpFlags { syn: has(SYN), ack: has(ACK), fin: has(FIN), rst: has(RST) };
+    record::apply_close(endpoint, record::flag_bits(flags), CLIENT_DONE, now);
+    Some(())
+}
+
+#[inline(always)]
+fn rewrite<F: Family>(
+    ctx: impl Hook,
+    ip: &mut F::Header,
+    transport: &mut plain::Transport,
+    protocol: u8,
+    endpoint: &F::Endpoint,
+) -> u32 {
+    let transport = Transport::plain(Ports { protocol, ..ports::<F>(ip, transport) }, transport);
+    deliver::rewrite::<F>(ctx, ip, transport, endpoint, is_marked::<F>(ip))
+}
