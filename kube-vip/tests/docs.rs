@@ -64,13 +64,20 @@ fn counters_and_metrics_are_documented_as_the_source_has_them() {
 
 #[test]
 fn design_lists_each_map() {
-    let programs = read("kube-vip-ebpf/src/maps.rs");
+    let programs = read("kube-vip-ebpf/src/maps/mod.rs");
+    let flow_tables = read("kube-vip-ebpf/src/maps/flow_tables.rs");
     let text = read("docs/design.md");
     let table = between(&text, "### Maps\n", "\n## ");
     let maps: Vec<&str> = programs
         .lines()
         .filter_map(|line| line.strip_prefix("pub static "))
         .filter_map(|line| line.split_once(':'))
+        .chain(
+            flow_tables
+                .lines()
+                .filter(|line| line.contains("_REF:"))
+                .filter_map(|line| line.trim().split_once(',')),
+        )
         .map(|(name, _)| name)
         .collect();
     assert!(maps.len() > 10, "{maps:?}");

@@ -12,6 +12,7 @@ mod agent;
 mod arp;
 mod authority;
 mod balance;
+mod budget;
 mod changes;
 mod decapsulate;
 mod deliver;

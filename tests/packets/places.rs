@@ -1,7 +1,9 @@
-//! Tests lookup and removal of frontends that collide in `FRONTEND_IDS`.
+//! Tests lookup and removal of frontends that collide in `FRONTEND_IDS` or share the table pool.
 
 use std::collections::BTreeMap;
+use std::os::fd::AsFd as _;
 
+use aya::maps::{ArrayOfMaps, Map, MapData};
 use kube_vip::config::TransportAddr;
 use kube_vip_common::frontend::{FrontendKey, Protocol, place};
 use kube_vip_common::stats::Reason;
@@ -73,5 +75,46 @@ fn another_port_at_a_frontends_place_is_none() {
         let mut kernel = Kernel::new(&held(only));
         let frame = Packet::tcp(v6, (40000, second), SYN, b"").frame();
         kernel.xdp(&frame).passed(&frame, &[Reason::PassedUp]);
+    }
+}
+
+#[test]
+fn tables_move_within_and_out_of_the_pool_without_disturbing_others() {
+    let small = |number, backends: &[At]| {
+        let mut frontend = frontend(false, backends);
+        frontend.size = TableSize::S953;
+        (port(false, number), frontend)
+    };
+    let with =
+        |backends: &[At]| held(Frontends::from([small(1, &[At::Pod(3)]), small(2, backends)]));
+    let own_maps = |kernel: &Kernel| {
+        let fd = kernel
+            .object
+            .maps
+            .tables_sized
+            .fd()
+            .as_fd()
+            .try_clone_to_owned()
+            .expect("a descriptor");
+        let map = Map::ArrayOfMaps(MapData::from_fd(fd).expect("a map"));
+        let outer = ArrayOfMaps::<_, MapData>::try_from(map).expect("an array of maps");
+        (0..LIMITS.frontends).filter(|id| outer.get(id, 0).is_ok()).count()
+    };
+    let too_many: Vec<At> = (10..30).map(At::Pod).collect();
+    let mut kernel = Kernel::new(&with(&[At::Pod(1)]));
+    // Enough changes to reuse every cell.
+    for (round, at) in (0..300).zip([At::Pod(1), At::Pod(2)].into_iter().cycle()) {
+        if round % 140 == 0 {
+            kernel.apply(&with(&too_many));
+            assert_eq!((own_maps(&kernel), goes_to(&mut kernel, false, 2)), (1, None));
+            kernel.begin_anew();
+        }
+        kernel.apply(&with(&[at]));
+        assert_eq!(
+            [1, 2].map(|port| goes_to(&mut kernel, false, port)),
+            [Some(At::Pod(3)), Some(at)],
+            "round {round}"
+        );
+        assert_eq!(own_maps(&kernel), 0);
     }
 }

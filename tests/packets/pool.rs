@@ -10,6 +10,7 @@ use std::{io, thread};
 
 use aya::maps::{MapData, MapType};
 use kube_vip::dataplane::{Hook, Object};
+use kube_vip_common::growth::CURRENT;
 
 use super::kernel::{LIMITS, hook};
 
@@ -74,6 +75,7 @@ fn map_ids(object: &mut Object) -> BTreeSet<u32> {
 }
 
 /// Commands (`enum bpf_cmd`, include/uapi/linux/bpf.h).
+const LOOKUP_ELEM: c_long = 1;
 const DELETE_ELEM: c_long = 3;
 const GET_NEXT_KEY: c_long = 4;
 const UPDATE_BATCH: c_long = 26;
@@ -94,9 +96,15 @@ fn empty(id: u32) {
             let [keys, zeros] = [keys.as_ptr() as u64, zeros.as_ptr() as u64];
             bpf(UPDATE_BATCH, [0, 0, keys, zeros, fd << 32 | u64::from(count)]).expect(name);
         }
+        MapType::ArrayOfMaps if name.ends_with("_REF") => {
+            let (key, mut table) = (CURRENT, 0_u32);
+            bpf(LOOKUP_ELEM, [fd, &raw const key as u64, &raw mut table as u64, 0, 0]).expect(name);
+            empty(table);
+        }
         MapType::ArrayOfMaps => {
             // Ignore errors: most entries are already empty.
-            (0..count).for_each(|key| drop(bpf(DELETE_ELEM, [fd, &raw const key as u64, 0, 0, 0])));
+            (0..count.min(LIMITS.frontends))
+                .for_each(|key| drop(bpf(DELETE_ELEM, [fd, &raw const key as u64, 0, 0, 0])));
         }
         _ => {
             let mut key = vec![0_u8; info.key_size() as usize];

@@ -123,7 +123,7 @@ metrics! {
     VrrpPriority = Gauge "kube_vip_vrrp_priority" ["group", "interface", "state"],
     /// Whether this host owns an elected VIP.
     Owner = Gauge "kube_vip_owner" ["vip"],
-    /// The used fraction of the table of frontends or backends.
+    /// The used fraction of the limit on frontends, backends, flows or NAT flows.
     TableUsage = Gauge "kube_vip_table_usage_ratio" ["table"],
     /// Whether the network forces a slower path to a peer; `kube-vip status` has the cause.
     PathDegraded = Gauge "kube_vip_peer_path_degraded" ["host", "address"],
