@@ -34,7 +34,10 @@ pub(crate) fn measure() -> Result<Vec<Row>> {
         Plan::new(false)
     };
     let mut rows = tcp(&plan)?;
-    rows.extend(live::measure(&live::Plan::new(is_emulated))?);
+    rows.extend(live::measure(&live::Plan {
+        samples: plan.samples.min(9),
+        ..live::Plan::new(false)
+    })?);
     Ok(rows)
 }
 

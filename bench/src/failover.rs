@@ -68,7 +68,8 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
 /// Alternates between a quorum of this build and one of `peer`. The owner's link is cut and its agent killed.
 pub(crate) fn compare(plan: &Plan, peer: &Path) -> Result<Vec<Row>> {
     let start = |name, launch| {
-        let lab = Lab::bridge(3, 2)?;
+        // Releases without the TC hook need links that suit XDP.
+        let lab = Lab::native(3, 2)?;
         let balancers = web(&lab);
         let cluster =
             Cluster::start_as(lab, &balancers, Setup { adapt: by_quorum, launch, hosts: None })?;

@@ -43,6 +43,8 @@ impl Takeover {
         let socket = PacketSocket::open_for_claims()
             .inspect_err(|error| warn!("failed to listen for the next owner: {error}"))
             .ok()?;
+        // The next owner announces all VIPs at once. Missing some only delays the exit.
+        let _ = socket.reserve(pending.len());
         let own_macs = state.view.links.values().map(|link| link.mac).collect();
         Some(Self { pending, socket, own_macs })
     }

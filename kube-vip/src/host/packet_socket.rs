@@ -5,6 +5,7 @@ use std::mem::size_of;
 use std::time::Duration;
 
 use kube_vip_common::mark::AGENT_PRIORITY;
+use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 
 /// A sink for Ethernet frames.
@@ -63,6 +64,13 @@ impl PacketSocket {
         let socket = Self::open_listening()?;
         socket.0.attach_filter(&CLAIMS)?;
         Ok(socket)
+    }
+
+    /// Lets about this many small frames queue up; needs `CAP_NET_ADMIN`.
+    pub(crate) fn reserve(&self, frames: usize) -> io::Result<()> {
+        const BYTES_PER_FRAME: usize = 1024;
+        let bytes = self.0.recv_buffer_size()?.max(frames * BYTES_PER_FRAME);
+        Ok(setsockopt(&self.0, RcvBufForce, &bytes)?)
     }
 
     pub(crate) fn into_socket(self) -> Socket {

@@ -41,7 +41,7 @@ pub enum LockError {
 /// The lock holder, as recorded in the lock file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holder {
-    /// The instance name; empty if not yet written.
+    /// The instance name; empty if the file has none.
     pub instance: String,
     pub pid: Option<u32>,
 }
@@ -69,7 +69,7 @@ impl InstanceLock {
     pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
         let taken = |holder| LockError::InstanceTaken { instance: instance.to_owned(), holder };
         let path = dir.join(format!("{instance}.lock"));
-        let lock = Lock::acquire(path.clone(), instance)?.map_err(|holder| {
+        let lock = Lock::acquire(path.clone(), Some(instance))?.map_err(|holder| {
             // The PID in the file may belong to a container's PID namespace.
             match marker_address(&path).map(|marker| marker_owner(&marker)) {
                 Some(MarkerOwner::Root(pid)) => taken(Holder { pid, ..holder }),
@@ -146,6 +146,9 @@ fn marker_owner(address: &SockAddr) -> MarkerOwner {
     }
 }
 
+/// Further lock files stay empty, because each name takes a page of memory.
+const MAX_NAMED_LOCKS: usize = 256;
+
 /// Locks on the instance's VIPs, held until dropped.
 #[derive(Debug)]
 pub struct VipLocks {
@@ -172,7 +175,7 @@ impl VipLocks {
         let wanted: BTreeSet<IpAddr> = vips.into_iter().collect();
         let mut new = BTreeMap::new();
         for vip in wanted.iter().filter(|vip| !self.held.contains_key(vip)) {
-            new.insert(*vip, self.lock(*vip)?);
+            new.insert(*vip, self.lock(*vip, new.len())?);
         }
         self.held.append(&mut new);
         self.held.retain(|vip, _| wanted.contains(vip));
@@ -183,7 +186,7 @@ impl VipLocks {
     /// Locks one more VIP. The next [change](Self::change) unlocks it unless it is listed there.
     pub fn take(&mut self, vip: IpAddr) -> Result<(), LockError> {
         if !self.held.contains_key(&vip) {
-            self.held.insert(vip, self.lock(vip)?);
+            self.held.insert(vip, self.lock(vip, 0)?);
         }
         Ok(())
     }
@@ -192,9 +195,11 @@ impl VipLocks {
         self.held.remove(vip);
     }
 
-    fn lock(&self, vip: IpAddr) -> Result<Lock, LockError> {
+    /// `pending` locks are taken, but not yet in `held`.
+    fn lock(&self, vip: IpAddr, pending: usize) -> Result<Lock, LockError> {
         let path = self.dir.join(format!("vip-{vip}.lock"));
-        Lock::acquire(path, &self.instance)?.map_err(|holder| LockError::VipTaken { vip, holder })
+        let name = (self.held.len() + pending < MAX_NAMED_LOCKS).then_some(&*self.instance);
+        Lock::acquire(path, name)?.map_err(|holder| LockError::VipTaken { vip, holder })
     }
 
     /// The VIPs that are held.
@@ -209,7 +214,7 @@ struct Lock(File);
 
 impl Lock {
     /// The inner error identifies the current holder.
-    fn acquire(path: PathBuf, instance: &str) -> Result<Result<Self, Holder>, LockError> {
+    fn acquire(path: PathBuf, instance: Option<&str>) -> Result<Result<Self, Holder>, LockError> {
         match Self::try_acquire(&path, instance) {
             Ok(Ok(file)) => Ok(Ok(Self(file))),
             Ok(Err(holder)) => Ok(Err(holder)),
@@ -217,7 +222,7 @@ impl Lock {
         }
     }
 
-    fn try_acquire(path: &Path, instance: &str) -> io::Result<Result<File, Holder>> {
+    fn try_acquire(path: &Path, instance: Option<&str>) -> io::Result<Result<File, Holder>> {
         loop {
             let mut file = match (run_dir::open(path), path.parent()) {
                 (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
@@ -241,8 +246,9 @@ impl Lock {
             // Its last holder may have removed it between open and lock.
             if is_at(&file, path) {
                 file.set_len(0)?;
-                // Use a single write, since there may be thousands of locks.
-                file.write_all(format!("{instance} {}\n", std::process::id()).as_bytes())?;
+                if let Some(instance) = instance {
+                    file.write_all(format!("{instance} {}\n", std::process::id()).as_bytes())?;
+                }
                 return Ok(Ok(file));
             }
         }
@@ -398,5 +404,17 @@ mod tests {
     fn a_directory_that_cannot_be_made_is_named() {
         let error = InstanceLock::acquire(Path::new("/dev/null/x"), "a").unwrap_err().to_string();
         assert!(error.starts_with("failed to lock /dev/null/x/a.lock: "), "{error}");
+    }
+
+    #[test]
+    fn many_vips_are_locked_without_file_contents() {
+        let dir = TempDir::new();
+        let vip = |number: usize| IpAddr::from((number as u32).to_be_bytes());
+        let _locks = VipLocks::acquire(dir.path(), "a", (0..=MAX_NAMED_LOCKS).map(vip)).unwrap();
+        let holder = |number| match VipLocks::acquire(dir.path(), "b", [vip(number)]) {
+            Err(LockError::VipTaken { holder, .. }) => holder.instance,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([holder(0), holder(MAX_NAMED_LOCKS)], ["a", ""]);
     }
 }

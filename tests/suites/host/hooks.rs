@@ -216,6 +216,32 @@ fn connections_survive_an_upgrade_from_generic_xdp_and_a_downgrade() -> Result<(
 }
 
 #[test]
+#[ignore = "needs the path of an agent that predates the table pool in KUBE_VIP_RELEASED"]
+fn connections_survive_an_upgrade_that_pools_their_tables() -> Result<()> {
+    let released = PathBuf::from(
+        std::env::var_os("KUBE_VIP_RELEASED").context("KUBE_VIP_RELEASED is not set")?,
+    );
+    let lab = Lab::native(2, 1)?;
+    let balancers = web(&lab);
+    let adapt = |config: &mut Config| config.extra = "tableSize: 953\n".to_owned();
+    let setup = Setup { adapt, launch: Launch::default().program(&released), hosts: None };
+    Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
+        repeating(open_connections(cluster)?, || {
+            // More records than a new flow table holds.
+            cluster.client.connect(Burst::new((VIPS[0], 80), 12_000))?.expect_all(12_000)?;
+            for agent in cluster.agents.all() {
+                agent.replace_program(&lab::program()?);
+                agent.restart()?;
+                agent.wait_for(&balancers)?;
+                let tables = agent.host().shell("ls /sys/fs/bpf/kube-vip/default/v1/tables")?;
+                ensure!(tables.trim() == "pool-0", "{tables}");
+            }
+            expect_served(cluster)
+        })
+    })
+}
+
+#[test]
 fn nat_works_between_links_with_and_without_offloads() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(1, 2)?.and("x1")?.and("x2")?.untouched())?;
     for name in ["c2", "x2"] {

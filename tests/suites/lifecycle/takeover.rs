@@ -212,7 +212,12 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
     // Source ranges must be migrated too, or clients would be blocked during the takeover.
     let ranges = "sourceRanges: '10.77.0.0/24, fd77::/64'";
     let web = |lab: &Lab| web(lab).into_iter().map(|it| it.with(ranges)).collect::<Vec<_>>();
-    Cluster::run(2, web, |cluster| {
+    // Tables of this size are pooled.
+    const SIZE: &str = "tableSize: 953\n";
+    let lab = Lab::bridge(2, 1)?;
+    let (balancers, setup) =
+        (web(&lab), Setup { adapt: |config| config.extra = SIZE.to_owned(), ..Setup::default() });
+    Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         let mut held = Vec::new();
         for vip in VIPS {
             let report = cluster.client.connect(Burst::new((vip, 80), 300).hold())?;
@@ -223,7 +228,7 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
         let lab = &cluster.lab;
         for flows in [4096, 131_072] {
             let mut config = Config::of(lab, lab.host("n2"), &web(lab));
-            config.extra = format!("limits: {{flows: {flows}, backends: {}}}\n", flows / 8);
+            config.extra = format!("{SIZE}limits: {{flows: {flows}, backends: {}}}\n", flows / 8);
             let agent = cluster.agents.on("n2");
             agent.process().kill()?;
             agent.rewrite(&config)?;

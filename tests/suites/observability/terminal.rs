@@ -75,8 +75,9 @@ fn capture(cluster: &mut Cluster) -> Result<()> {
     process.kill()?;
     eventually(TIMEOUT, "the capture to expire", || {
         ping()?;
+        // Global variables have no field names. The deadline comes first.
         n1.shell(
-            "bpftool map dump pinned /sys/fs/bpf/kube-vip/default/v1/CAPTURE | grep '\"until\": 0'",
+            "bpftool map dump pinned /sys/fs/bpf/kube-vip/default/v1/CAPTURE | grep -E 'value:( 00){8}'",
         )
         .map(drop)
     })

@@ -114,6 +114,7 @@ fn more_than_1024_vips_are_served_without_addresses() -> Result<()> {
         ensure!(status.contains("owned") && !status.contains("not held"), "{status}");
 
         cluster.agent(&owner).stop()?;
+        ensure!(!cluster.agent(&owner).log().contains("no successor"), "announcements were missed");
         cluster.lab.owner_other_than(&owner, vip)?;
         cluster.agent(&owner).restart()?;
         cluster.expect_all_pods(vip)?;

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 
+use kube_vip_common::clock::Clock;
 use kube_vip_common::flow::{BACKEND_DONE, CLIENT_DONE, is_over};
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, FrontendKey, Protocol};
 use kube_vip_common::nat::{self, idle};
 use kube_vip_common::settings::Settings;
 
 use super::FlowTable;
-use crate::dataplane::ebpf::clock;
 use crate::dataplane::ebpf::records::ip_version::Version;
 use crate::dataplane::ebpf::sys::{self, SysError};
 
@@ -17,6 +17,7 @@ const UDP: u8 = Protocol::Udp as u8;
 
 /// The maps that decide how long a record is needed.
 pub(super) struct Census {
+    pub(super) clock: OwnedFd,
     pub(super) settings: OwnedFd,
     pub(super) frontends: OwnedFd,
 }
@@ -31,7 +32,7 @@ impl Census {
     ) -> Result<u32, SysError> {
         let settings: Settings =
             sys::lookup(self.settings.as_fd(), "SETTINGS", &0_u32)?.unwrap_or_default();
-        let now = clock::seconds();
+        let now = self.now()?;
         let age = |endpoint: &V::Endpoint| now.saturating_sub(V::server(endpoint).1);
         let is_idle = |endpoint: &V::Endpoint| age(endpoint) > settings.udp_idle;
         let (mut open, mut finished) = (0, Vec::new());
@@ -70,7 +71,7 @@ impl Census {
 
     /// Like [`flows`](Self::flows). Idle flows stay, because a replica's timestamp lags behind the owner's.
     pub(super) fn nat<V: Version>(&self, table: &FlowTable, sweeps: bool) -> Result<u32, SysError> {
-        let now = clock::seconds();
+        let now = self.now()?;
         let (mut open, mut finished) = (0, Vec::new());
         table.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
             for (key, value) in keys.iter().zip(values) {
@@ -95,6 +96,12 @@ impl Census {
             }
         }
         Ok(open)
+    }
+
+    /// The programs' time. It stops with the agent, and so do the timestamps of active flows.
+    fn now(&self) -> Result<u32, SysError> {
+        let clock: Option<Clock> = sys::lookup(self.clock.as_fd(), "CLOCK", &0_u32)?;
+        Ok(clock.unwrap_or_default().seconds)
     }
 
     /// Session affinity learns a client's last visit from its finished flows.

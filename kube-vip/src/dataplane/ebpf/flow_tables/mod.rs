@@ -79,7 +79,11 @@ impl FlowTables {
             groups: Group::ALL.into_iter().map(group).collect::<Result<_, LoadError>>()?,
             budgets: fd("BUDGETS")?,
             low_budgets: fd("LOW_BUDGETS")?,
-            census: Census { settings: fd("SETTINGS")?, frontends: fd("FRONTENDS")? },
+            census: Census {
+                clock: fd("CLOCK")?,
+                settings: fd("SETTINGS")?,
+                frontends: fd("FRONTENDS")?,
+            },
             limits: Mutex::new(limits.clone()),
             pins: Mutex::new(pins.cloned()),
         })
