@@ -148,7 +148,7 @@ pub static BUDGETS: Array<Budget, { Group::ALL.len() }> = Array::new();
 
 /// The groups whose budget has fallen to its threshold.
 #[btf_map]
-pub static LOW_BUDGETS: RingBuf<u32, 4096> = RingBuf::new();
+pub static LOW_BUDGETS: RingBuf<u32, { 64 << 10 }> = RingBuf::new();
 
 /// Allowed client CIDRs of restricted frontends. The values are unused.
 #[btf_map]
