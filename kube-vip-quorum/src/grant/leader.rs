@@ -49,6 +49,7 @@ pub struct LeaderState {
     timing: Timing,
     ledger: Acknowledgements,
     began: Boot,
+    last_tick: Boot,
     /// Until this time the previous leader's grants may be valid, so only released VIPs are reassigned.
     frozen_until: Boot,
     closed: bool,
@@ -109,6 +110,7 @@ impl LeaderState {
             timing,
             ledger: Acknowledgements::new(voters),
             began: now,
+            last_tick: now,
             frozen_until,
             closed: false,
             last_request: gone.map(|gone| (gone, silent)).into_iter().collect(),
@@ -216,6 +218,17 @@ impl LeaderState {
             (moving.to, moving.asked) = (to, true);
         }
         Ok(())
+    }
+
+    /// Call at least once per heartbeat interval. A longer gap means that this host stalled, which must not count as
+    /// silence of the others: the first one heard afterwards would get every VIP. Grants expire regardless.
+    pub fn tick(&mut self, now: Boot) {
+        let stall = now.since(self.last_tick).saturating_sub(self.timing.heartbeat);
+        self.last_tick = self.last_tick.max(now);
+        let requests = self.last_request.values_mut().filter_map(|request| request.at.as_mut());
+        for at in requests.chain([&mut self.began]).filter(|at| **at < now) {
+            *at = at.plus(stall).min(now);
+        }
     }
 
     /// Returns the reassignments that are safe now, because no grant of the VIP is valid. Each is returned once and

@@ -413,3 +413,17 @@ fn only_voter_elects_itself() {
     let rounds = (0..100).find_map(|ms| election.canvass(1, at(0), 0, at(ms)));
     assert!(election.willing(1, rounds.unwrap(), &alone));
 }
+
+#[test]
+fn a_stall_of_the_leader_is_not_silence_of_the_others() {
+    let (mut leader, cluster) = (tenure(ELECTED), cluster());
+    leader.answer(&ask(2), &cluster, at(1000));
+    let mut plan_at = |ms| {
+        leader.answer(&ask(3), &cluster, at(ms));
+        leader.tick(at(ms));
+        leader.plan(&cluster, at(ms))
+    };
+    assert_eq!(plan_at(2000), []);
+    assert_eq!(plan_at(2040), []);
+    assert_eq!(plan_at(2080), [Command::Assign { vip: vip(), after: 1, to: 3 }]);
+}

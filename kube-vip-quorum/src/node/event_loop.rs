@@ -340,6 +340,7 @@ impl Inner {
             let mut lead = self.lead();
             let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()));
             let Some(tenure) = tenure else { return };
+            tenure.tick(now);
             let commands = tenure.plan(&applied.cluster, now);
             self.propose_readiness(tenure, &applied, now);
             (tenure.id(), commands, tenure.to_nudge(&applied.cluster, now))

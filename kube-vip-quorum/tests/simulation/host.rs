@@ -255,6 +255,7 @@ impl Process {
     /// On the leader, proposes assignments and completes membership changes.
     fn lead(&mut self, now: Boot, effects: &mut Effects) {
         let (true, Some(tenure)) = (self.ready, &mut self.tenure) else { return };
+        tenure.tick(now);
         for command in tenure.plan(&self.cluster, now) {
             let out = self.raft.propose(Payload::Command(command));
             effects.send.extend(out);

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Agent, Burst, Cluster, Config, Connection, Lab, Launch, OwnerPoller, Refusal, SECRET, VIPS,
-    by_quorum, electing, eventually, expect_one_answer, outage, owner, web,
+    Agent, Burst, Cluster, Config, Connection, Lab, Launch, OwnerPoller, Refusal, SECRET, Setup,
+    VIPS, by_quorum, electing, eventually, expect_one_answer, outage, owner, web,
 };
 
 /// Timeout with margin for a loaded machine.
@@ -80,6 +80,34 @@ fn a_frozen_owner_is_silent_and_replaced_and_comes_back_as_nobody() -> Result<()
             ensure!(!addresses.contains(&address) || cluster.lab.owner_of(VIPS[0])? == frozen);
             Ok(())
         })
+    })
+}
+
+#[test]
+fn a_stalled_leader_reassigns_no_vip() -> Result<()> {
+    let adapt = |config: &mut Config| {
+        by_quorum(config);
+        config.extra = config.extra.replace("quorum: {", "quorum: {lease: 5s, deadAfter: 2s, ");
+    };
+    let lab = Lab::bridge(3, 1)?;
+    let balancers = web(&lab);
+    Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?.explain(|cluster| {
+        let owners = |lab: &Lab| Ok([lab.owner_of(VIPS[0])?, lab.owner_of(VIPS[1])?]);
+        let before = eventually(4 * SETTLE_TIMEOUT, "owners", || owners(&cluster.lab))?;
+        let status = cluster.agents.on("n1").status()?;
+        let leader = status["quorum"]["leader"].as_str().context("no leader")?;
+        let logged = cluster.agents.on(leader).log().len();
+        // As when a hypervisor pauses all its guests, and the leader resumes first.
+        let nodes = ["n1", "n2", "n3"];
+        nodes.iter().try_for_each(|node| cluster.agents.on(node).process().freeze())?;
+        std::thread::sleep(Duration::from_millis(2200));
+        cluster.agents.on(leader).process().thaw()?;
+        std::thread::sleep(Duration::from_millis(200));
+        nodes.iter().try_for_each(|node| cluster.agents.on(node).process().thaw())?;
+        std::thread::sleep(Duration::from_secs(1));
+        ensure!(!cluster.agents.on(leader).log()[logged..].contains("assigning VIP"));
+        ensure!(owners(&cluster.lab)? == before);
+        Ok(())
     })
 }
 
