@@ -1,10 +1,11 @@
 //! Deletes the conntrack entries of draining and failed backends.
 //!
 //! TCP connections close on their own, or are ended after `drainTimeout`. UDP flows never close, so a client with a
-//! fixed source port would stay on a failed backend.
+//! fixed source port would stay on a failed backend. That includes the flows that kube-proxy leaves behind when a
+//! Service is deleted, because the next Service may get the same address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use kube_vip_common::frontend::Protocol;
@@ -22,12 +23,13 @@ pub(crate) struct DrainingBackends {
     /// The usable UDP backends; `None` before the first call.
     reached: Option<BTreeSet<Member>>,
     known: BTreeSet<Member>,
+    vips: BTreeSet<IpAddr>,
     /// When each backend began to drain; `None` once its connections have been ended.
     since: BTreeMap<Member, Option<Instant>>,
 }
 
 impl DrainingBackends {
-    /// Deletes the conntrack entries of timed-out drains and unusable UDP backends.
+    /// Deletes the conntrack entries of timed-out drains, unusable UDP backends, and UDP flows to removed VIPs.
     pub(crate) fn end(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let members = |wanted: fn(&TransportAddr, &Backend) -> bool| -> BTreeSet<Member> {
             let frontends = desired.frontends.iter();
@@ -57,7 +59,13 @@ impl DrainingBackends {
             self.since.iter().filter(|(_, since)| over(since)).map(|(member, _)| *member).collect();
         // The first call also scans for a previous agent's UDP flows.
         let has_udp = !reached.is_empty() || self.reached.as_ref().is_some_and(|it| !it.is_empty());
-        if over.is_empty() && (!has_udp || self.reached.as_ref() == Some(&reached)) {
+        self.vips.extend(desired.vips.keys());
+        let removed: BTreeSet<IpAddr> =
+            self.vips.iter().copied().filter(|vip| !desired.vips.contains_key(vip)).collect();
+        if over.is_empty()
+            && removed.is_empty()
+            && (!has_udp || self.reached.as_ref() == Some(&reached))
+        {
             self.reached = Some(reached);
             return Ok(());
         }
@@ -68,11 +76,12 @@ impl DrainingBackends {
             let port = (connection.target.ip(), connection.target.port(), protocol);
             let member = (port, connection.server);
             // A flow without DNAT goes to another host that owns the VIP.
-            let ours =
-                desired.frontends.contains_key(&port) && connection.server != connection.target;
+            let ours = (desired.frontends.contains_key(&port) || removed.contains(&port.0))
+                && connection.server != connection.target;
             let lost = protocol == Protocol::Udp && ours && !reached.contains(&member);
             over.contains(&member) || lost
         })?;
+        self.vips.retain(|vip| !removed.contains(vip));
         self.since.extend(over.into_iter().map(|member| (member, None)));
         self.reached = Some(reached);
         Ok(())
