@@ -465,7 +465,9 @@ fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()
     let _servers = servers.collect::<Result<Vec<_>>>()?;
     let mut agent = Agent::start_as(&node, &Config::of(&lab, &node, &all).to_string(), &launch)?;
     let status = agent.wait_until("held", |status| {
-        status["vips"].as_array().is_some_and(|all| all.iter().all(|vip| vip["held"] == true))
+        status["vips"]
+            .as_array()
+            .is_some_and(|all| !all.is_empty() && all.iter().all(|vip| vip["held"] == true))
     })?;
     let client = Client::start(lab.host("c1"))?;
     for (vip, nodes, tolerance) in [(VIPS[0], &NODES[..], 0.5), (VIPS[1], &NODES[..1], 0.0)] {
