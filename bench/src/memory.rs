@@ -24,7 +24,7 @@ struct Subject {
 }
 
 pub(crate) fn measure(peer: Option<&Path>) -> Result<Vec<Row>> {
-    // A program's pages are charged to whoever reads them first; on a node, that is the runtime as it pulls the image.
+    // A program's pages are charged to the first cgroup that reads them; on a node, that is the container runtime's.
     for program in peer.into_iter().chain([&*lab::program()?]) {
         io::copy(&mut fs::File::open(program)?, &mut io::sink())?;
     }

@@ -82,8 +82,10 @@ pub(super) fn omits_addresses(view: &View) -> bool {
 /// Whether the eBPF programs serve a VIP without its address.
 pub fn is_unassigned(view: &View, vip: &IpAddr) -> bool {
     let config = &view.config;
-    let is_plain =
-        |it: &Vip| it.of_service && !it.is_routed() && !it.egress && it.macvlan.is_none();
+    // Conntrack is flushed when the address is added.
+    let is_plain = |it: &Vip| {
+        it.of_service && !it.is_routed() && !it.egress && !it.flushed && it.macvlan.is_none()
+    };
     let ports =
         || view.ports.starting_at(&(*vip, 0, Protocol::Tcp)).take_while(|(port, _)| port.0 == *vip);
     omits_addresses(view)

@@ -113,12 +113,21 @@ fn more_than_1024_vips_are_served_without_addresses() -> Result<()> {
         let status = cluster.agent(&owner).cli(&["status", "--service", "web"])?;
         ensure!(status.contains("owned") && !status.contains("not held"), "{status}");
 
+        cluster.admin.apply(
+            &other(1024)
+                .replace("annotations: {", "annotations: {kube-vip.io/flush-conntrack: 'true', "),
+        )?;
+        eventually(TIMEOUT, "the address of a Service with flush-conntrack", || {
+            ensure!(has(cluster.lab.host(&owner), "10.78.4.25")?);
+            Ok(())
+        })?;
+
         cluster.agent(&owner).stop()?;
         ensure!(!cluster.agent(&owner).log().contains("no successor"), "announcements were missed");
         cluster.lab.owner_other_than(&owner, vip)?;
         cluster.agent(&owner).restart()?;
         cluster.expect_all_pods(vip)?;
-        for number in 0..3 {
+        for number in 0..4 {
             cluster.admin.delete(&format!("/api/v1/namespaces/default/services/s{number}"))?;
         }
         expect_assigned(cluster, true).map(drop)
