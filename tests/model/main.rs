@@ -104,7 +104,7 @@ fn compare(hook: Hook) {
             };
             panic!(
                 "model and programs differ in sequence {seed}, after {packets} packets:\n{}",
-                shrink::told(&sequence, &difference)
+                shrink::report(&sequence, &difference)
             )
         });
         sequences += 1;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 
 use kube_vip_common::stats::Reason;
+use nix::time::ClockId;
 
 use super::kernel::{self, Counts, Hook, Kernel};
 use super::show;
@@ -195,6 +196,7 @@ impl Run<'_> {
 
     fn one(&mut self, frame: &InFlight) -> Result<Outcome, String> {
         let (host, kernel) = (&mut self.hosts[frame.host], &mut self.rig.kernels[frame.host]);
+        let began = uptime();
         let (mut verdict, out) =
             if frame.leaves { kernel.leave(&frame.bytes) } else { kernel.arrive(&frame.bytes) };
         host.age = age(&out).unwrap_or_default();
@@ -207,7 +209,11 @@ impl Run<'_> {
             verdict = Verdict::Transmit;
         }
         if expected.counted.contains(&Reason::ProbeAnswered) {
-            is_about_now(host.age)?;
+            // The clock in the maps stays at 0, so the age is the uptime. This process may stall at any point.
+            let (age, run) = (host.age, began..=uptime());
+            if !run.contains(&age.into()) {
+                return Err(format!("a probe reply has the age {age} instead of {run:?}"));
+            }
         }
         self.agreed.packets += 1;
         self.rig.packets += 1;
@@ -328,14 +334,9 @@ fn age(answer: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*frame.rest.get(at..)?.first_chunk()?))
 }
 
-/// The clock in the maps is never moved here, so the age is the time since boot.
-fn is_about_now(age: u32) -> Result<(), String> {
-    let uptime = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
-    let seconds: u32 = uptime.split('.').next().and_then(|s| s.parse().ok()).unwrap_or_default();
-    if seconds.abs_diff(age) > 2 {
-        return Err(format!("an answer to a probe says {age} seconds, the host is up {seconds}"));
-    }
-    Ok(())
+/// Whole seconds of the programs' clock.
+fn uptime() -> i64 {
+    ClockId::CLOCK_BOOTTIME.now().expect("the boot clock").tv_sec()
 }
 
 /// Builds the backend's reply to a delivered packet.

@@ -211,9 +211,9 @@ fn simpler_configuration(configuration: &Configuration, number: usize) -> Option
     Some(simpler)
 }
 
-/// Formats the sequence and its mismatch.
-pub(crate) fn told(sequence: &Sequence, difference: &Difference) -> String {
-    let mut text = String::new();
+/// Formats a mismatch, and then the long sequence that caused it.
+pub(crate) fn report(sequence: &Sequence, difference: &Difference) -> String {
+    let mut text = format!("at step {}, {}\n", difference.step, difference.text);
     let named = |host: usize| {
         sequence.steps.iter().any(|step| match step {
             Step::Arrive { host: at, .. }
@@ -256,7 +256,7 @@ pub(crate) fn told(sequence: &Sequence, difference: &Difference) -> String {
             let _ = writeln!(text, "{frame:?}");
         }
     }
-    text + "\n" + &difference.text
+    text
 }
 
 fn summary(configuration: &Configuration) -> String {
