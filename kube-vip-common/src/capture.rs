@@ -3,8 +3,8 @@
 use crate::assert_size;
 use crate::stats::Reason;
 
-/// Bytes kept of each frame: enough for the headers of TCP in an IPv6 tunnel.
-pub const SNAP_LENGTH: usize = 128;
+/// Bytes kept of each frame: enough for a VLAN tag, an IPv6 tunnel and the longest TCP header.
+pub const SNAP_LENGTH: usize = 160;
 
 /// Value of `CAPTURE`.
 #[repr(C)]
@@ -47,4 +47,4 @@ pub struct CapturedPacket {
 }
 
 const _: () = assert!(Reason::ALL.len() <= u64::BITS as usize);
-assert_size!(CaptureControl: 16, CapturedPacket: 304);
+assert_size!(CaptureControl: 16, CapturedPacket: 368);

@@ -10,7 +10,7 @@ pub const CURRENT: u32 = 0;
 /// Index of the outgrown map; usually empty.
 pub const PREVIOUS: u32 = 1;
 
-/// Tables that grow together: index into `BUDGETS`.
+/// Tables that grow together: index into `BUDGETS` and `NEW_FLOWS`.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
@@ -41,24 +41,42 @@ impl Group {
     ];
 }
 
-/// Value of `BUDGETS`: the new flows that a group can take without evicting any.
+/// Value of `BUDGETS`: how far [`NewFlows::count`] may rise before a flow could be evicted.
+///
+/// Only the agent writes it. The programs have no atomic operations, so a countdown could overwrite a new budget.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget {
-    /// Counts down to [`EXHAUSTED`], unless it is [`UNLIMITED`].
-    pub remaining: u32,
-    /// The value of `remaining` at which the agent is notified.
+    /// The count at which the agent is notified.
     pub threshold: u32,
+    /// The count at which the tables must grow before they take another flow.
+    pub limit: u32,
+    /// 0 if the tables have their full size.
+    pub is_limited: u32,
+}
+
+/// Value of `NEW_FLOWS`. Only the programs write it.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NewFlows {
+    /// The flows that began under a limited budget. It wraps.
+    pub count: u32,
+    /// The last [`Budget::threshold`] of which the agent was notified.
+    pub notified_threshold: u32,
     /// The time of that notification, in nanoseconds since boot.
     pub notified: u64,
 }
 
-assert_size!(Budget: 16);
+assert_size!(Budget: 12, NewFlows: 16);
 
-/// [`Budget::remaining`] of tables that have their full size.
-pub const UNLIMITED: u32 = 0;
-/// [`Budget::remaining`] of tables that must grow before they take another flow.
-pub const EXHAUSTED: u32 = 1;
+impl NewFlows {
+    /// How far the count is beyond `mark`, if it has reached it (RFC 1982 §3.2).
+    #[inline(always)]
+    #[must_use]
+    pub fn beyond(&self, mark: u32) -> Option<u32> {
+        Some(self.count.wrapping_sub(mark)).filter(|distance| *distance < 1 << 31)
+    }
+}
 
 /// An agent that ignores a notification for this many nanoseconds is not awaited: new flows then evict old ones.
 pub const GROWTH_TIMEOUT: u64 = 1_000_000_000;

@@ -15,7 +15,7 @@ use crate::filter::Filter;
 use crate::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 use crate::fragment::{Fate, FragmentKey};
 use crate::frontend::{Frontend, FrontendKey, Listed};
-use crate::growth::Budget;
+use crate::growth::{Budget, NewFlows};
 use crate::lease::Lease;
 use crate::nat::{Nat4, Nat6, PortRange};
 use crate::node::{Node, Peer, PeerKey, Uplink};
@@ -45,6 +45,7 @@ pod!(
     Backend,
     BackendTraffic,
     Budget,
+    NewFlows,
     Client,
     ClientEnd,
     ClientKey,

@@ -1,9 +1,9 @@
 //! Counts new flows, so that the agent enlarges their tables in time; see [`kube_vip_common::growth`].
 
-use kube_vip_common::growth::{EXHAUSTED, GROWTH_TIMEOUT, Group, UNLIMITED};
+use kube_vip_common::growth::{GROWTH_TIMEOUT, Group};
 
 use crate::helpers::boot_time;
-use crate::maps::{BUDGETS, LOW_BUDGETS};
+use crate::maps::{BUDGETS, LOW_BUDGETS, NEW_FLOWS};
 
 /// Counts a new flow. Returns false if it could evict another one from a table that is about to grow.
 #[inline(always)]
@@ -14,19 +14,20 @@ pub(crate) fn spend(group: Group) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn spend_budget(group: u32) -> u32 {
-    let Some(budget) = BUDGETS.get_ptr_mut(group) else { return 1 };
-    // SAFETY: the element stays allocated. A race between CPUs loses a decrement, but skips no value.
-    let budget = unsafe { &mut *budget };
-    let remaining = match budget.remaining {
-        UNLIMITED => return 1,
-        EXHAUSTED => return (boot_time().wrapping_sub(budget.notified) > GROWTH_TIMEOUT).into(),
-        remaining => remaining - 1,
-    };
-    budget.remaining = remaining;
-    if remaining == budget.threshold {
-        budget.notified = boot_time();
-        // The agent also checks periodically.
-        let _ = LOW_BUDGETS.output(group, 0);
+    let Some(&budget) = BUDGETS.get(group).filter(|it| it.is_limited != 0) else { return 1 };
+    let Some(flows) = NEW_FLOWS.get_ptr_mut(group) else { return 1 };
+    // SAFETY: the element stays allocated. A race between CPUs loses an increment or repeats a notification.
+    let flows = unsafe { &mut *flows };
+    if flows.beyond(budget.threshold).is_some() {
+        if flows.notified_threshold != budget.threshold {
+            (flows.notified, flows.notified_threshold) = (boot_time(), budget.threshold);
+            // The agent also checks periodically.
+            let _ = LOW_BUDGETS.output(group, 0);
+        }
+        if flows.beyond(budget.limit).is_some() {
+            return (boot_time().saturating_sub(flows.notified) > GROWTH_TIMEOUT).into();
+        }
     }
+    flows.count = flows.count.wrapping_add(1);
     1
 }

@@ -22,7 +22,7 @@ use kube_vip_common::filter::{FILTERS, Filter, WORDS};
 use kube_vip_common::flow::{Tuple4, Tuple6};
 use kube_vip_common::fragment::{Fate, FragmentKey};
 use kube_vip_common::frontend::{CACHE_BUCKETS, Frontend, FrontendKey, Listed, place};
-use kube_vip_common::growth::{Budget, Group};
+use kube_vip_common::growth::{Budget, Group, NewFlows};
 use kube_vip_common::lease::{self, Lease};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
 use kube_vip_common::pool::{CHUNK_CELLS, MAX_CHUNKS, PooledTable};
@@ -146,7 +146,11 @@ const CHANGES: usize = 1 << 18;
 #[btf_map]
 pub static BUDGETS: Array<Budget, { Group::ALL.len() }> = Array::new();
 
-/// The groups whose budget has fallen to its threshold.
+/// The use of each budget.
+#[btf_map]
+pub static NEW_FLOWS: Array<NewFlows, { Group::ALL.len() }> = Array::new();
+
+/// The groups that have reached their budget's threshold.
 #[btf_map]
 pub static LOW_BUDGETS: RingBuf<u32, { 64 << 10 }> = RingBuf::new();
 

@@ -24,7 +24,7 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Show the incoming packets that the data plane handles, with its verdicts
 ///
-/// tcpdump misses packets that XDP answers, forwards or drops, and never shows why. Keeps the first 128 bytes of each
+/// tcpdump misses packets that XDP answers, forwards or drops, and never shows why. Keeps the first 160 bytes of each
 /// frame. Replies of local backends are not included; tcpdump sees those. Needs root. Times are UTC.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -4,6 +4,8 @@ use anyhow::{Result, ensure};
 use lab::{Burst, Cluster, Host, Process, TIMEOUT, VIPS, eventually, program, web};
 use serde_json::Value;
 
+use crate::balancing::paths::secure_port;
+
 fn start(host: &Host, name: &str, arguments: &str) -> Result<Process> {
     let mut command = host.command(program()?);
     command.args(arguments.split(' '));
@@ -87,6 +89,29 @@ fn capture(cluster: &mut Cluster) -> Result<()> {
 fn capture_shows_verdicts_at_both_hooks() -> Result<()> {
     Cluster::run(2, web, capture)?;
     Cluster::run_native(2, web, capture)
+}
+
+#[test]
+fn capture_decodes_both_ends_of_a_tunnel() -> Result<()> {
+    Cluster::run(2, web, |cluster| {
+        secure_port(&cluster.lab, "n1", &VIPS)?;
+        cluster.agents.on("n1").wait_until("tunnels", |it| {
+            (0..2).all(|index| it["peers"][index]["way"] == "tunnel")
+        })?;
+        for (index, vip) in VIPS.into_iter().enumerate() {
+            let [from, to] = ["n1", "n2"].map(|name| cluster.host(name).address_like(vip));
+            let tunnel = format!("tunnel {from} > {to}, tcp");
+            for (name, verdict) in [("n1", "(tunnelled)"), ("n2", "(decapsulated)")] {
+                let arguments = format!("capture {vip} -p 80 -c 200");
+                let process = start(cluster.host(name), &format!("capture{index}"), &arguments)?;
+                let text = under_traffic(cluster, process)?;
+                let is_syn =
+                    |line: &str| [&tunnel, "[S]", verdict].iter().all(|it| line.contains(it));
+                ensure!(text.lines().any(is_syn), "{text}");
+            }
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -99,6 +99,7 @@ const FIXED_MAPS: &[&str] = &[
     "POOL_CELLS",
     "POOL_CHUNK",
     "BUDGETS",
+    "NEW_FLOWS",
     "LOW_BUDGETS",
     "BACKENDS",
     "NODES",

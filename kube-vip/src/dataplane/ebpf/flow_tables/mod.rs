@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use aya::Ebpf;
-use kube_vip_common::growth::{Budget, EXHAUSTED, Group, UNLIMITED};
+use kube_vip_common::growth::{Budget, Group, NewFlows};
 use tracing::{info, warn};
 
 use self::census::Census;
@@ -37,6 +37,7 @@ pub(crate) struct FlowTables {
     /// By [`Group`].
     groups: Vec<Tables>,
     budgets: OwnedFd,
+    new_flows: OwnedFd,
     low_budgets: OwnedFd,
     census: Census,
     limits: Mutex<Limits>,
@@ -54,8 +55,8 @@ struct Tables {
 
 #[derive(Default)]
 struct Load {
-    /// The last budget, and when it was written.
-    granted: Option<(u32, Instant)>,
+    /// [`NewFlows::count`] at the last check, and its time.
+    counted: Option<(u32, Instant)>,
     /// New flows, decaying over [`LIFETIME`].
     recent: f64,
     has_failed: bool,
@@ -78,6 +79,7 @@ impl FlowTables {
         Ok(Self {
             groups: Group::ALL.into_iter().map(group).collect::<Result<_, LoadError>>()?,
             budgets: fd("BUDGETS")?,
+            new_flows: fd("NEW_FLOWS")?,
             low_budgets: fd("LOW_BUDGETS")?,
             census: Census {
                 clock: fd("CLOCK")?,
@@ -142,7 +144,7 @@ impl FlowTables {
                 let (table, error) = (self.of(group)[0].spec.name, chain(error));
                 warn!(table, %error, "failed to grow a flow table, so new flows may evict old ones; raise the memory limit");
             }
-            let _ = self.grant(group, None, 0, load);
+            let _ = self.grant(group, None, 0);
         }
         load.has_failed = result.is_err();
     }
@@ -162,7 +164,7 @@ impl FlowTables {
         let growing: Vec<_> = too_small(flows).collect();
         let begun =
             concurrently(&growing, |table| table.begin_growth(size(table, flows), pins.as_deref()));
-        let granted = begun.and_then(|()| self.grant(group, capacity(), flows, load));
+        let granted = begun.and_then(|()| self.grant(group, capacity(), flows));
         concurrently(&growing, |table| table.finish_growth(pins.as_deref())).and(granted)?;
         if let Some(table) = growing.first().filter(|_| flows > 0) {
             info!(table = table.spec.name, entries = table.max_entries(), "grew a flow table");
@@ -196,28 +198,31 @@ impl FlowTables {
     fn recent(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
-        if let Some((granted, at)) = load.granted.take() {
+        let new = self.new_flows(group)?;
+        if let Some((count, at)) = load.counted.replace((new.count, Instant::now())) {
             let decay = (-at.elapsed().div_duration_f64(LIFETIME)).exp();
-            load.recent = load.recent * decay + f64::from(granted.saturating_sub(budget.remaining));
+            load.recent = load.recent * decay + f64::from(new.beyond(count).unwrap_or(0));
         }
-        Ok(if budget.remaining == EXHAUSTED { u32::MAX } else { load.recent as u32 })
+        let is_exhausted = budget.is_limited != 0 && new.beyond(budget.limit).is_some();
+        Ok(if is_exhausted { u32::MAX } else { load.recent as u32 })
+    }
+
+    fn new_flows(&self, group: Group) -> Result<NewFlows, SysError> {
+        Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
     /// Renews the budget. `capacity` is `None` if the group cannot grow.
-    fn grant(
-        &self,
-        group: Group,
-        capacity: Option<u32>,
-        flows: u32,
-        load: &mut Load,
-    ) -> Result<(), SysError> {
+    fn grant(&self, group: Group, capacity: Option<u32>, flows: u32) -> Result<(), SysError> {
         // The last quarter is for the CPUs' reserves, handshakes in progress and the agent's own entries.
-        let remaining =
-            capacity.map_or(UNLIMITED, |capacity| (capacity / 4 * 3).saturating_sub(flows));
+        let remaining = capacity.map_or(0, |capacity| (capacity / 4 * 3).saturating_sub(flows));
         let step = capacity.map_or(u32::MAX, |capacity| capacity / CHECKS);
         self.groups[group as usize].allowance.store(step.into(), Ordering::Relaxed);
-        load.granted = Some((remaining, Instant::now()));
-        let budget = Budget { remaining, threshold: remaining.saturating_sub(step), notified: 0 };
+        let count = self.new_flows(group)?.count;
+        let budget = Budget {
+            threshold: count.wrapping_add(step.min(remaining)),
+            limit: count.wrapping_add(remaining),
+            is_limited: (remaining > 0).into(),
+        };
         sys::update(self.budgets.as_fd(), "BUDGETS", &(group as u32), &budget)
     }
 }
