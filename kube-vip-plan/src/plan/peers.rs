@@ -20,7 +20,7 @@ pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> O
     match probe {
         Probe::Pending => None,
         Probe::Silent => Some(format!(
-            "no probe reply from {id} at {address}, UDP port {} (not started, or filtered)",
+            "no probe reply from {id} at {address}, UDP port {} (not started, without eBPF, or filtered)",
             peer.port
         )),
         Probe::Left => Some(format!("the agent of {id} has been stopped")),

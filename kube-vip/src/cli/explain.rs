@@ -102,7 +102,7 @@ pub(super) fn has_programs(status: &Status) -> anyhow::Result<()> {
     match data_plane.kind {
         DataPlaneKind::Programs => Ok(()),
         DataPlaneKind::Nftables => bail!(
-            "eBPF is unavailable on this host ({reason}); inspect the nftables data plane \
+            "eBPF is unavailable on this host: {reason}; inspect the nftables data plane \
              with `nft list ruleset`"
         ),
         DataPlaneKind::None => bail!("load balancing is unavailable on this host: {reason}"),

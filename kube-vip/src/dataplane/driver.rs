@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use aya::maps::{MapData, RingBuf};
 use kube_vip_common::clock::EXPIRY;
 use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::ebpf::affinity::Sessions;
 use super::ebpf::attach::{Attachment, Egress, Ingress, Target, chain};
@@ -121,7 +121,8 @@ impl Driver {
             Err(error) => {
                 let mut reason = chain(&error);
                 if let Some(missing) = capabilities::missing_for_programs() {
-                    reason = format!("{missing} ({reason})");
+                    debug!("{reason}");
+                    missing.clone_into(&mut reason);
                 } else if ["(os error 1)", "(os error 13)"].iter().any(|it| reason.contains(it)) {
                     reason = format!("{}: {reason}", capabilities::FORBIDDEN);
                 }

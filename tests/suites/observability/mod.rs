@@ -8,3 +8,4 @@ pub(crate) mod metrics;
 mod monitoring;
 mod status_page;
 mod terminal;
+mod without_bpf;

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::browser::Browser;
 
-const URL: &str = "http://localhost:2112/ui/";
+pub(super) const URL: &str = "http://localhost:2112/ui/";
 
 /// Three hosts with a quorum and a metrics port.
 pub(super) fn monitored() -> Result<Cluster> {

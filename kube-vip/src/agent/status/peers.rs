@@ -35,7 +35,9 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
             mtu: hop.map(|hop| hop.mtu),
             verified,
             degraded: peer.and_then(|peer| plan::degradation(planned, peer, address.is_ipv4())),
-            reason: refusal,
+            // Only eBPF programs answer probes, and only they need an answer.
+            reason: refusal
+                .filter(|_| answer.is_some() || state.drivers.dataplane.unavailable.is_none()),
             version: answer.map(|answer| version(answer.version)),
             answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
         }

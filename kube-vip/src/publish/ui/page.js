@@ -8,7 +8,7 @@
  * @typedef {{address: string, from: string, to: string, time: number}} Failover
  * @typedef {{severity: string, check: string, evidence: string, fix: string}} Finding
  * @typedef {{host: string, instance: string, version: string, vips: Vip[], frontends: Frontend[],
- *            failovers?: Failover[]}} Status
+ *            failovers?: Failover[], data_plane?: {kind: string}}} Status
  * @typedef {{status: Status, findings: Finding[], total_vips: number, total_frontends: number}} Overview
  * @typedef {Node | string} Child
  */
@@ -68,6 +68,8 @@ const key = (frontend, backend) => `${label(frontend)}/${frontend.protocol}${bac
 /** @param {Frontend} frontend @param {Backend} [backend] */
 const rate = (frontend, backend) => (samples.get(key(frontend, backend)) || { rate: 0 }).rate;
 const compact = new Intl.NumberFormat("en", { notation: "compact" }).format;
+/** @param {Status} status */
+const countsPackets = (status) => !status.data_plane || status.data_plane.kind === "programs";
 /** @param {Vip} vip */
 const owner = (vip) => (vip.route && vip.route.everyone ? "all hosts" : vip.owner || "unknown");
 
@@ -122,7 +124,8 @@ function diagram(frontend, status) {
     for (const backend of own) {
       const [isReady, packets] = [backend.state === "ready", rate(frontend, backend)];
       nodes.push(edge(1, hostRow, row, packets > 0));
-      nodes.push(box(2, row++, isReady ? "ok" : "error", [label(backend), isReady ? `${compact(packets)} packets/s` : backend.state]));
+      const detail = isReady && countsPackets(status) ? `${compact(packets)} packets/s` : backend.state;
+      nodes.push(box(2, row++, isReady ? "ok" : "error", [label(backend), detail]));
     }
   }
   byId("diagram").setAttribute("viewBox", `0 0 520 ${Math.max(1, row) * ROW_HEIGHT}`);
@@ -150,7 +153,8 @@ function render({ status, findings, total_vips, total_frontends }) {
     const ready = it.backends.filter((backend) => backend.state === "ready").length;
     const style = ready === 0 ? "error" : ready < it.backends.length ? "warning" : "ok";
     const name = html("button", { value: key(it), "aria-pressed": it === current }, it.name);
-    return [name, key(it), html("span", { class: style }, `${ready}/${it.backends.length}`), compact(rate(it))];
+    const packets = countsPackets(status) ? compact(rate(it)) : "needs eBPF";
+    return [name, key(it), html("span", { class: style }, `${ready}/${it.backends.length}`), packets];
   }));
 
   const total = current ? current.backends.length : 0;

@@ -72,6 +72,17 @@ fn before_installation() -> Result<()> {
     n1.shell("ip link set eth1 down")?;
     n1.shell(&doctor.expect("link", "eth1 is down")?)?;
     doctor.expect_healthy()?;
+    let proxy = "{name: site, type: http, port: 81, backends: [{url: 'http://10.77.0.12:8081'}]}";
+    let http_file = n1.directory().join("http.yaml");
+    fs::write(&http_file, format!("{}loadBalancers: [{proxy}]\n", Config::of(&lab, n1, &[])))?;
+    Doctor { arguments: &format!("-c {}", http_file.display()), ..doctor }
+        .expect("backend", "10.77.0.12:8081")?;
+    let findings = Doctor { wrapper: "setpriv --inh-caps=-all --bounding-set=-net_raw", ..doctor }
+        .findings()?;
+    ensure!(
+        findings.iter().any(|it| it["check"] == "mtu" && it["severity"] == "note"),
+        "{findings:#?}"
+    );
     servers.pop();
     doctor.expect("backend", "refused")?;
     n1.shell("ip link del eth1")?;

@@ -41,9 +41,15 @@ impl<'a> Doctor<'a> {
     }
 
     fn expect_healthy(self) -> Result<()> {
-        eventually(TIMEOUT, "a healthy host", || {
+        self.expect_only(&[])
+    }
+
+    /// Expects warnings or errors of exactly these checks.
+    pub(super) fn expect_only(self, checks: &[&str]) -> Result<()> {
+        eventually(TIMEOUT, "the findings", || {
             let findings = self.findings()?;
-            ensure!(findings.iter().all(|it| it["severity"] == "note"), "{findings:#?}");
+            let problems = findings.iter().filter(|it| it["severity"] != "note");
+            ensure!(problems.map(|it| &it["check"]).eq(checks), "{findings:#?}");
             Ok(())
         })
     }
