@@ -189,7 +189,7 @@ impl Agent {
             debug!(%address, %mac, protocol = claim.by, "ignoring VIP announcement");
             return;
         }
-        let peer = dataplane.senders.get(&mac);
+        let peer = state.member_at(mac);
         // A new owner's announcement may arrive before the election reports the failover.
         if let Some(peer) = peer.filter(|_| state.config.election.fails_over()) {
             debug!(%address, %peer, protocol = claim.by, "peer announced the VIP");

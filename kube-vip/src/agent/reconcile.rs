@@ -272,6 +272,7 @@ impl Agent {
         {
             cluster.reporter.event(event);
         }
+        state.peer_macs.update(&view.hops, &desired.dataplane.senders);
         state.owners.note(&desired.dataplane.vips);
         (state.failures, state.view, state.desired) = (outcome.failures, view, desired);
     }

@@ -19,10 +19,11 @@ use crate::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::election::{Election, LoopIteration};
 use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
+use crate::observe::peer_macs::PeerMacs;
 use crate::plan::{self, Desired, Routing};
 use crate::publish::{HttpServer, VipLocks, VrrpStatus};
 use crate::report::PathEvents;
-use crate::view::{Probes, View};
+use crate::view::{Mac, Probes, View};
 
 /// State private to the main loop.
 pub(super) struct Agent {
@@ -91,6 +92,7 @@ pub(super) struct State {
     pub(super) vrrp: Vec<VrrpStatus>,
     /// Foreign claims to VIPs.
     pub(super) conflicts: Conflicts,
+    pub(super) peer_macs: PeerMacs,
     /// How often VIPs have changed hands.
     pub(super) owners: Owners,
     /// Bind errors of the metrics and health endpoints.
@@ -138,6 +140,7 @@ impl State {
             quorum: None,
             vrrp: Vec::new(),
             conflicts: Conflicts::default(),
+            peer_macs: PeerMacs::default(),
             owners: Owners::default(),
             unserved: Vec::new(),
             firewall_warnings: Vec::new(),
@@ -147,6 +150,16 @@ impl State {
             ordered: Arc::default(),
             ready: false,
         }
+    }
+
+    /// The member that uses this MAC address, or did when it was last reachable.
+    pub(super) fn member_at(&self, mac: Mac) -> Option<&str> {
+        self.desired
+            .dataplane
+            .senders
+            .get(&mac)
+            .map(String::as_str)
+            .or_else(|| self.peer_macs.host(mac))
     }
 
     /// Whether the last plan had routes to announce.

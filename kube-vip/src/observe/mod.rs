@@ -3,5 +3,6 @@
 pub mod conflicts;
 pub mod events;
 pub mod owners;
+pub(crate) mod peer_macs;
 pub mod process;
 pub(crate) mod reverse_path;

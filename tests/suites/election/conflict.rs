@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
     Agent, Burst, Capture, Captured, Client, Cluster, Entry, FramePayload, Host, Lab, Mac, Setup,
-    VIPS, advertisement, arp_reply, arp_request, eventually, web,
+    TIMEOUT, VIPS, advertisement, arp_reply, arp_request, electing, eventually, web,
 };
 
 fn v4() -> Ipv4Addr {
@@ -279,6 +279,35 @@ fn a_stranger_that_checks_for_duplicates_finds_one() -> Result<()> {
         // Duplicate address probes must not count as conflicts.
         let said = warnings(cluster.agents.on("n1"));
         ensure!(said.is_empty(), "{said:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_peer_without_a_neighbour_entry_is_not_a_conflict() -> Result<()> {
+    electing(3)?.explain(|cluster| {
+        let (lab, owner) = (&cluster.lab, cluster.lab.owner_of(VIPS[0])?);
+        let (peer, stranger) = (lab.host(if owner == "n1" { "n2" } else { "n1" }), lab.host("c1"));
+        let await_path = |agent: &mut Agent, path| {
+            agent.wait_until(path, |status| {
+                let mut peers = status["peers"].as_array().into_iter().flatten();
+                peers.any(|it| it["id"] == peer.name() && it["way"] == path)
+            })
+        };
+        let agent = cluster.agents.on(&owner);
+        await_path(agent, "link")?;
+        lab.unplug(peer.name())?;
+        agent.host().shell("ip neighbour flush dev eth0")?;
+        await_path(agent, "none")?;
+        stranger.send_frame("eth0", &arp_request(peer.mac(), v4(), v4()))?;
+        // Claims are handled in order.
+        eventually(TIMEOUT, "a real conflict", || {
+            stranger.send_frame("eth0", &arp_request(stranger.mac(), v4(), v4()))?;
+            ensure!(warnings(agent).concat().contains(&stranger.mac().to_string()));
+            Ok(())
+        })?;
+        let reported = warnings(agent).concat() + &agent.status()?["vips"].to_string();
+        ensure!(!reported.contains(&peer.mac().to_string()), "{reported}");
         Ok(())
     })
 }

@@ -356,7 +356,7 @@ fn conflicts(state: &State, vip: IpAddr) -> Vec<ConflictStatus> {
     let now = Instant::now();
     let of = |(claim, heard): (&Claim, &ClaimTimes)| ConflictStatus {
         mac: claim.mac.to_string(),
-        peer: state.desired.dataplane.senders.get(&claim.mac).cloned(),
+        peer: state.member_at(claim.mac).map(str::to_owned),
         interface: claim.interface.clone(),
         by: claim.by.to_owned(),
         since_seconds: now.duration_since(heard.first).as_secs(),

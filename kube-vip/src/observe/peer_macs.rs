@@ -1,0 +1,26 @@
+//! The last known MAC addresses of members.
+//!
+//! Neighbour entries fail while a link is down, and a peer's announcement can arrive before they are resolved again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::view::{Hop, Mac};
+
+/// One MAC address and host id for each IP address of a peer.
+#[derive(Debug, Default)]
+pub(crate) struct PeerMacs(BTreeMap<IpAddr, (Mac, String)>);
+
+impl PeerMacs {
+    pub(crate) fn update(&mut self, hops: &BTreeMap<IpAddr, Hop>, senders: &BTreeMap<Mac, String>) {
+        let mut old = std::mem::take(&mut self.0);
+        self.0.extend(hops.iter().filter_map(|(address, hop)| match hop {
+            Hop::Neighbour { mac, .. } => Some((*address, (*mac, senders.get(mac)?.clone()))),
+            _ => old.remove_entry(address),
+        }));
+    }
+
+    pub(crate) fn host(&self, mac: Mac) -> Option<&str> {
+        self.0.values().find(|(known, _)| *known == mac).map(|(_, id)| id.as_str())
+    }
+}
