@@ -1,5 +1,6 @@
 //! Formats API errors for operators, with remedies.
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
 
 use kube::Error;
@@ -32,6 +33,38 @@ impl LastError {
     /// Whether the log has this error already.
     pub(crate) fn is(&self, error: &str) -> bool {
         self.0.as_deref() == Some(error)
+    }
+}
+
+/// [`LastError`] for an operation on many objects, where one's success is not another's recovery.
+#[derive(Debug)]
+pub(crate) struct LastErrors<K> {
+    failing: BTreeMap<K, String>,
+    logged: LastError,
+}
+
+impl<K: Ord + Clone> LastErrors<K> {
+    pub(crate) fn new() -> Self {
+        Self { failing: BTreeMap::new(), logged: LastError::default() }
+    }
+
+    pub(crate) fn note(
+        &mut self,
+        key: &K,
+        error: Option<String>,
+        failed: impl FnOnce(&str),
+        recovered: impl FnOnce(),
+    ) {
+        let previous = self.failing.remove(key);
+        self.failing.extend(error.clone().map(|error| (key.clone(), error)));
+        if self.failing.is_empty() || error.is_some() && error != previous {
+            self.logged.note(error, failed, recovered);
+        }
+    }
+
+    /// Forgets the objects that will not be tried again.
+    pub(crate) fn retain(&mut self, is_pending: impl Fn(&K) -> bool) {
+        self.failing.retain(|key, _| is_pending(key));
     }
 }
 
@@ -105,6 +138,27 @@ mod tests {
             last.note(error.map(str::to_owned), |it| errors.push_str(it), || recoveries += 1);
         }
         assert_eq!((errors.as_str(), recoveries), ("abb", 1));
+    }
+
+    #[test]
+    fn one_objects_result_does_not_repeat_or_end_anothers_error() {
+        let mut last = LastErrors::new();
+        let mut note = |key, error: Option<&str>| {
+            let line = std::cell::Cell::new("");
+            last.note(
+                &key,
+                error.map(str::to_owned),
+                |_| line.set("failed"),
+                || line.set("recovered"),
+            );
+            line.get()
+        };
+        assert_eq!(
+            [note(1, Some("a")), note(2, Some("b")), note(3, Some("b"))],
+            ["failed", "failed", ""]
+        );
+        assert_eq!([note(4, None), note(1, Some("a")), note(2, Some("b"))], [""; 3]);
+        assert_eq!([note(1, None), note(2, None), note(3, None)], ["", "", "recovered"]);
     }
 
     #[test]

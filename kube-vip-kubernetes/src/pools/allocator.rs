@@ -23,7 +23,7 @@ use super::fence::AllocatorFence;
 use super::problem::ProblemReporter;
 use super::service::{AddressFields, Service};
 use crate::client::LazyClient;
-use crate::error::{self, LastError};
+use crate::error::{self, LastErrors};
 use crate::events::Events;
 use crate::lease::{self, Standing};
 use crate::nodes::Nodes;
@@ -119,7 +119,7 @@ struct Leader<'a> {
     limiter: RateLimiter<Name>,
     conflicts: ConflictReporter,
     reporter: ProblemReporter<'a>,
-    last_error: LastError,
+    errors: LastErrors<Name>,
 }
 
 struct UnconfirmedWrite {
@@ -167,7 +167,7 @@ impl<'a> Leader<'a> {
             limiter: RateLimiter::new(RATE),
             conflicts: ConflictReporter::start(server.clone(), &settings.node, "its pool address"),
             reporter: ProblemReporter::new(events, &settings.config_map),
-            last_error: LastError::default(),
+            errors: LastErrors::new(),
         }
     }
 
@@ -229,6 +229,7 @@ impl<'a> Leader<'a> {
         let pools = pools.values().next().unwrap_or(&none);
         let Allocation { wanted, problems } = allocate(now, pools, is_ours, reserved);
 
+        self.errors.retain(|name| wanted.contains_key(name) || self.tried.contains_key(name));
         let again = self.tried.iter().filter(|(_, tried)| tried.at.elapsed() >= RETRY_INTERVAL);
         let again = again.map(|(name, tried)| (name.clone(), tried.assignment.clone()));
         let due = wanted.into_iter().chain(again).filter_map(|(name, assignment)| {
@@ -293,7 +294,8 @@ impl<'a> Leader<'a> {
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
-        self.last_error.note(
+        self.errors.note(
+            name,
             error,
             |error| warn!(service = %name, %error, "failed to update Service addresses"),
             || info!("resumed updating Service addresses"),

@@ -26,9 +26,9 @@ pub(super) enum Problem {
     /// All addresses are taken.
     #[error("address pool {key} has no free {family} address; extend it, or delete Services")]
     Exhausted { key: String, family: Family },
-    /// An allocated address has been removed from its pool.
+    /// The address was removed from its pool, or came from `loadBalancerIP`.
     #[error(
-        "{address} is not in address pool {key} any more, but stays in use; to get a new \
+        "{address} is not in address pool {key}, but stays in use; to get a new \
          address, remove the annotation kube-vip.io/loadbalancerIPs and spec.loadBalancerIP"
     )]
     Outside { key: String, address: IpAddr },

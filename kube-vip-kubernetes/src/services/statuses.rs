@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::{Ingress, IngressPort, Name, Service, Services};
 use crate::client::{Access, LazyClient};
-use crate::error::{self, LastError};
+use crate::error::{self, LastErrors};
 use crate::objects::FullService;
 use crate::rate_limit::{Rate, RateLimiter};
 use crate::write_conflict::ConflictReporter;
@@ -77,7 +77,7 @@ impl<W: Wanted> Statuses<W> {
             tried,
             limiter,
             conflicts,
-            last_error: LastError::default(),
+            errors: LastErrors::new(),
         };
         Self { wanted, task: tokio::spawn(writer.run(updates)) }
     }
@@ -106,7 +106,7 @@ struct Writer<W> {
     tried: BTreeMap<Name, (W, Instant)>,
     limiter: RateLimiter<Name>,
     conflicts: ConflictReporter,
-    last_error: LastError,
+    errors: LastErrors<Name>,
 }
 
 /// The last comparison of desired and actual statuses.
@@ -186,6 +186,7 @@ impl<W: Wanted> Writer<W> {
         let Compared { services, wrong, .. } = &self.compared;
         self.tried
             .retain(|name, (tried, _)| wanted.get(name) == Some(tried) && wrong.contains(name));
+        self.errors.retain(|name| wrong.contains(name));
         let (mut due, mut later, now) = (Vec::new(), None, Instant::now());
         let mut contested = Contested::new();
         for wanted in wrong.iter().filter_map(|name| wanted.get(name)) {
@@ -237,7 +238,8 @@ impl<W: Wanted> Writer<W> {
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
-        self.last_error.note(
+        self.errors.note(
+            name,
             error,
             |error| warn!(service = %name, %error, "failed to update Service status"),
             || info!("resumed updating Service statuses"),
