@@ -41,7 +41,7 @@ fn static_program() -> Result<()> {
 #[ignore = "needs a release build"]
 fn deb() -> Result<()> {
     run(&InstallMethod {
-        install: "dpkg --install kube-vip_*_amd64.deb",
+        install: "dpkg --install kube-vip_*_amd64.deb; kubectl-vip --help",
         upgrade: "dpkg --install kube-vip_*_amd64.deb",
         remove: "dpkg --remove kube-vip",
         purge: "dpkg --purge kube-vip
@@ -55,7 +55,8 @@ fn deb() -> Result<()> {
 fn rpm() -> Result<()> {
     run(&InstallMethod {
         // On Debian the database of rpm does not know /bin/sh.
-        install: "rpm --nodeps --install kube-vip-*.x86_64.rpm; rpm --nodeps --verify kube-vip",
+        install: "rpm --nodeps --install kube-vip-*.x86_64.rpm; rpm --nodeps --verify kube-vip
+            kubectl-vip --help",
         upgrade: "rpm --nodeps --reinstall kube-vip-*.x86_64.rpm",
         remove: "rpm --erase kube-vip",
         purge: PURGE,

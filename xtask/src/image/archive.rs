@@ -162,17 +162,18 @@ fn digest(content: &[u8]) -> String {
     format!("sha256:{:x}", Sha256::digest(content))
 }
 
-/// A file or a directory in an archive.
+/// A file, directory or symbolic link in an archive.
 pub(crate) struct Entry<'a> {
     path: &'a str,
     kind: EntryType,
     mode: u32,
     content: &'a [u8],
+    link_target: Option<&'a str>,
 }
 
 impl<'a> Entry<'a> {
     pub(crate) fn file(path: &'a str, content: &'a [u8]) -> Self {
-        Self { path, kind: EntryType::Regular, mode: 0o644, content }
+        Self { path, kind: EntryType::Regular, mode: 0o644, content, link_target: None }
     }
 
     pub(crate) fn program(path: &'a str, content: &'a [u8]) -> Self {
@@ -180,7 +181,16 @@ impl<'a> Entry<'a> {
     }
 
     pub(crate) fn directory(path: &'a str) -> Self {
-        Self { path, kind: EntryType::Directory, mode: 0o755, content: &[] }
+        Self { kind: EntryType::Directory, ..Self::program(path, &[]) }
+    }
+
+    pub(crate) fn symlink(path: &'a str, target: &'a str) -> Self {
+        Self {
+            kind: EntryType::Symlink,
+            mode: 0o777,
+            link_target: Some(target),
+            ..Self::file(path, &[])
+        }
     }
 }
 
@@ -195,6 +205,9 @@ pub(crate) fn tar(entries: &[Entry<'_>], time: i64) -> Result<Vec<u8>> {
         header.set_gid(0);
         header.set_mtime(u64::try_from(time)?);
         header.set_size(entry.content.len() as u64);
+        if let Some(target) = entry.link_target {
+            header.set_link_name(target)?;
+        }
         archive.append_data(&mut header, entry.path, entry.content)?;
     }
     Ok(archive.into_inner()?)

@@ -12,6 +12,9 @@ use crate::{child, paths};
 /// The systemd unit, as written for manual installation.
 pub(super) const UNIT: &str = "manifests/kube-vip.service";
 
+/// A symbolic link to the program, by which kubectl finds its plugin.
+pub(super) const KUBECTL_PLUGIN: &str = "usr/bin/kubectl-vip";
+
 /// Subcommands with a man page. The empty name is the main page.
 const MAN_PAGES: [&str; 11] = [
     "", "start", "manager", "status", "explain", "manifest", "cleanup", "check", "doctor", "top",

@@ -6,7 +6,7 @@ use anyhow::Result;
 use ar::{Builder, Header};
 
 use super::VERSION;
-use super::content::{Content, zipped};
+use super::content::{Content, KUBECTL_PLUGIN, zipped};
 use super::target::Target;
 use crate::image::archive::{Entry, tar};
 
@@ -59,6 +59,8 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
         true => Entry::program(name, &file.content),
         false => Entry::file(name, &file.content),
     });
+    let plugin = place(KUBECTL_PLUGIN);
+    let files = files.chain([Entry::symlink(&plugin, "kube-vip")]);
     let entries: Vec<_> = directories.into_iter().map(Entry::directory).chain(files).collect();
     let data = zipped(&tar(&entries, time)?)?;
 

@@ -4,7 +4,7 @@ use anyhow::Result;
 use rpm::{BuildConfig, CompressionWithLevel, FileOptions, PackageBuilder};
 
 use super::VERSION;
-use super::content::Content;
+use super::content::{Content, KUBECTL_PLUGIN};
 use super::target::Target;
 
 const SUMMARY: &str = "Virtual IP and load balancer for Kubernetes and plain hosts";
@@ -57,6 +57,7 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
         package.with_file_contents(file.content.clone(), options)?;
     }
     package
+        .with_symlink(FileOptions::symlink(format!("/{KUBECTL_PLUGIN}"), "kube-vip"))?
         .post_install_script(POST_INSTALL)
         .pre_uninstall_script(PRE_UNINSTALL)
         .post_uninstall_script(POST_UNINSTALL);
