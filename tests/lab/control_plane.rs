@@ -67,6 +67,7 @@ pub struct ControlPlane {
     credentials: Arc<Credentials>,
     /// Node snapshots from before the agents started.
     found: Vec<Snapshot>,
+    has_lease: bool,
     pub lab: Lab,
 }
 
@@ -85,8 +86,8 @@ impl ControlPlane {
         let gates = nodes.iter().map(gate).collect::<Result<Vec<_>>>()?;
         let found = nodes.iter().map(|node| node.snapshot()).collect::<Result<Vec<_>>>()?;
         nodes.iter().try_for_each(|node| servers[0].register(node, true))?;
-        let agents = Vec::new();
-        let mut plane = Self { agents, gates, servers, etcd, credentials, found, lab };
+        let (agents, has_lease) = (Vec::new(), more.iter().all(|(_, value)| *value != "vrrp"));
+        let mut plane = Self { agents, gates, servers, etcd, credentials, found, has_lease, lab };
         plane.grant(&plane.rights()?)?;
         plane.give_token("first")?;
         let kubeconfig = plane.credentials.kubeconfig(
@@ -150,8 +151,11 @@ impl ControlPlane {
     pub fn owner_other_than(&self, old: &str) -> Result<String> {
         eventually(TIMEOUT, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
-            let (v4, v6, holder) = (v4?, v6?, self.holder()?);
-            ensure!(v4 == v6 && holder.as_ref() == Some(&v4), "{v4}, {v6}, {holder:?}");
+            let (v4, v6, holder) = (v4?, v6?, if self.has_lease { self.holder()? } else { None });
+            ensure!(
+                v4 == v6 && holder.as_ref() == self.has_lease.then_some(&v4),
+                "{v4}, {v6}, {holder:?}"
+            );
             ensure!(v4 != old, "still {old}");
             Ok(v4)
         })

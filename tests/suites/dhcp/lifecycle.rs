@@ -41,7 +41,9 @@ fn expect_state(cluster: &Services, node: &str, state: &str) -> Result<()> {
     eventually(TIMEOUT, state, || {
         let clients = cluster.status_of(node)?["dhcp"].take();
         ensure!(
-            clients.as_array().is_some_and(|all| all.iter().all(|it| it["state"] == state)),
+            clients
+                .as_array()
+                .is_some_and(|all| !all.is_empty() && all.iter().all(|it| it["state"] == state)),
             "{clients}"
         );
         Ok(())

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Admin, Agent, ApiServer, Burst, Host, Keepalived, Lab, Launch, Refusal, Services, Topology,
-    VIPS, container, eventually, program,
+    Admin, Agent, ApiServer, Burst, ControlPlane, Host, Keepalived, Lab, Launch, Refusal, Services,
+    Topology, VIPS, container, eventually, program,
 };
 use serde_json::{Value, json};
 
@@ -38,6 +38,26 @@ fn the_control_plane_vip_prefers_a_live_api_server_but_needs_none() -> Result<()
     eventually(TIMEOUT, "the API server", || server.answers(lab.host("c1"), VIPS[0]))?;
     server.process().kill()?;
     expect_move(&lab, VIPS[0], "n2", "SIGKILL", || n1.process().kill())
+}
+
+#[test]
+fn the_control_plane_is_balanced() -> Result<()> {
+    let settings = [("vip_leaderelectiontype", "vrrp"), ("lb_enable", "true"), ("lb_port", "6443")];
+    ControlPlane::start(&settings)?.explain(|plane| {
+        let expect_servers = |plane: &ControlPlane, nodes: Vec<String>| {
+            eventually(TIMEOUT, "the live API servers", || {
+                let reached = plane.reached()?;
+                ensure!(reached.iter().eq(&nodes), "{reached:?}");
+                Ok(())
+            })
+        };
+        expect_servers(plane, plane.others(""))?;
+        let owner = plane.owner()?;
+        plane.agent(&owner).process().kill()?;
+        plane.server(&owner).process().kill()?;
+        plane.owner_other_than(&owner)?;
+        expect_servers(plane, plane.others(&owner))
+    })
 }
 
 const OBJECTS: &str = "
