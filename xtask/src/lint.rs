@@ -125,8 +125,10 @@ fn script() -> Result<&'static str> {
     let file = paths::root().join("kube-vip/src/publish/ui/page.js");
     // Debian's eslint finds its modules only with Debian's Node.js, unless told where they are.
     let modules = "/usr/share/nodejs:/usr/lib/nodejs";
+    // The default format needs chalk, which Debian's package only recommends.
+    let flags = ["--max-warnings=0", "--format=unix"];
     child::stream(
-        Command::new("eslint").env("NODE_PATH", modules).arg("--max-warnings=0").arg(&file),
+        Command::new("eslint").env("NODE_PATH", modules).args(flags).arg(&file),
         "eslint",
     )?;
     let options =

@@ -245,7 +245,7 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
         let lab = &cluster.lab;
         for flows in [4096, 131_072] {
             let mut config = Config::of(lab, lab.host("n2"), &web(lab));
-            config.extra = format!("{SIZE}limits: {{flows: {flows}, backends: {}}}\n", flows);
+            config.extra = format!("{SIZE}limits: {{flows: {flows}, backends: {flows}}}\n");
             let agent = cluster.agents.on("n2");
             agent.process().kill()?;
             agent.rewrite(&config)?;
