@@ -47,6 +47,26 @@ fn expect_all(cluster: &Services) -> Result<()> {
     })
 }
 
+/// The agents cannot react before the EndpointSlice controller, whose retries take longer than [`GRACE`].
+fn await_drained_endpoints(cluster: &Services) -> Result<()> {
+    const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io/service-name%3Dweb";
+    let began = Instant::now();
+    eventually(Duration::from_secs(30), "the drain in the EndpointSlices", || {
+        let slices = cluster.admin.get(SLICES)?;
+        let items = slices["items"].as_array().into_iter().flatten();
+        let items = items.filter(|it| it["addressType"] == "IPv4");
+        let endpoints = items.filter_map(|it| it["endpoints"].as_array()).flatten();
+        let ready: Vec<bool> = endpoints.map(|it| it["conditions"]["ready"] == true).collect();
+        ensure!(
+            ready.len() == PODS + AT_ONCE && ready.iter().filter(|it| **it).count() == PODS,
+            "{slices}"
+        );
+        Ok(())
+    })?;
+    println!("the drain was published after {:?}", began.elapsed());
+    Ok(())
+}
+
 #[test]
 fn a_rolling_update_loses_no_connection() -> Result<()> {
     let wanted = std::env::var("KUBE_VIP_ROLLING").ok().and_then(|text| text.parse().ok());
@@ -86,6 +106,7 @@ fn a_rolling_update_loses_no_connection() -> Result<()> {
                     }
                     let old: Vec<String> = pods.drain(..AT_ONCE).collect();
                     old.iter().try_for_each(|name| cluster.drain_pod(name))?;
+                    await_drained_endpoints(cluster)?;
                     std::thread::sleep(GRACE);
                     old.iter().try_for_each(|name| cluster.end_pod(name))?;
                 }
