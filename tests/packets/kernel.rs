@@ -121,7 +121,7 @@ pub(crate) struct Kernel {
 }
 
 pub(crate) const LIMITS: Limits = Limits {
-    frontends: 16,
+    frontends: 264,
     backends: 300,
     flows: 1024,
     half_open: 1024,

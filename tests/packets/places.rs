@@ -85,8 +85,14 @@ fn tables_move_within_and_out_of_the_pool_without_disturbing_others() {
         frontend.size = TableSize::S953;
         (port(false, number), frontend)
     };
-    let with =
-        |backends: &[At]| held(Frontends::from([small(1, &[At::Pod(3)]), small(2, backends)]));
+    // The first 256 ids are never pooled.
+    let others: Frontends =
+        (1000..1256).map(|number| (port(false, number), frontend(false, &[At::Pod(3)]))).collect();
+    let with = |backends: &[At]| {
+        let mut all = others.clone();
+        all.extend([small(1, &[At::Pod(3)]), small(2, backends)]);
+        held(all)
+    };
     let own_maps = |kernel: &Kernel| {
         let fd = kernel
             .object
@@ -98,10 +104,11 @@ fn tables_move_within_and_out_of_the_pool_without_disturbing_others() {
             .expect("a descriptor");
         let map = Map::ArrayOfMaps(MapData::from_fd(fd).expect("a map"));
         let outer = ArrayOfMaps::<_, MapData>::try_from(map).expect("an array of maps");
-        (0..LIMITS.frontends).filter(|id| outer.get(id, 0).is_ok()).count()
+        (256..LIMITS.frontends).filter(|id| outer.get(id, 0).is_ok()).count()
     };
     let too_many: Vec<At> = (10..30).map(At::Pod).collect();
-    let mut kernel = Kernel::new(&with(&[At::Pod(1)]));
+    let mut kernel = Kernel::new(&held(others.clone()));
+    kernel.apply(&with(&[At::Pod(1)]));
     // Enough changes to reuse every cell.
     for (round, at) in (0..300).zip([At::Pod(1), At::Pod(2)].into_iter().cycle()) {
         if round % 140 == 0 {

@@ -15,7 +15,7 @@ pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
     Slot::from_bits(table_slot(frontend.id, frontend.slots, hash.value()))
 }
 
-/// Like [`slot`], without a call unless the table is in `TABLES_SIZED`.
+/// Like [`slot`], without a call; `None` if there is no table.
 #[inline(always)]
 pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
     if frontend.slots == DEFAULT_TABLE_SLOTS {
@@ -23,13 +23,12 @@ pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
         let table = expected!(TABLES.get(frontend.id));
         return Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index));
     }
-    match (Table { id: frontend.id, slots: frontend.slots }).pooled() {
-        Some(pooled) => Some(expected!(entry(pooled, hash.slot(frontend.slots))).slot),
-        None => {
-            core::hint::cold_path();
-            Some(slot(*frontend, hash))
-        }
+    let index = hash.slot(frontend.slots);
+    if let Some(pooled) = (Table { id: frontend.id, slots: frontend.slots }).pooled() {
+        return Some(expected!(entry(pooled, index)).slot);
     }
+    let table = expected!(TABLES_SIZED.get(frontend.id));
+    Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index))
 }
 
 /// Selects among the local backends only.

@@ -207,12 +207,28 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
     })
 }
 
+/// [`web`] after so many lower ports that, with 953 slots, its IPv6 table is pooled.
+pub(crate) fn web_with_pooled_table(lab: &Lab) -> Vec<Balancer> {
+    let ports =
+        (1..=64).flat_map(|port| [("t", Transport::Tcp, port), ("u", Transport::Udp, port)]);
+    let others = ports.map(|(prefix, transport, port)| {
+        Balancer::new(
+            &format!("{prefix}{port}"),
+            transport,
+            port,
+            backends(lab.nodes(), BACKEND_PORT),
+        )
+    });
+    others.chain(web(lab)).collect()
+}
+
 #[test]
 fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
     // Source ranges must be migrated too, or clients would be blocked during the takeover.
     let ranges = "sourceRanges: '10.77.0.0/24, fd77::/64'";
-    let web = |lab: &Lab| web(lab).into_iter().map(|it| it.with(ranges)).collect::<Vec<_>>();
-    // Tables of this size are pooled.
+    let web = |lab: &Lab| {
+        web_with_pooled_table(lab).into_iter().map(|it| it.with(ranges)).collect::<Vec<_>>()
+    };
     const SIZE: &str = "tableSize: 953\n";
     let lab = Lab::bridge(2, 1)?;
     let (balancers, setup) =
@@ -224,11 +240,12 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
             report.expect_all(300)?;
             held.extend(report.held);
         }
+        cluster.host("n2").shell("cd /sys/fs/bpf/kube-vip/default/v1/tables && ls 0 255 pool-0")?;
         let before = cluster.host("n2").pins()?;
         let lab = &cluster.lab;
         for flows in [4096, 131_072] {
             let mut config = Config::of(lab, lab.host("n2"), &web(lab));
-            config.extra = format!("{SIZE}limits: {{flows: {flows}, backends: {}}}\n", flows / 8);
+            config.extra = format!("{SIZE}limits: {{flows: {flows}, backends: {flows}}}\n");
             let agent = cluster.agents.on("n2");
             agent.process().kill()?;
             agent.rewrite(&config)?;
@@ -238,7 +255,7 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
             cluster.agents.on("n1").wait_for(&web(lab))?;
             let agent = cluster.agents.on("n2");
             ensure!(agent.log().contains("took over"), "{}", agent.log());
-            for (name, size) in [("FLOWS4", flows), ("REVERSE6", flows), ("BACKENDS", flows / 8)] {
+            for (name, size) in [("FLOWS4", flows), ("REVERSE6", flows), ("BACKENDS", flows)] {
                 let found = map(agent.host(), name)?.1;
                 ensure!(found == size, "{name} has room for {found}, not for {size}");
             }

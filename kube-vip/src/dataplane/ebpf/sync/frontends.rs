@@ -31,6 +31,10 @@ const BATCH_SIZE: usize = 512;
 /// The smallest number of tables that justifies a thread.
 const MIN_TABLES_PER_THREAD: usize = 32;
 
+/// Lower frontend ids keep a map of their own. That costs at most 4 MiB, and their connections survive a downgrade to
+/// a version without the pool.
+const FIRST_POOLED_ID: u32 = 256;
+
 /// A table that is not installed yet.
 struct Filled {
     /// The frontend id.
@@ -211,7 +215,9 @@ impl MapSync {
         });
         let pasts = before.follow(&mut new.slots, kept, hops);
         let filled = |storage| Ok(Some(Filled { id, recipe: Arc::clone(recipe), storage }));
-        if let Some(table) = PooledTable::new(&new.slots, &new.locals, &pasts, clock::seconds()) {
+        if id >= FIRST_POOLED_ID
+            && let Some(table) = PooledTable::new(&new.slots, &new.locals, &pasts, clock::seconds())
+        {
             return filled(Storage::Pooled(Box::new(table)));
         }
         let lines = new.lines(&pasts, clock::seconds());
