@@ -38,7 +38,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
         list.always(&["svc_enable", "svc_leasename"]);
         list.changed(&["svc_election", "svc_leases", "lb_class_only", "enable_service_security"]);
         list.changed(&["svc_namespace", "svc_allowed_networks", "svc_allowed_interfaces"]);
-        list.changed(&["svc_announce_only"]);
+        list.changed(&["svc_announce_only", "svc_allow_without_endpoints"]);
         list.changed(&["pools_enable", "KUBEVIP_CONFIG_MAP", "KUBEVIP_NAMESPACE"]);
     }
     if settings.is_on("vip_leaderelection") {
@@ -96,7 +96,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
         "egress_clean",
     ]);
     list.changed(&["prometheus_details", "health_check_port"]);
-    list.changed(&["vip_preserve_on_leadership_loss", "debounce_time"]);
+    list.changed(&["vip_strictlease", "vip_preserve_on_leadership_loss", "debounce_time"]);
     list.changed(&["vip_cgrouproot", "vip_xdpmode"]);
     list.variables
 }

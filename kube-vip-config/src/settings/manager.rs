@@ -41,6 +41,8 @@ pub struct Manager {
     pub dhcp: Dhcp,
     /// Keep a lost VIP on the interface until a new owner is known.
     pub keeps_address: bool,
+    /// Own a VIP only while its Lease is renewed.
+    pub strict_lease: bool,
     /// SIGTERM leaves the data plane to the next agent.
     pub keeps_data_plane: bool,
     /// Do not take a VIP that another device already uses.
@@ -247,6 +249,8 @@ pub struct Services {
     pub guards: bool,
     /// Balancing is left to the service proxy, unless a Service's annotation says otherwise.
     pub announce_only: bool,
+    /// Announce VIPs without ready endpoints, unless a Service's annotation says otherwise.
+    pub allow_without_endpoints: bool,
     /// Update Service statuses and annotations.
     pub writes: bool,
     pub class: Class,

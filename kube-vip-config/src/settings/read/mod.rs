@@ -91,6 +91,7 @@ impl Reader<'_> {
             dns_mode: self.dns_mode(),
             dhcp: self.dhcp(),
             keeps_address: s.is_on("vip_preserve_on_leadership_loss"),
+            strict_lease: s.is_on("vip_strictlease"),
             keeps_data_plane: s.is_on("vip_keeponexit"),
             conflict_detection: s.is_on("vip_conflictdetection"),
             cgroup_root: self.some("vip_cgrouproot").map(PathBuf::from),
@@ -394,6 +395,7 @@ impl Reader<'_> {
             interfaces: self.names("svc_allowed_interfaces"),
             guards: s.is_on("enable_service_security"),
             announce_only: s.is_on("svc_announce_only"),
+            allow_without_endpoints: s.is_on("svc_allow_without_endpoints"),
             writes: !s.is_on("disable_service_updates"),
             class: Class {
                 name: s.text("lb_class_name").to_owned(),

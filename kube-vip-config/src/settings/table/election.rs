@@ -45,6 +45,10 @@ pub(super) const ELECTION: Group = Group {
             .key("retryPeriod")
             .does("Seconds between attempts to acquire or renew the Lease")
             .history("1 before v1.1"),
+        switch("vip_strictlease")
+            .flag("strictLease")
+            .key("strictLease")
+            .does("Own a VIP only while its Lease is renewed; an API outage then withdraws it"),
         setting("vip_leaseannotations", Kind::Object, "")
             .key("leaseAnnotations")
             .does("Annotations for the control plane's Lease, as a JSON string map"),

@@ -32,6 +32,14 @@ pub(super) const SERVICES: Group = Group {
             .key("servicesAnnounceOnly")
             .does("Only announce Service VIPs; leave load balancing to the service proxy")
             .service(),
+        switch("svc_allow_without_endpoints")
+            .flag("servicesAllowWithoutEndpoints")
+            .key("servicesAllowWithoutEndpoints")
+            .does(
+                "Announce Service VIPs without ready endpoints; the annotation \
+                 kube-vip.io/allow-reconcile-without-endpoints overrides it",
+            )
+            .service(),
         text("svc_namespace")
             .key("serviceNamespace")
             .does("Serve only this namespace; generated manifests use it too")
