@@ -16,6 +16,8 @@ use tracing::{info, warn};
 
 use crate::client::{Access, ResponseTooLarge};
 use crate::relist;
+use crate::saved::format::Format;
+use crate::saved::{Registration, Spec};
 
 /// Objects per list page, which bounds the number of full objects in memory.
 const PAGE_SIZE: u32 = 250;
@@ -145,12 +147,33 @@ pub(crate) fn follow<K: Cached, S: Cache<K>>(
     keep::<K, S>(what, events(server, api, config))
 }
 
+/// Like [`follow`], with a cache that is part of the [saved state](crate::saved).
+pub(crate) fn follow_saved<K: Cached, S: Cache<K> + Clone>(
+    server: Access,
+    what: &'static str,
+    (spec, format): (Spec, Format<S>),
+    api: impl Fn(Client) -> Api<K::Object> + Send + Sync + 'static,
+    config: watcher::Config,
+) -> watch::Receiver<Option<S>> {
+    let (reflector, receiver) = Reflector::saved(what, &server, spec, format);
+    reflect::<K, S>(reflector, events(server, api, config));
+    receiver
+}
+
 /// Like [`follow`], for a caller that filters the [`events`].
 pub(crate) fn keep<K: Cached, S: Cache<K>>(
     what: &'static str,
     events: impl Stream<Item = Result<Event<K::Object>, String>> + Send + 'static,
 ) -> watch::Receiver<Option<S>> {
-    let (mut reflector, receiver) = Reflector::<S>::new(what);
+    let (reflector, receiver) = Reflector::new(what);
+    reflect::<K, S>(reflector, events);
+    receiver
+}
+
+fn reflect<K: Cached, S: Cache<K>>(
+    mut reflector: Reflector<S>,
+    events: impl Stream<Item = Result<Event<K::Object>, String>> + Send + 'static,
+) {
     tokio::spawn(async move {
         let mut events = pin!(events);
         loop {
@@ -163,7 +186,6 @@ pub(crate) fn keep<K: Cached, S: Cache<K>>(
             }
         }
     });
-    receiver
 }
 
 /// An endless stream of watch events.
@@ -196,12 +218,29 @@ pub(crate) struct Reflector<S> {
     listed: Option<S>,
     /// The last logged error.
     last_error: Option<String>,
+    registration: Registration,
 }
 
 impl<S> Reflector<S> {
     pub(crate) fn new(what: &'static str) -> (Self, watch::Receiver<Option<S>>) {
         let (known, receiver) = watch::channel(None);
-        (Self { known, what, listed: None, last_error: None }, receiver)
+        let registration = Registration::default();
+        (Self { known, what, listed: None, last_error: None, registration }, receiver)
+    }
+
+    /// A reflector whose cache is part of the [saved state](crate::saved).
+    pub(crate) fn saved(
+        what: &'static str,
+        server: &Access,
+        spec: Spec,
+        format: Format<S>,
+    ) -> (Self, watch::Receiver<Option<S>>)
+    where
+        S: Clone + Send + Sync + 'static,
+    {
+        let (mut reflector, receiver) = Self::new(what);
+        reflector.registration = server.saved().register(spec, format, &reflector.known);
+        (reflector, receiver)
     }
 
     /// Whether a list that will replace the cache is in progress.
@@ -227,8 +266,13 @@ impl<S> Reflector<S> {
                 if !begins && self.last_error.take().is_some() {
                     info!("resumed watching {what}");
                 }
-                let listed = &mut self.listed;
-                self.known.send_if_modified(|known| apply::<K, S>(known, listed, event));
+                let (listed, is_complete) = (&mut self.listed, matches!(event, Event::InitDone));
+                if self.known.send_if_modified(|known| apply::<K, S>(known, listed, event)) {
+                    self.registration.changed();
+                }
+                if is_complete {
+                    self.registration.listed();
+                }
             }
         }
     }

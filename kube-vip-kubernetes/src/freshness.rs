@@ -33,19 +33,61 @@ struct State {
     /// Set by the first successful list: until then, nothing is cached that could be stale.
     resource: Option<String>,
     failure: Option<(Instant, String)>,
+    /// Whether the server has responded to the current attempt.
+    has_response: bool,
+    /// When objects were restored from saved state, and their age then.
+    restored: Option<(Instant, Duration)>,
 }
 
 impl Freshness {
     /// The watched resources, each with its longest current interruption.
     pub fn resources(&self) -> BTreeMap<String, Option<Stale>> {
         let mut resources = BTreeMap::<_, Option<Stale>>::new();
-        for watch in lock(&self.0).iter().filter_map(Weak::upgrade) {
-            let State { resource: Some(resource), failure } = &*lock(&watch) else { continue };
-            let stale = failure.clone().map(|(at, error)| Stale { duration: at.elapsed(), error });
+        let watches = self.watches();
+        // A restored resource is stale because a first list fails, and that watch has no resource yet.
+        let first_list_error = watches.iter().find_map(|watch| {
+            let state = lock(watch);
+            Some(state.failure.as_ref().filter(|_| state.resource.is_none())?.1.clone())
+        });
+        for watch in &watches {
+            let State { resource: Some(resource), failure, restored, .. } = &*lock(watch) else {
+                continue;
+            };
+            let stale = match restored {
+                Some((at, _)) => Some(Stale {
+                    duration: at.elapsed(),
+                    error: first_list_error.as_deref().unwrap_or("no list yet").to_owned(),
+                }),
+                None => failure
+                    .clone()
+                    .map(|(at, error)| Stale { duration: at.elapsed(), error })
+                    .filter(|it| it.duration >= GRACE),
+            };
             let worst = resources.entry(resource.clone()).or_default();
-            *worst = worst.take().max(stale.filter(|it| it.duration >= GRACE));
+            *worst = worst.take().max(stale);
         }
         resources
+    }
+
+    /// The time since the [saved state](crate::saved) was written; `None` unless a watch still shows it.
+    pub fn saved_age(&self) -> Option<Duration> {
+        let restored = self.watches().into_iter().filter_map(|watch| lock(&watch).restored);
+        restored.map(|(at, age)| age.saturating_add(at.elapsed())).min()
+    }
+
+    fn watches(&self) -> Vec<Arc<Mutex<State>>> {
+        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Reports a resource as restored from saved state for as long as the result lives.
+    pub(crate) fn track_saved(&self, resource: &str, age: Duration) -> Tracker {
+        let tracker = self.track();
+        *lock(&tracker.0) = State {
+            resource: Some(resource.to_owned()),
+            restored: Some((Instant::now(), age)),
+            ..State::default()
+        };
+        tracker
     }
 
     /// Tracks a watch for as long as the result lives.
@@ -67,6 +109,11 @@ impl Tracker {
         error.clone_into(&mut failure.get_or_insert_with(|| (Instant::now(), String::new())).1);
     }
 
+    /// Whether the server has responded, even with an error, since the last call.
+    pub(crate) fn take_has_response(&self) -> bool {
+        std::mem::take(&mut lock(&self.0).has_response)
+    }
+
     /// Wraps the watch's client, because no watcher event tells that the server has accepted the watch.
     pub(crate) fn observe(&self, client: Client) -> Client {
         let (tracker, namespace) = (self.clone(), client.default_namespace().to_owned());
@@ -75,6 +122,7 @@ impl Tracker {
             async move {
                 let kind = Kind::of(request.method(), request.uri());
                 let response = client.send(request).await?;
+                lock(&tracker.0).has_response = true;
                 if response.status().is_success() {
                     tracker.succeeded(kind);
                 }

@@ -2,4 +2,5 @@
 
 pub use crate::ownership::registry::registry;
 pub use crate::pools::fuzzing::pool;
+pub use crate::saved::format::saved_part;
 pub use crate::services::fuzzing::Cluster;

@@ -7,11 +7,14 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::watch;
 
 use crate::cache::{self, Cached};
 use crate::client::Access;
 use crate::objects::Node as Object;
+use crate::saved::Spec;
+use crate::saved::format::{self, Format};
 use crate::{Symbol, annotation};
 
 /// The label of nodes that run an API server.
@@ -27,7 +30,7 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const WITHOUT_NETWORK: &str = "NetworkUnavailable";
 
 /// The cached fields of a Node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Node {
     /// Its addresses of type `InternalIP`, in the order of the object.
     pub addresses: Vec<IpAddr>,
@@ -40,10 +43,15 @@ pub struct Node {
     /// The node has the control-plane label.
     pub control_plane: bool,
     /// The node's Pod CIDRs.
+    #[serde(with = "format::networks")]
     pub pods: Vec<IpNet>,
     /// The peer [annotations](crate::annotation) of the node's agents, by key.
-    pub peers: BTreeMap<&'static str, String>,
+    #[serde(deserialize_with = "peer_annotations")]
+    pub peers: PeerAnnotations,
 }
+
+/// An alias, because serde would otherwise borrow the keys from its input.
+type PeerAnnotations = BTreeMap<&'static str, String>;
 
 /// Nodes by name.
 pub type Nodes = BTreeMap<String, Node>;
@@ -62,7 +70,13 @@ pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes
         NodeFilter::All => Config::default(),
         NodeFilter::ControlPlane => Config::default().labels(CONTROL_PLANE),
     };
-    cache::follow::<Node, _>(server, "nodes", Api::all, config)
+    let part = (Spec::required("nodes").of("nodes"), Format::json());
+    cache::follow_saved::<Node, _>(server, "nodes", part, Api::all, config)
+}
+
+fn peer_annotations<'de, D: Deserializer<'de>>(input: D) -> Result<PeerAnnotations, D::Error> {
+    let mut saved = BTreeMap::<String, String>::deserialize(input)?;
+    Ok(annotation::KEYS.into_iter().filter_map(|key| Some((key, saved.remove(key)?))).collect())
 }
 
 impl Cached for Node {

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use kube::{Api, ResourceExt as _};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::cache::{self, Cached};
 use crate::client::Access;
 use crate::objects::Node;
+use crate::saved::Spec;
+use crate::saved::format::Format;
 
 /// The labels and annotations of this agent's Node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct OwnNode {
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
@@ -18,7 +21,8 @@ pub struct OwnNode {
 
 /// Watches one Node. The outer option is `None` until the first list, the inner one if the Node does not exist.
 pub fn follow(server: Access, name: &str) -> watch::Receiver<Option<Option<OwnNode>>> {
-    cache::follow::<OwnNode, _>(server, "this node", Api::all, cache::named(name))
+    let part = (Spec::required("own-node").of("nodes"), Format::json());
+    cache::follow_saved::<OwnNode, _>(server, "this node", part, Api::all, cache::named(name))
 }
 
 impl Cached for OwnNode {

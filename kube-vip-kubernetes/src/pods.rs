@@ -8,12 +8,14 @@ use ipnet::IpNet;
 use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::cache::{self, Cached};
 use crate::client::{Access, LazyClient};
 use crate::error::{is_forbidden, of_request};
 use crate::objects;
+use crate::saved::{SavedState, format};
 use crate::services::{Name, api};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -45,11 +47,13 @@ pub struct Endpoints {
 }
 
 /// The networks on kube-controller-manager's command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct ClusterNetworks {
     /// `--cluster-cidr`.
+    #[serde(with = "format::networks")]
     pub pods: Vec<IpNet>,
     /// `--service-cluster-ip-range`.
+    #[serde(with = "format::networks")]
     pub services: Vec<IpNet>,
 }
 
@@ -65,6 +69,11 @@ impl NodePods {
     /// Sends no request. Without a `namespace`, it reads all of them.
     pub fn new(access: Access, namespace: Option<String>, node: String) -> Self {
         Self { server: LazyClient::new(access.clone()), access, namespace, node }
+    }
+
+    /// The last known cluster state.
+    pub fn saved(&self) -> &SavedState {
+        self.access.saved()
     }
 
     /// Lists the Pods once.

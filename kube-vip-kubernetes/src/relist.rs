@@ -22,6 +22,9 @@ const MIN_BACKOFF: Duration = Duration::from_secs(1);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
+/// The limit while the server does not respond. Such attempts cost it nothing, and its return is noticed sooner.
+const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(2);
+
 /// A watch that lasts this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
@@ -82,6 +85,9 @@ where
             None => "the watch has ended".to_owned(),
         };
         self.events = None;
+        if !self.tracker.take_has_response() {
+            self.pause = self.pause.min(MAX_UNREACHABLE_BACKOFF);
+        }
         if self.begun.elapsed() > STABLE_AFTER {
             self.pause = MIN_BACKOFF;
         }

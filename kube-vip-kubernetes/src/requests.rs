@@ -28,6 +28,11 @@ impl Requests {
         self.lock().clone()
     }
 
+    /// Whether the API server has ever answered a request with success.
+    pub fn has_succeeded(&self) -> bool {
+        self.lock().keys().any(|kind| matches!(kind.status, Some(200..300)))
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Kind, u64>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

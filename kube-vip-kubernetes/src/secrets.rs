@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::cache::{self, Cached};
 use crate::client::Access;
+use crate::saved::Spec;
+use crate::saved::format::Format;
 
 /// A value could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +40,7 @@ pub async fn text(
 }
 
 /// The values of a Secret, by key.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Values(pub BTreeMap<String, Vec<u8>>);
 
 /// Follows one Secret as [`own_node::follow`](crate::own_node::follow) does a Node. Needs `list` and `watch` for it.
@@ -48,7 +51,8 @@ pub fn follow(
 ) -> watch::Receiver<Option<Option<Values>>> {
     let namespace = namespace.to_owned();
     let api = move |client| Api::namespaced(client, &namespace);
-    cache::follow::<Values, _>(server, "a Secret", api, cache::named(name))
+    let part = (Spec::required("secret").of("secrets"), Format::json());
+    cache::follow_saved::<Values, _>(server, "a Secret", part, api, cache::named(name))
 }
 
 impl Cached for Values {

@@ -7,14 +7,18 @@ use std::time::Duration;
 
 use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::cache::{self, Cached};
 use crate::client::{Access, LazyClient};
 use crate::error;
+use crate::freshness::Freshness;
 use crate::lease::LeaseName;
 use crate::objects::Lease;
+use crate::saved::Spec;
+use crate::saved::format::Format;
 
 /// The object that records DHCP leases.
 pub const DHCP_STORE: &str = "kube-vip-dhcp";
@@ -25,7 +29,7 @@ pub const EGRESS_STORE: &str = "kube-vip-egress";
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The object's annotations.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Entries(pub BTreeMap<String, String>);
 
 /// Access to one such object.
@@ -45,12 +49,19 @@ impl Store {
     pub fn follow(&self) -> watch::Receiver<Option<Option<Entries>>> {
         let namespace = self.name.namespace.clone();
         let api = move |client| Api::namespaced(client, &namespace);
-        cache::follow::<Entries, _>(
+        let spec = Spec::optional(self.name.name.trim_start_matches("kube-vip-")).of("leases");
+        cache::follow_saved::<Entries, _>(
             self.access.clone(),
             "shared records",
+            (spec, Format::json()),
             api,
             cache::named(&self.name.name),
         )
+    }
+
+    /// Tells whether the watch is interrupted.
+    pub fn freshness(&self) -> &Freshness {
+        self.access.freshness()
     }
 
     /// Changes the annotations atomically, calling `change` again after a conflict.

@@ -50,6 +50,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("question", question),
     ("registry", registry),
     ("rule", rule),
+    ("saved", saved),
     ("secret", secret),
     ("settings", settings),
     ("state", state),
@@ -175,6 +176,12 @@ pub fn netlink(bytes: &[u8]) {
         let _ = source::neighbours::read(&message);
         let _ = source::links::assemble(vec![message.clone()], vec![message]);
     }
+}
+
+/// A file of saved state, and the content of its parts.
+pub fn saved(bytes: &[u8]) {
+    crate::host::state_file::fuzz(bytes);
+    kube_vip_kubernetes::fuzzing::saved_part(bytes);
 }
 
 /// The secret file. Errors must not leak its contents.

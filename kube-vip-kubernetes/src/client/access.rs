@@ -14,6 +14,7 @@ use super::response_limit::ResponseLimitLayer;
 use super::{ClientOptions, ConnectError, connect, transport};
 use crate::freshness::Freshness;
 use crate::requests::Requests;
+use crate::saved::{SavedState, Storage};
 
 /// State shared by all API clients of a process. Callers reload the client configuration after an error, because
 /// credentials and addresses can change. Clones share the state.
@@ -22,6 +23,7 @@ pub struct Access {
     options: ClientOptions,
     requests: Requests,
     freshness: Freshness,
+    saved: SavedState,
     found: Arc<Mutex<Option<String>>>,
     /// Whether the use of fallback credentials has been logged.
     fallback_logged: Arc<AtomicBool>,
@@ -31,6 +33,19 @@ impl Access {
     /// The configured kubeconfig need not exist yet.
     pub fn new(options: ClientOptions) -> Self {
         Self { options, ..Self::default() }
+    }
+
+    /// Lets the watches that are started afterwards save their objects in `storage`.
+    #[must_use]
+    pub fn with_storage(self, storage: impl Storage) -> Self {
+        let saved =
+            SavedState::new(Box::new(storage), self.freshness.clone(), self.requests.clone());
+        Self { saved, ..self }
+    }
+
+    /// The last known cluster state.
+    pub fn saved(&self) -> &SavedState {
+        &self.saved
     }
 
     /// Loads the client configuration with [`connect`]. Sends no API request.

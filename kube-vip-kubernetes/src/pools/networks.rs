@@ -11,6 +11,8 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client, ResourceExt as _};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::info;
@@ -19,6 +21,7 @@ use crate::cache::{self, Cached};
 use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::Service;
+use crate::saved::{Part, format};
 use crate::services::Name;
 
 /// The Namespace annotation that lists the allowed networks, comma-separated.
@@ -32,14 +35,14 @@ const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// The cluster IP ranges, or the individual cluster IPs if the API has no `ServiceCIDR` objects.
 pub type ServiceNetworks = BTreeMap<Name, Networks>;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Networks(pub Vec<IpNet>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize, Serialize)]
+pub struct Networks(#[serde(with = "format::networks")] pub Vec<IpNet>);
 
 /// The [`ALLOWED`] annotations, by Namespace name.
 pub type Namespaces = BTreeMap<String, Allowed>;
 
 /// The value of an [`ALLOWED`] annotation.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Deserialize, Serialize)]
 pub struct Allowed(pub Box<str>);
 
 impl Cached for Networks {
@@ -92,7 +95,8 @@ impl Cached for Allowed {
 
 /// Watches `ServiceCIDR` objects (Kubernetes 1.33 and later), or else the cluster IPs of all Services.
 pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<ServiceNetworks>> {
-    let (sender, receiver) = watch::channel(None);
+    let sender = Part::required(server.saved(), "service-networks");
+    let receiver = sender.subscribe();
     tokio::spawn(async move {
         let look = readable::<Networks>(&server, Api::all, true);
         let are_there = tokio::select! {
@@ -103,7 +107,8 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
             let followed = follow_all::<Networks>(server, "ServiceCIDRs");
             return pass_on(followed, &sender, Clone::clone).await;
         }
-        sender.send_replace(Some(ServiceNetworks::new()));
+        // Keep restored networks: an API server that has just started denies everything.
+        sender.set(sender.get().unwrap_or_default());
         tokio::select! {
             () = sender.closed() => return,
             _ = readable::<ClusterIps>(&server, Api::all, false) => {}
@@ -121,7 +126,8 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
 
 /// Watches the Namespaces that have the [`ALLOWED`] annotation. Empty while RBAC denies listing them.
 pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> {
-    let (sender, receiver) = watch::channel(None);
+    let sender = Part::required(server.saved(), "namespaces");
+    let receiver = sender.subscribe();
     tokio::spawn(async move {
         let mut pause = MIN_BACKOFF;
         loop {
@@ -132,9 +138,9 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
             if found {
                 break;
             }
-            if sender.borrow().is_none() {
+            if sender.get().is_none() {
                 info!("ignoring {ALLOWED}: no RBAC permission to list Namespaces");
-                sender.send_replace(Some(Namespaces::new()));
+                sender.set(Namespaces::new());
             }
             sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
@@ -156,16 +162,20 @@ where
 /// Maps and forwards updates until all receivers are dropped.
 async fn pass_on<T, U>(
     mut followed: watch::Receiver<Option<T>>,
-    sender: &watch::Sender<Option<U>>,
+    sender: &Part<U>,
     of: impl Fn(&T) -> U,
-) {
+) where
+    U: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
     loop {
         tokio::select! {
             () = sender.closed() => return,
             changed = followed.changed() => if changed.is_err() { return },
         }
         let new = followed.borrow_and_update().as_ref().map(&of);
-        sender.send_replace(new);
+        if let Some(new) = new {
+            sender.set(new);
+        }
     }
 }
 

@@ -6,25 +6,28 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube::ResourceExt as _;
+use serde::{Deserialize, Serialize};
 
 use super::{Port, exactly};
 use crate::Symbol;
 use crate::objects::{self, EndpointConditions, EndpointSlice};
+use crate::saved::format;
 
 /// The cached form of an EndpointSlice.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Slice {
     pub name: Box<str>,
     /// The target ports, sorted by name and protocol.
     pub ports: Vec<Port>,
     /// The backends of the first port, sorted by address. Shared with readers, since there may be thousands.
+    #[serde(with = "format::backends")]
     pub backends: Arc<[Backend]>,
     /// Why part of the object was dropped, if any was.
     pub lacks: Option<Omission>,
 }
 
 /// Why a slice is not fully cached.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum Omission {
     /// The Service does not use the dropped ports. Holds a digest of its ports, or `None` if there is no Service of
     /// type LoadBalancer.

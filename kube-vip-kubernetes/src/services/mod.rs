@@ -28,6 +28,7 @@ pub use self::slice_watch::follow_slices;
 pub use self::slices::Slices;
 pub use self::statuses::{Statuses, Wanted};
 use crate::client::Access;
+use crate::saved::{Spec, format};
 use crate::{CowMap, cache};
 
 /// An object's namespace and name. Clones share the strings.
@@ -39,8 +40,11 @@ pub struct Name {
 
 impl Name {
     pub(crate) fn of(object: &impl ResourceExt) -> Self {
-        let namespace = shared(object.meta().namespace.as_deref().unwrap_or_default());
-        Self { namespace, name: object.name_any().into() }
+        Self::new(object.meta().namespace.as_deref().unwrap_or_default(), &object.name_any())
+    }
+
+    pub(crate) fn new(namespace: &str, name: &str) -> Self {
+        Self { namespace: shared(namespace), name: name.into() }
     }
 }
 
@@ -73,7 +77,14 @@ pub type Services = CowMap<Name, Arc<Service>>;
 
 /// Watches the Services of one or all namespaces. The value is `None` before the first list.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {
-    cache::follow::<Arc<Service>, _>(server, "Services", api(namespace), Config::default())
+    let part = (Spec::required("services").of("services"), format::SERVICES);
+    cache::follow_saved::<Arc<Service>, _>(
+        server,
+        "Services",
+        part,
+        api(namespace),
+        Config::default(),
+    )
 }
 
 pub(crate) fn api<K>(namespace: Option<&str>) -> impl Fn(Client) -> Api<K> + Send + Sync + use<K>

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Name, exactly};
 use crate::Symbol;
 use crate::cache::Cached;
 use crate::objects::{self, LoadBalancerIngress, Service as Object};
+use crate::saved::format;
 
 /// The prefix of all kube-vip annotations.
 const PREFIX: &str = "kube-vip.io/";
@@ -70,9 +72,10 @@ pub fn boolean(text: &str) -> Option<bool> {
 }
 
 /// A Service of type LoadBalancer.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Service {
     /// Distinguishes the Service from a deleted one of the same name.
+    #[serde(with = "format::text")]
     pub uid: Arc<str>,
     pub created: Option<Time>,
     /// Annotations for kube-vip.
@@ -86,6 +89,7 @@ pub struct Service {
     /// `status.loadBalancer.ingress`.
     pub ingress: Vec<Ingress>,
     /// Its `externalTrafficPolicy`.
+    #[serde(with = "format::text")]
     pub policy: Symbol,
     /// The `ClientIP` session affinity timeout; `None` without affinity.
     pub client_affinity: Option<Duration>,
@@ -106,7 +110,7 @@ impl Service {
 }
 
 /// A set of IP versions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Families {
     pub ipv4: bool,
     pub ipv6: bool,
@@ -127,7 +131,7 @@ impl Families {
 }
 
 /// A Service's recognized annotations. A `Vec` saves memory, since most Services have only one or two.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Annotations(Vec<(&'static str, Box<str>)>);
 
 impl Annotations {
@@ -172,18 +176,26 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Annotations {
     }
 }
 
+impl<'de> Deserialize<'de> for Annotations {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let all = Vec::<(String, String)>::deserialize(input)?;
+        Ok(all.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect())
+    }
+}
+
 /// A Service port, or its target port in an EndpointSlice.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Port {
     /// May be empty if the Service has only one port.
     pub name: Box<str>,
     /// `TCP`, `UDP` or `SCTP`.
+    #[serde(with = "format::text")]
     pub protocol: Symbol,
     pub port: u16,
 }
 
 /// An entry of a Service's status.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub struct Ingress {
     /// An IP address in canonical form, or a DNS name.
     pub place: Box<str>,
@@ -191,10 +203,11 @@ pub struct Ingress {
 }
 
 /// A port in a Service's status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub struct IngressPort {
     pub port: u16,
     /// `TCP`, `UDP` or `SCTP`.
+    #[serde(with = "format::text")]
     pub protocol: Symbol,
 }
 

@@ -23,6 +23,7 @@ use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::EndpointSlice;
 use crate::rate_limit::{Rate, RateLimiter};
+use crate::saved::{Spec, format};
 
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
@@ -43,7 +44,8 @@ pub fn follow_slices(
     namespace: Option<&str>,
     services: watch::Receiver<Option<Services>>,
 ) -> watch::Receiver<Option<Slices>> {
-    let (reflector, receiver) = Reflector::new("EndpointSlices");
+    let spec = Spec::required("endpointslices").of("endpointslices");
+    let (reflector, receiver) = Reflector::saved("EndpointSlices", &server, spec, format::SLICES);
     tokio::spawn(run(server, namespace.map(str::to_owned), services, reflector));
     receiver
 }

@@ -79,6 +79,11 @@ impl Slices {
         self.all.values().flatten()
     }
 
+    /// All slices, each with its Service's name.
+    pub(crate) fn with_services(&self) -> impl Iterator<Item = (&Name, &Slice)> {
+        self.all.iter().flat_map(|(name, slices)| slices.iter().map(move |slice| (name, &**slice)))
+    }
+
     /// The change counter, for [`Self::changed_since`].
     pub fn changes(&self) -> u64 {
         self.changes

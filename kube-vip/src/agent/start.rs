@@ -15,7 +15,7 @@ use tracing::warn;
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
-use super::kubernetes::Cluster;
+use super::kubernetes::{Cluster, saved};
 use super::main_loop::{Events, Tasks};
 use super::preload::{Preload, likely_hook};
 use super::pruning::prune;
@@ -171,6 +171,9 @@ pub(super) async fn run(
 
     let has_many = ports.len() > PREBUILD_THRESHOLD;
     let view = View::beginning(Arc::clone(&config), ports, links);
+    let saved_state = api.as_ref().map(|it| it.saved().clone()).unwrap_or_default();
+    let instance = config.instance.clone();
+    saved_state.start_saving();
     let state = State::new(&name, view, sources.probes.clone(), drivers, cluster, api);
     let (ask, questions) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
@@ -211,6 +214,7 @@ pub(super) async fn run(
     let ending = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
     tasks.set.shutdown().await;
     agent.end(ending).await;
+    saved::close(&saved_state, &instance, ending).await;
     Ok(())
 }
 

@@ -13,6 +13,7 @@ use crate::announce::table;
 use crate::dataplane;
 use crate::egress::Egress;
 use crate::host::netlink::delete_clsact;
+use crate::host::state_file;
 use crate::mirror::MirrorFilters;
 use crate::plan::HeldAddress;
 use crate::publish::{self, InstanceLock, LockError};
@@ -36,10 +37,11 @@ pub struct Cleaned {
 pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
     names.extend(publish::left_instances(run_dir).context("failed to list sockets and locks")?);
+    names.extend(state_file::instances(run_dir));
     Ok(names)
 }
 
-/// Removes an instance's eBPF programs, maps, pins, routes, addresses and sockets.
+/// Removes an instance's eBPF programs, maps, pins, routes, addresses, sockets and saved state.
 ///
 /// # Errors
 /// The agent is running; nothing is removed then. Removal errors are returned in [`Cleaned::failed`].
@@ -107,7 +109,9 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
     let left =
         publish::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
-    for (path, result) in left {
+    let saved = state_file::remove_all(run_dir, instance).into_iter();
+    let saved = saved.map(|(path, result)| (path, result.map_err(|error| error.to_string())));
+    for (path, result) in left.into_iter().chain(saved) {
         match result {
             Ok(()) => cleaned.removed.push(path.display().to_string()),
             Err(error) => cleaned.failed.push(format!("{}: {error}", path.display())),

@@ -87,9 +87,27 @@ impl Record {
         }
     }
 
-    pub(super) fn binding(&self) -> DhcpBinding {
+    /// Whether the lease has expired by its timers alone. Its client may have renewed it without being able to say so.
+    fn is_overdue(&self) -> bool {
+        self.server.is_some() && self.ended().is_some()
+    }
+
+    /// The lease that a new session continues. If the record `may_be_outdated`, an overdue address stays in use while
+    /// the session asks a server, for as long as a lease lasts at least when it is renewed on time.
+    pub(super) fn resume(&self, may_be_outdated: bool, now: Duration) -> Lease {
+        let [renew, _, expiry] = self.timers;
+        if may_be_outdated && self.is_overdue() {
+            let remaining = Duration::from_secs(expiry.saturating_sub(renew).into());
+            return Lease::unconfirmed(self.address, now + remaining);
+        }
+        self.lease(now)
+    }
+
+    /// If the record `may_be_outdated`, only a recorded end withdraws the address.
+    pub(super) fn binding(&self, may_be_outdated: bool) -> DhcpBinding {
+        let is_running = self.ended().is_none() || may_be_outdated && self.is_overdue();
         DhcpBinding {
-            address: self.ended().is_none().then_some(self.address),
+            address: is_running.then_some(self.address),
             namespace: self.namespace.clone(),
             mac: Mac::parse(&self.mac).unwrap_or_default().0,
             hostname: self.hostname.clone(),
@@ -104,7 +122,7 @@ impl Record {
 pub fn dhcp_record(bytes: &[u8]) {
     if let Some(record) = Record::parse(&String::from_utf8_lossy(bytes)) {
         let has_expired = record.lease(Duration::ZERO).expires_at.is_zero();
-        assert!(!has_expired || record.binding().address.is_none());
+        assert!(!has_expired || record.binding(false).address.is_none());
     }
 }
 
@@ -117,9 +135,25 @@ mod tests {
         let text = r#"{"serial":3,"namespace":"shop","hostname":"web","link":"vip-1","mac":"00:00:6c:01:02:03",
             "iaid":1,"address":"10.0.0.7","server":["CgAAAQ==","02:00:00:00:00:01"],"time":1,"timers":[30,52,60],"new":0}"#;
         let old = Record::parse(text).unwrap();
-        assert_eq!((old.binding().address, old.binding().mac), (None, [0, 0, 0x6c, 1, 2, 3]));
+        assert_eq!(
+            (old.binding(false).address, old.binding(false).mac),
+            (None, [0, 0, 0x6c, 1, 2, 3])
+        );
         let lease = Record { time: u64::MAX, ..old }.lease(Duration::ZERO);
         assert_eq!((lease.renew_at.as_secs(), lease.expires_at.as_secs()), (30, 60));
         assert_eq!(lease.server.unwrap().to_string(), "10.0.0.1");
+    }
+
+    #[test]
+    fn an_outdated_record_keeps_its_address_unless_the_end_was_recorded() {
+        let text = r#"{"serial":3,"namespace":"shop","hostname":"web","link":"vip-1","mac":"00:00:6c:01:02:03",
+            "iaid":1,"address":"10.0.0.7","server":["CgAAAQ==","02:00:00:00:00:01"],"time":1,"timers":[20,52,60]}"#;
+        let (overdue, now) = (Record::parse(text).unwrap(), Duration::from_secs(100));
+        assert_eq!(overdue.binding(true).address, Some(overdue.address));
+        let unconfirmed = Lease::unconfirmed(overdue.address, Duration::from_secs(140));
+        assert_eq!(overdue.resume(true, now), unconfirmed);
+        assert_eq!(overdue.resume(false, now).expires_at, now);
+        let ended = Record { server: None, timers: [0; 3], ..overdue };
+        assert_eq!((ended.binding(true).address, ended.resume(true, now).expires_at), (None, now));
     }
 }

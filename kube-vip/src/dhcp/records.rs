@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kube_vip_kubernetes::freshness::Freshness;
 use kube_vip_kubernetes::store::{Entries, Store};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::record::Record;
@@ -23,6 +24,9 @@ const KEEP_ENDED: Duration = Duration::from_hours(1);
 /// Without a store, a former owner trusts its own record until DNS must have caught up.
 const DNS_DELAY: Duration = Duration::from_secs(30);
 
+/// After an outage, the time for other nodes to record the renewals that they could not write.
+const CATCH_UP: Duration = Duration::from_secs(30);
+
 /// `None` deletes a record.
 type Changes = BTreeMap<String, Option<Record>>;
 
@@ -32,6 +36,9 @@ pub(super) struct Records {
     all: Option<BTreeMap<String, Record>>,
     pending: watch::Sender<Changes>,
     error: watch::Receiver<Option<String>>,
+    freshness: Freshness,
+    /// When a watch of Leases was last seen interrupted.
+    stale_at: Option<Instant>,
     _writer: JoinSet<()>,
 }
 
@@ -40,10 +47,19 @@ impl Records {
         let (watch, all) = (store.as_ref().map(Store::follow), store.is_none().then(BTreeMap::new));
         let (pending, (errors, error), mut writer) =
             (watch::Sender::default(), watch::channel(None), JoinSet::new());
+        let freshness = store.as_ref().map(|it| it.freshness().clone()).unwrap_or_default();
         if let Some(store) = store {
             writer.spawn(write(store, pending.subscribe(), errors));
         }
-        Self { watch, all, pending, error, _writer: writer }
+        Self { watch, all, pending, error, freshness, stale_at: None, _writer: writer }
+    }
+
+    /// Whether renewals may be missing, because the API server is or has just been unreachable.
+    pub(super) fn may_be_outdated(&mut self) -> bool {
+        if self.freshness.resources().get("leases").is_some_and(Option::is_some) {
+            self.stale_at = Some(Instant::now());
+        }
+        self.stale_at.is_some_and(|at| at.elapsed() < CATCH_UP)
     }
 
     pub(super) fn all(&self) -> Option<&BTreeMap<String, Record>> {

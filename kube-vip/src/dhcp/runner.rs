@@ -115,6 +115,7 @@ impl Runner {
 
     /// Starts and stops sessions to match the plan and the records.
     fn assign(&mut self) {
+        let may_be_outdated = self.records.may_be_outdated();
         let (clients, attachments) = (&self.inputs.config.network.dhcp, &self.inputs.plan.dhcp);
         for (key, mut session) in self.sessions.extract_if(.., |key, _| !clients.contains_key(key))
         {
@@ -140,6 +141,7 @@ impl Runner {
                             client,
                             *attachment,
                             self.records.get(key),
+                            may_be_outdated,
                             &self.inputs,
                             now(),
                         )
@@ -245,9 +247,14 @@ impl Runner {
     }
 
     /// A running session overrides its record, so a step of the wall clock ends no lease on its owner.
-    fn bindings(&self) -> Option<DhcpBindings> {
-        let mut bindings: DhcpBindings =
-            self.records.all()?.iter().map(|(key, it)| (key.clone(), it.binding())).collect();
+    fn bindings(&mut self) -> Option<DhcpBindings> {
+        let may_be_outdated = self.records.may_be_outdated();
+        let mut bindings: DhcpBindings = self
+            .records
+            .all()?
+            .iter()
+            .map(|(key, it)| (key.clone(), it.binding(may_be_outdated)))
+            .collect();
         for (key, binding) in &mut bindings {
             binding.address = self.sessions.get(key).map_or(binding.address, Session::address);
         }

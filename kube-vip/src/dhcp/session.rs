@@ -49,11 +49,12 @@ impl Session {
         settings: &Arc<DhcpClient>,
         attachment: Attachment,
         record: Option<&Record>,
+        may_be_outdated: bool,
         inputs: &Inputs,
         now: Duration,
     ) -> Self {
         let unconfirmed = settings.address.map(|it| Lease::unconfirmed(it, now + UNCONFIRMED));
-        let lease = record.map(|it| it.lease(now)).or(unconfirmed);
+        let lease = record.map(|it| it.resume(may_be_outdated, now)).or(unconfirmed);
         let (seed, probes) = (RandomState::new().hash_one(now), inputs.config.conflict_detection);
         let iaid = record.map_or(settings.identity.iaid, |it| it.iaid);
         let mut other_iaids = Vec::new();

@@ -78,6 +78,8 @@ pub(super) async fn run(
                 && let Err(cause) = store.update(|it| claimer.change(it, demand, &idle)).await
             {
                 error = Some(format!("cannot claim source ports: {cause}"));
+                // The Nodes may be stale too, so an outage must not count towards removing a claim.
+                claimer.unknown_since.clear();
                 sleep(RETRY).await;
                 continue;
             }

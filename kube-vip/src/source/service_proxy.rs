@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::saved::Part;
 use kube_vip_kubernetes::services::api_cluster_ip;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -20,21 +21,36 @@ const PERIOD: Duration = Duration::from_secs(5);
 pub fn follow(server: Access) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
-        let mut api = None;
-        while !sender.is_closed() {
-            if let Some(address) = answering(&server, &mut api).await {
-                info!(
-                    %address,
-                    "service proxy detected; it handles UDP from this node, and ports whose Pods \
-                     kube-vip cannot reach directly"
-                );
-                sender.send_replace(true);
-                return;
-            }
-            sleep(PERIOD).await;
+        // A proxy without a health port is detected only through the API server.
+        let saved = Part::optional(server.saved(), "service-proxy");
+        let mut is_detected = saved.subscribe();
+        tokio::select! {
+            () = sender.closed() => return,
+            () = detect(&server, &saved) => {}
+            _ = is_detected.wait_for(|it| *it == Some(true)) => {}
         }
+        sender.send_replace(true);
     });
     receiver
+}
+
+/// Returns once a service proxy answers.
+async fn detect(server: &Access, saved: &Part<bool>) {
+    let mut api = None;
+    loop {
+        if let Some(address) = answering(server, &mut api).await {
+            info!(
+                %address,
+                "service proxy detected; it handles UDP from this node, and ports whose Pods \
+                 kube-vip cannot reach directly"
+            );
+            return saved.set(true);
+        }
+        if api.is_some() {
+            saved.set(false);
+        }
+        sleep(PERIOD).await;
+    }
 }
 
 /// Tries kube-proxy's health port, then the API server's cluster IP, which only a service proxy makes reachable.

@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::{TIMEOUT, says};
+use crate::services::restart::{expect_saved, restart_from_saved_state};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const BOTH: &str = "kube-vip.io/loadbalancerIPs: '10.99.0.1,fd99::1'";
@@ -221,6 +222,32 @@ fn routers_come_from_annotations_and_a_secret_while_the_agents_run() -> Result<(
         let first = routed.cluster.status_of("n1")?["routing"]["routers"].take();
         ensure!(first[0]["last_error"].is_null() && first[1].is_null(), "{first}");
         Ok(())
+    })
+}
+
+#[test]
+fn a_restarted_agent_announces_during_an_api_outage() -> Result<()> {
+    let more = [("bgp_peers", ""), ("bgp_secretname", "routers")];
+    Routed::start(3, &more)?.explain(|routed| {
+        routed.cluster.admin.apply(
+            "{apiVersion: v1, kind: Secret, metadata: {name: routers, namespace: kube-system}, \
+             stringData: {peers: '10.77.1.1:65100:s3cret'}}",
+        )?;
+        let pod = routed.cluster.run_pod("n1", "web")?;
+        routed.cluster.serve("web", "web", &annotated(BOTH))?;
+        routed.expect_paths(&VIPS, &NODES)?;
+        let (node, pod) = (routed.cluster.lab.host("n1"), routed.cluster.pod_host(&pod)?);
+        expect_saved(node, "secret", "peers")?;
+        expect_saved(node, "services", "default/web")?;
+        for vip in VIPS {
+            expect_saved(node, "endpointslices", &pod.address_like(vip).to_string())?;
+        }
+        routed.cluster.server.process().kill()?;
+        routed.cluster.agent("n1").process().kill()?;
+        routed.expect_paths(&VIPS, &["n2", "n3"])?;
+        restart_from_saved_state(&mut routed.cluster, "n1")?;
+        routed.expect_paths(&VIPS, &NODES)?;
+        VIPS.into_iter().try_for_each(|vip| routed.cluster.expect_all_pods(vip))
     })
 }
 

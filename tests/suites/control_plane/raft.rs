@@ -162,7 +162,14 @@ fn the_address_is_held_and_moves_while_the_api_server_is_away() -> Result<()> {
             println!("the same without API server: {:?}", nodes.lose_owner()?);
             nodes.expect_voters(3)?;
         }
-        Ok(())
+        eventually(TIMEOUT, "an agent with the saved Nodes as backends", || {
+            let statuses = ["n1", "n2", "n3"].map(|name| nodes.agent(name).status());
+            let is_restored = |it: &Value| it["notices"].to_string().contains("nodes (state saved");
+            let status = statuses.into_iter().flatten().find(is_restored).context("none")?;
+            let backends = &status["frontends"][0]["backends"];
+            ensure!(backends.as_array().map(Vec::len) == Some(3), "{backends}");
+            Ok(())
+        })
     })
 }
 

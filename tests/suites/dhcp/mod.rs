@@ -3,6 +3,7 @@
 mod control_plane;
 mod go;
 mod lifecycle;
+mod outage;
 mod services;
 
 use std::collections::BTreeSet;

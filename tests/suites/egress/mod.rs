@@ -3,6 +3,7 @@
 mod annotations;
 mod isolation;
 mod paths;
+mod restart;
 mod traffic;
 
 use std::net::{IpAddr, SocketAddr};

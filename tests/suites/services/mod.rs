@@ -16,6 +16,7 @@ mod networks;
 pub(crate) mod pools;
 mod rbac;
 mod recreation;
+pub(crate) mod restart;
 pub(crate) mod rolling_update;
 pub(crate) mod shards;
 mod slices;

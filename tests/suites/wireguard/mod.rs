@@ -103,6 +103,11 @@ fn broken_tunnels_are_reported_and_repaired() -> Result<()> {
     ])
 }
 
+#[test]
+fn tunnels_are_restored_in_an_api_outage() -> Result<()> {
+    run(&[("restart", secret::restart_without_api)])
+}
+
 fn run(stages: &[(&str, Stage)]) -> Result<()> {
     let mut site = Site::start()?;
     for (name, stage) in stages {

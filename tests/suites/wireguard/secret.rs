@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{NODES, Site, TIMEOUT, VIPS};
 use crate::observability::doctor::Doctor;
+use crate::services::restart;
 
 pub(super) fn errors(site: &mut Site) -> Result<()> {
     let ([owner, _], mut connection) = (site.expect_served()?, site.connect(VIPS[0])?);
@@ -91,4 +92,20 @@ fn expect_no_keys(site: &mut Site) -> Result<()> {
         ensure!(!text.contains(&key[..16]) && !text.contains(&hex[2..18]), "{field} was revealed");
     }
     Ok(())
+}
+
+/// An agent that starts without the API server knows its tunnels, and so admits the Service.
+pub(super) fn restart_without_api(site: &mut Site) -> Result<()> {
+    let [_, node] = site.expect_served()?;
+    let cluster = &mut site.cluster;
+    restart::expect_saved(cluster.lab.host(node), "wireguard", "wg1")?;
+    restart::expect_saved(cluster.lab.host(node), "services", "default/web")?;
+    restart::expect_saved(cluster.lab.host(node), "endpointslices", "default/web")?;
+    cluster.server.process().kill()?;
+    restart::restart_from_saved_state(cluster, node)?;
+    cluster.agent(node).wait_until("both tunnels and the Service", |status| {
+        status["wireguard"][1].is_object() && status["frontends"][0].is_object()
+    })?;
+    cluster.server.restart()?;
+    site.expect_served().map(drop)
 }

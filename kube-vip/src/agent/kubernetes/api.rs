@@ -50,5 +50,8 @@ pub(crate) fn staleness(server: &Access) -> Option<String> {
     let (names, causes): (Vec<_>, Vec<_>) =
         resources.filter_map(|(name, stale)| Some((name, stale?))).unzip();
     let (error, names) = (causes.into_iter().max()?.error, names.join(", "));
-    Some(format!("stale view of {names}: failed to watch the API server: {error}"))
+    let saved = server.freshness().saved_age();
+    let saved =
+        saved.map(|age| format!(" (state saved {}s ago)", age.as_secs())).unwrap_or_default();
+    Some(format!("stale view of {names}{saved}: failed to watch the API server: {error}"))
 }

@@ -10,7 +10,7 @@ use kube_vip_kubernetes::pools::Allocator;
 use tracing::warn;
 
 use super::candidacy::{candidacy, services_leases};
-use super::{api, network, pools};
+use super::{api, network, pools, saved};
 use crate::agent::start::Setup;
 use crate::dhcp::Dhcp;
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
@@ -40,7 +40,7 @@ pub(crate) struct Cluster {
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
 pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
-    let server = api::access(&manager);
+    let server = saved::enable(api::access(&manager), &manager).await;
     let mut candidacy = candidacy(&manager, &server).await?;
     let plane = manager.control_plane.as_ref();
     if plane
@@ -86,8 +86,10 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         nodes,
         leases: manager.services.as_ref().map_or(1, |services| services.leases),
     });
-    let allocator = pools::allocator(&manager, &server, watches.nodes, watches.reserved).await?;
-    let reporter = Reporter::start(&manager, &server, watches.services);
+    let nodes = watches.nodes.map(|nodes| server.saved().confirmed(nodes));
+    let allocator = pools::allocator(&manager, &server, nodes, watches.reserved).await?;
+    let services = watches.services.map(|services| server.saved().confirmed(services));
+    let reporter = Reporter::start(&manager, &server, services);
     let keep_on_exit = manager.keeps_data_plane;
     let api = Some(server.clone());
     let cluster = Some(Cluster { manager, lease, reporter, server, dhcp, upnp, allocator });

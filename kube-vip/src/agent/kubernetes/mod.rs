@@ -7,5 +7,6 @@ mod egress;
 mod network;
 mod pools;
 mod raft;
+pub(super) mod saved;
 
 pub(super) use cluster::{Cluster, join};

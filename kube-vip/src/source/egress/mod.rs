@@ -4,6 +4,7 @@
 //! Pods; the agent then lists them whenever an EndpointSlice changes for this node.
 
 mod macs;
+mod saved;
 mod selection;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +37,12 @@ pub fn follow(
     let (sender, receiver) = watch::channel(Arc::default());
     tokio::spawn(async move {
         while requests.wait_for(|it| !it.services.is_empty()).await.is_ok() {
-            Follower::default().run(&mut api, &mut requests, &sender).await;
+            let (state, (listed, updates)) =
+                (api.saved().clone(), watch::channel(EgressPods::default()));
+            tokio::select! {
+                () = Follower::default().run(&mut api, &mut requests, &listed) => {}
+                () = saved::publish(&state, updates, &sender) => {}
+            }
             sender.send_replace(Arc::default());
         }
     });
@@ -61,7 +67,7 @@ impl Follower {
         mut self,
         api: &mut NodePods,
         requests: &mut watch::Receiver<Arc<Egress>>,
-        sender: &watch::Sender<Arc<EgressPods>>,
+        sender: &watch::Sender<EgressPods>,
     ) {
         let (mut macs, mut listed_at, mut list_at) =
             (Macs::start().await, Instant::now(), Instant::now());
@@ -85,11 +91,11 @@ impl Follower {
                 .zip(self.slices.as_ref())
                 .map(|(pods, slices)| selection::select(&egress, pods, slices));
             macs.update(pods.as_deref_mut().unwrap_or_default());
-            let new = Arc::new(EgressPods {
+            let new = EgressPods {
                 pods,
                 networks: self.networks.clone().unwrap_or_default(),
                 error: self.error.clone(),
-            });
+            };
             sender.send_if_modified(|old| std::mem::replace(old, new) != *old);
             let has_pods = sender.borrow().pods.as_ref().is_none_or(|it| !it.is_empty());
             let polls =

@@ -121,6 +121,7 @@ pub async fn follow_with_dhcp(
         map_limits: OnceLock::new(),
         catalog: Mutex::default(),
     };
+    let saved_tunnels = wireguard::saved(server, &node.manager);
     // The Services that an earlier agent's data plane serves must be in the first configuration.
     node.claims.listed(server, &mut following).await;
     let networks = wireguard::Networks {
@@ -128,7 +129,7 @@ pub async fn follow_with_dhcp(
         nodes: following.nodes(),
         facts: node.claims.facts(),
     };
-    let mut tunnels = wireguard::follow(server, &node.manager, networks).await;
+    let mut tunnels = wireguard::follow(server, &node.manager, networks, saved_tunnels).await;
     node.wireguard = tunnels.borrow_and_update().clone();
     let names = following.evaluate(|known, _| node.names(known));
     following.find(names);

@@ -1,11 +1,11 @@
 //! Combines the watches of Nodes, Services, endpoint slices, the BGP Secret and DNS names into snapshots.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::{Access, own_namespace};
 use kube_vip_kubernetes::nodes::{self, NodeFilter, Nodes};
 use kube_vip_kubernetes::own_node::{self, OwnNode};
+use kube_vip_kubernetes::saved::STARTUP_TIMEOUT;
 use kube_vip_kubernetes::secrets::{self, Values};
 use kube_vip_kubernetes::services::{self, Name, Services, Slices};
 use tokio::sync::watch;
@@ -15,9 +15,9 @@ use tracing::{info, warn};
 use crate::settings::{ControlPlane, DnsMode, Manager};
 use crate::source::dns::{self, Names, Resolution, Wanted};
 
-/// How long startup waits for the initial lists and DNS results. An agent with a control-plane VIP then proceeds,
-/// since the API server may depend on it; others keep waiting for the lists.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The additional time for lists from an API server that answers. A large cluster would otherwise be evaluated twice
+/// at every start.
+const SLOW_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A watch, or `None` if the settings do not need it. Its value is `None` until the initial list.
 type OptionalWatch<T> = Option<watch::Receiver<Option<T>>>;
@@ -34,7 +34,7 @@ pub(super) struct ClusterWatches {
     seen: Option<(Services, u64)>,
     names: watch::Receiver<Names>,
     wanted: watch::Sender<Wanted>,
-    /// Whether this agent has a control-plane VIP, on which the API server may depend.
+    /// Whether this agent starts without lists: it has no Services, or a VIP on which the API server may depend.
     is_needed: bool,
 }
 
@@ -108,7 +108,7 @@ impl ClusterWatches {
             seen: None,
             names: dns::follow(dns_mode(manager), to_find),
             wanted,
-            is_needed: manager.control_plane.is_some(),
+            is_needed: manager.control_plane.is_some() || manager.services.is_none(),
         }
     }
 
@@ -142,27 +142,42 @@ impl ClusterWatches {
         let _ = timeout(STARTUP_TIMEOUT, all).await;
     }
 
-    /// Waits for the initial lists if Services are enabled. The previous agent's data plane keeps serving meanwhile,
-    /// whereas an empty configuration would remove its Services.
-    pub(super) async fn listed(&mut self) {
-        if self.services.is_some() {
-            let lists = async {
-                tokio::join!(
-                    listed(&mut self.nodes),
-                    listed(&mut self.services),
-                    listed(&mut self.slices)
-                );
-            };
-            let mut lists = pin!(lists);
-            if timeout(STARTUP_TIMEOUT, &mut lists).await.is_err() && !self.is_needed {
+    /// Waits for the initial lists if Services are enabled or state was saved, and restores that state if they are
+    /// late. Without it, an agent with a control-plane VIP proceeds, since the API server may depend on it. Others keep
+    /// waiting: the previous agent's data plane serves meanwhile, whereas an empty configuration would remove its
+    /// Services.
+    pub(super) async fn listed(&mut self, server: &Access) {
+        if self.services.is_none() && !server.saved().exists() {
+            return;
+        }
+        let mut is_listed = timeout(STARTUP_TIMEOUT, self.lists()).await.is_ok();
+        if !is_listed && !self.is_needed && server.requests().has_succeeded() {
+            is_listed = timeout(SLOW_LIST_TIMEOUT, self.lists()).await.is_ok();
+        }
+        if !is_listed {
+            if server.saved().restore().await && (self.is_needed || self.has_services()) {
+                return;
+            }
+            if !self.is_needed {
                 warn!("waiting for the API server; any existing data plane keeps serving");
-                lists.await;
+                self.lists().await;
             }
         }
         let services = self.services.as_ref().map(watch::Receiver::borrow);
         if let Some(services) = services.as_ref().and_then(|it| it.as_ref()) {
             info!(services = services.len(), "the API server has listed Services");
         }
+    }
+
+    async fn lists(&mut self) {
+        tokio::join!(listed(&mut self.nodes), listed(&mut self.services), listed(&mut self.slices));
+        if self.services.is_none() {
+            tokio::join!(listed(&mut self.own_node), listed(&mut self.secret));
+        }
+    }
+
+    fn has_services(&self) -> bool {
+        has_value(&self.services) && has_value(&self.slices)
     }
 
     /// Waits until any watch changes.
@@ -232,6 +247,10 @@ async fn changed<T>(followed: &mut OptionalWatch<T>) {
         return;
     }
     std::future::pending::<()>().await;
+}
+
+fn has_value<T>(followed: &OptionalWatch<T>) -> bool {
+    followed.as_ref().is_some_and(|it| it.borrow().is_some())
 }
 
 async fn listed<T>(followed: &mut OptionalWatch<T>) {

@@ -1,5 +1,6 @@
 //! WireGuard mode's input: the Secret, the addresses of the hubs, and the API servers.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,8 @@ use kube_vip_config::wireguard::{SECRET, TUNNELS, parse};
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::polled::Poller;
+use kube_vip_kubernetes::saved::Part;
+use serde::{Deserialize, Serialize};
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -38,28 +41,53 @@ pub(super) struct Networks {
     pub(super) facts: watch::Receiver<ClusterState>,
 }
 
-/// Returns after the first attempt, so that the first configuration usually has the tunnels.
+/// The saved form of the last good configuration.
+#[derive(Clone, PartialEq, Deserialize, Serialize)]
+pub(super) struct SavedTunnels {
+    /// The Secret's value, including the private keys.
+    secret: Vec<u8>,
+    /// The hubs' addresses, by tunnel.
+    endpoints: BTreeMap<String, SocketAddr>,
+    api_servers: Vec<SocketAddr>,
+}
+
+/// Makes the tunnels a required part of the saved state, since no Service is served without them.
+pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunnels>> {
+    manager.wireguard_namespace.as_ref().map(|_| Part::required(server.saved(), "wireguard"))
+}
+
+/// Returns with the restored tunnels, or after the first attempt, so that the first configuration usually has them.
 pub(super) async fn follow(
     server: &Access,
     manager: &Manager,
     networks: Networks,
+    saved: Option<Part<SavedTunnels>>,
 ) -> watch::Receiver<Input> {
-    let Some(namespace) = manager.wireguard_namespace.clone() else {
+    let Some((namespace, saved)) = manager.wireguard_namespace.clone().zip(saved) else {
         return watch::channel(Input::default()).1;
     };
     let mut reader = Reader {
         api: Poller::new(server.clone()),
         namespace,
         networks,
+        saved,
+        secret: Vec::new(),
         tunnels: Vec::new(),
         errors: Vec::new(),
         api_servers: manager.control_plane.as_ref().map(|_| Vec::new()),
     };
-    let (sender, receiver) = watch::channel(reader.read().await);
+    if !reader.restore() {
+        let is_read = reader.read().await;
+        if !is_read && server.saved().exists() && server.saved().restore().await {
+            reader.restore();
+        }
+    }
+    let (sender, receiver) = watch::channel(reader.input());
     tokio::spawn(async move {
         while !sender.is_closed() {
             sleep(PERIOD).await;
-            let new = reader.read().await;
+            reader.read().await;
+            let new = reader.input();
             sender.send_if_modified(|known| std::mem::replace(known, new) != *known);
         }
     });
@@ -118,6 +146,9 @@ struct Reader {
     api: Poller,
     namespace: String,
     networks: Networks,
+    saved: Part<SavedTunnels>,
+    /// The value that `tunnels` were parsed from.
+    secret: Vec<u8>,
     /// The last good configuration.
     tunnels: Vec<Tunnel>,
     errors: Vec<String>,
@@ -126,8 +157,26 @@ struct Reader {
 }
 
 impl Reader {
-    async fn read(&mut self) -> Input {
-        let mut errors = Vec::from_iter(self.read_secret().await.err().map(|error| {
+    /// Adopts the saved configuration, and returns whether there was one.
+    fn restore(&mut self) -> bool {
+        let Some(SavedTunnels { secret, endpoints, api_servers }) = self.saved.get() else {
+            return false;
+        };
+        (self.tunnels, self.errors) = parse(&secret, &self.networks.reserved());
+        for tunnel in &mut self.tunnels {
+            tunnel.endpoint = endpoints.get(&tunnel.name).copied().or(tunnel.endpoint);
+        }
+        self.secret = secret;
+        self.api_servers = self.api_servers.as_ref().map(|_| api_servers);
+        true
+    }
+
+    /// Returns whether the API server has answered.
+    async fn read(&mut self) -> bool {
+        let secret = self.api.secret(&self.namespace, SECRET, TUNNELS).await;
+        let is_answered = secret.is_ok();
+        let result = secret.and_then(|bytes| self.adopt(bytes));
+        let mut errors = Vec::from_iter(result.err().map(|error| {
             let kept =
                 if self.tunnels.is_empty() { "" } else { "; keeping the last valid tunnels" };
             format!("failed to load Secret {}/{SECRET}: {error}{kept}", self.namespace)
@@ -136,23 +185,34 @@ impl Reader {
         errors.extend(resolved.into_iter().filter_map(Result::err));
         errors.dedup();
         errors.iter().filter(|it| !self.errors.contains(it)).for_each(|it| error!("{it}"));
-        self.errors.clone_from(&errors);
+        self.errors = errors;
         if let Some(known) = &mut self.api_servers {
             match self.api.api_servers().await {
                 Ok(servers) => *known = servers,
                 Err(error) => debug!("failed to read EndpointSlice default/kubernetes: {error}"),
             }
         }
+        if !self.tunnels.is_empty() {
+            let endpoint = |it: &Tunnel| Some((it.name.clone(), it.endpoint?));
+            self.saved.set(SavedTunnels {
+                secret: self.secret.clone(),
+                endpoints: self.tunnels.iter().filter_map(endpoint).collect(),
+                api_servers: self.api_servers.clone().unwrap_or_default(),
+            });
+        }
+        is_answered
+    }
+
+    fn input(&self) -> Input {
         let tunnels = self.tunnels.iter().map(|it| (it.vip.addr(), Arc::new(it.clone()))).collect();
         Input {
-            wireguard: Some(Arc::new(WireGuard { tunnels, errors })),
+            wireguard: Some(Arc::new(WireGuard { tunnels, errors: self.errors.clone() })),
             api_servers: self.api_servers.clone().unwrap_or_default(),
         }
     }
 
     /// A Secret with errors is refused whole, unless there is no earlier configuration to keep.
-    async fn read_secret(&mut self) -> Result<(), String> {
-        let bytes = self.api.secret(&self.namespace, SECRET, TUNNELS).await?;
+    fn adopt(&mut self, bytes: Option<Vec<u8>>) -> Result<(), String> {
         let bytes = bytes.ok_or_else(|| format!("it is missing, or has no key {TUNNELS}"))?;
         let (mut tunnels, errors) = parse(&bytes, &self.networks.reserved());
         if errors.is_empty() || self.tunnels.is_empty() {
@@ -161,6 +221,7 @@ impl Reader {
                     self.tunnels.iter().find(|it| it.name == new.name).and_then(|it| it.endpoint);
             }
             self.tunnels = tunnels;
+            self.secret = bytes;
         }
         if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
     }

@@ -8,8 +8,9 @@ use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease::{self, LeaseName, stranger};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::networks::{self, Namespaces, ServiceNetworks};
+use kube_vip_kubernetes::saved::Part;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::leases::LeaseOwners;
@@ -35,64 +36,116 @@ pub(in crate::source::kubernetes) struct ClusterState {
     pub(in crate::source::kubernetes) is_synced: bool,
 }
 
+/// The namespace and name of a Lease, as saved state.
+type LeaseKey = (String, String);
+
+/// Control-plane VIPs with their Leases.
+type ControlPlanes = BTreeMap<IpAddr, LeaseKey>;
+
+/// The entries of [`LeaseOwners`].
+type OwnerList = Vec<(LeaseKey, Option<String>)>;
+
 /// Tracks the cluster state until all receivers are dropped. `namespace` holds the agents' Leases.
 pub(super) fn follow(
     server: &Access,
     namespace: String,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
-    mut named: watch::Receiver<BTreeSet<LeaseName>>,
+    named: watch::Receiver<BTreeSet<LeaseName>>,
 ) -> watch::Receiver<ClusterState> {
     let (sender, receiver) = watch::channel(ClusterState::default());
     let mut service_networks = networks::follow_service_networks(server.clone());
     let mut namespaces = networks::follow_namespaces(server.clone());
+    let plane_part = Part::<ControlPlanes>::required(server.saved(), "control-planes");
+    let owner_part = Part::<OwnerList>::required(server.saved(), "lease-owners");
+    let (mut planes, mut owners) = (plane_part.subscribe(), owner_part.subscribe());
     let server = server.clone();
     tokio::spawn(async move {
-        let (mut planes, mut planes_due, mut pause) = (None, Instant::now(), RETRY_DELAY);
-        let (mut lease_owners, mut makers_due) = (LeaseOwners::new(), None);
-        loop {
-            let now = Instant::now();
-            if planes_due <= now {
-                let found = lease::control_planes(&server, &namespace).await;
-                pause = if found.is_ok() { POLL_INTERVAL } else { (pause * 2).min(POLL_INTERVAL) };
-                planes_due = Instant::now() + pause;
-                match found {
-                    Ok(found) => planes = Some(found),
-                    Err(error) => debug!(%namespace, %error, "failed to list Leases"),
+        // Separate from the polls, so that a request that hangs does not delay restored state.
+        let publish = async {
+            loop {
+                let networks = service_networks.borrow_and_update().clone();
+                let allowed = namespaces.borrow_and_update().clone();
+                let vips = planes.borrow_and_update().clone();
+                let new = ClusterState {
+                    is_synced: networks.is_some() && allowed.is_some() && vips.is_some(),
+                    service_networks: networks.unwrap_or_default(),
+                    namespaces: allowed.unwrap_or_default(),
+                    control_planes: vips
+                        .into_iter()
+                        .flatten()
+                        .map(|(vip, key)| (vip, lease_name(key)))
+                        .collect(),
+                    lease_owners: lease_owners(owners.borrow_and_update().clone()),
+                };
+                sender.send_if_modified(|state| std::mem::replace(state, new) != *state);
+                tokio::select! {
+                    () = sender.closed() => return,
+                    Ok(()) = service_networks.changed() => {}
+                    Ok(()) = namespaces.changed() => {}
+                    Ok(()) = planes.changed() => {}
+                    Ok(()) = owners.changed() => {}
                 }
             }
-            let leases = named.borrow_and_update().clone();
-            lease_owners.retain(|lease, _| leases.contains(lease));
-            let is_known = leases.iter().all(|lease| lease_owners.contains_key(lease));
-            if !is_known || makers_due.is_some_and(|due| due <= now) {
-                (lease_owners, makers_due) =
-                    look_up_owners(&server, leases, &lease_owners, nodes.as_ref()).await;
-            }
-            sender.send_if_modified(|facts| {
-                let (networks, allowed) =
-                    (service_networks.borrow_and_update(), namespaces.borrow_and_update());
-                let is_synced = networks.is_some() && allowed.is_some() && planes.is_some();
-                let new = ClusterState {
-                    service_networks: networks.clone().unwrap_or_default(),
-                    namespaces: allowed.clone().unwrap_or_default(),
-                    control_planes: planes.clone().unwrap_or_default(),
-                    lease_owners: lease_owners.clone(),
-                    is_synced,
-                };
-                let changed = *facts != new;
-                *facts = new;
-                changed
-            });
-            let due = makers_due.map_or(planes_due, |due| due.min(planes_due));
-            tokio::select! {
-                () = sender.closed() => return,
-                Ok(()) = service_networks.changed() => {}
-                Ok(()) = namespaces.changed() => {}
-                Ok(()) = named.changed() => {}
-                () = sleep_until(due) => {}
-            }
+        };
+        tokio::select! {
+            () = publish => {}
+            () = poll_control_planes(&server, &namespace, &plane_part) => {}
+            () = poll_owners(&server, named, nodes.as_ref(), &owner_part) => {}
         }
     });
     receiver
+}
+
+async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<ControlPlanes>) {
+    let mut pause = RETRY_DELAY;
+    loop {
+        let found = lease::control_planes(server, namespace).await;
+        pause = if found.is_ok() { POLL_INTERVAL } else { (pause * 2).min(POLL_INTERVAL) };
+        match found {
+            Ok(found) => {
+                part.set(found.into_iter().map(|(vip, it)| (vip, lease_key(it))).collect());
+            }
+            Err(error) => debug!(%namespace, %error, "failed to list Leases"),
+        }
+        sleep(pause).await;
+    }
+}
+
+/// Begins with the first evaluation that names a Lease. Until then, the restored owners stay.
+async fn poll_owners(
+    server: &Access,
+    mut named: watch::Receiver<BTreeSet<LeaseName>>,
+    nodes: Option<&watch::Receiver<Option<Nodes>>>,
+    part: &Part<OwnerList>,
+) {
+    let mut due = None;
+    loop {
+        tokio::select! {
+            Ok(()) = named.changed() => {}
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            else => std::future::pending().await,
+        }
+        let leases = named.borrow_and_update().clone();
+        let mut owners = lease_owners(part.get());
+        owners.retain(|lease, _| leases.contains(lease));
+        let is_known = leases.iter().all(|lease| owners.contains_key(lease));
+        if !is_known || due.is_none_or(|due| due <= Instant::now()) {
+            (owners, due) = look_up_owners(server, leases, &owners, nodes).await;
+        }
+        part.set(owners.into_iter().map(|(lease, owner)| (lease_key(lease), owner)).collect());
+    }
+}
+
+fn lease_key(LeaseName { namespace, name }: LeaseName) -> LeaseKey {
+    (namespace, name)
+}
+
+fn lease_name((namespace, name): LeaseKey) -> LeaseName {
+    LeaseName { namespace, name }
+}
+
+fn lease_owners(list: Option<OwnerList>) -> LeaseOwners {
+    list.into_iter().flatten().map(|(key, owner)| (lease_name(key), owner)).collect()
 }
 
 /// Looks up the owners of `leases`, and returns them with the time of the next lookup.

@@ -142,7 +142,7 @@ impl Claims {
     /// Waits for the initial lists that RBAC permits. Meanwhile the previous agent's data plane keeps serving.
     pub(super) async fn listed(&self, server: &Access, following: &mut ClusterWatches) {
         tokio::select! {
-            () = following.listed() => {}
+            () = following.listed(server) => {}
             () = permissions::without_nodes(server, RBAC_GRACE_PERIOD) => warn!(
                 "no RBAC permission to list Nodes (namespaced Role?): this node serves \
                  Services without peers, and Pods on other nodes see it as their client"

@@ -1,0 +1,204 @@
+//! Saves the last known cluster state, so that an agent can start during an API outage.
+//!
+//! The state consists of named parts, each the value of a channel that is `None` until the API server has answered.
+//! Restoring fills the channels that are still empty, and the first list replaces that value as it would any other.
+//! The parts that the first configuration needs are *required*, and restored together or not at all. *Optional* parts
+//! belong to components that start later, and restore themselves.
+
+pub(crate) mod format;
+mod part;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, Write};
+use std::panic::RefUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use self::part::AnyPart;
+pub use self::part::Part;
+pub(crate) use self::part::{Registration, Spec};
+use crate::freshness::Freshness;
+use crate::requests::Requests;
+
+/// How long the API server has to answer before saved state is used.
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time for the plan to follow the lists that replace restored state.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Holds the encoded parts. Reads and writes may block.
+pub trait Storage: Send + Sync + RefUnwindSafe + 'static {
+    fn exists(&self, part: &str) -> bool;
+
+    /// Returns a part's content and age.
+    ///
+    /// # Errors
+    /// Where the part is, and why it cannot be used.
+    fn read(&self, part: &str) -> Result<(Vec<u8>, Duration), String>;
+
+    /// Replaces a part atomically with what `content` writes.
+    ///
+    /// # Errors
+    /// Where the part is, and why it could not be written.
+    fn write(
+        &self,
+        part: &str,
+        content: &dyn Fn(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), String>;
+}
+
+/// The saved state of a process. Clones share it. The default saves and restores nothing.
+#[derive(Clone, Default)]
+pub struct SavedState(Option<Arc<Shared>>);
+
+struct Shared {
+    storage: Box<dyn Storage>,
+    freshness: Freshness,
+    requests: Requests,
+    created: Instant,
+    parts: Mutex<BTreeMap<String, Arc<dyn AnyPart>>>,
+    /// A part has changed.
+    changed: Notify,
+    is_restore_attempted: AtomicBool,
+    /// Whether writing has ended. Locked during each write.
+    is_closed: Mutex<bool>,
+}
+
+impl fmt::Debug for SavedState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SavedState").field("is_enabled", &self.0.is_some()).finish()
+    }
+}
+
+impl SavedState {
+    pub(crate) fn new(storage: Box<dyn Storage>, freshness: Freshness, requests: Requests) -> Self {
+        Self(Some(Arc::new(Shared {
+            storage,
+            freshness,
+            requests,
+            created: Instant::now(),
+            parts: Mutex::default(),
+            changed: Notify::new(),
+            is_restore_attempted: AtomicBool::new(false),
+            is_closed: Mutex::new(false),
+        })))
+    }
+
+    /// Whether an earlier agent has saved any of the required parts. They may be unusable.
+    pub fn exists(&self) -> bool {
+        self.0.as_ref().is_some_and(|shared| {
+            shared.required().iter().any(|part| shared.storage.exists(&part.spec().name))
+        })
+    }
+
+    /// Restores the required parts that the API server has not delivered. Returns false, and changes nothing, if one
+    /// of them is unusable or this is not the first call.
+    pub async fn restore(&self) -> bool {
+        let Some(shared) = &self.0 else { return false };
+        if shared.is_restore_attempted.swap(true, Ordering::Relaxed) {
+            return false;
+        }
+        let is_restored = shared.restore(shared.required()).await;
+        if let Some(age) = shared.freshness.saved_age().filter(|_| is_restored) {
+            warn!(
+                "no lists from the API server; continuing from the cluster state saved {}s ago",
+                age.as_secs()
+            );
+        }
+        is_restored
+    }
+
+    /// Whether any watch still shows restored objects.
+    pub fn is_in_use(&self) -> bool {
+        self.0.as_ref().is_some_and(|shared| shared.freshness.saved_age().is_some())
+    }
+
+    /// A view of `watch` that stays `None` while restored state is in use, for components that write to the API.
+    pub fn confirmed<T: Clone + Send + Sync + 'static>(
+        &self,
+        mut watch: watch::Receiver<Option<T>>,
+    ) -> watch::Receiver<Option<T>> {
+        if !self.is_in_use() {
+            return watch;
+        }
+        let (sender, receiver) = watch::channel(None);
+        let state = self.clone();
+        tokio::spawn(async move {
+            let forward = async {
+                while state.is_in_use() {
+                    sleep(SETTLE_TIME / 4).await;
+                }
+                sleep(SETTLE_TIME).await;
+                watch.mark_changed();
+                while watch.changed().await.is_ok() {
+                    let value = watch.borrow_and_update().clone();
+                    sender.send_replace(value);
+                }
+            };
+            tokio::select! {
+                () = sender.closed() => {}
+                () = forward => {}
+            }
+        });
+        receiver
+    }
+
+    /// Starts saving changes. Until then nothing is written, so a failed start leaves the previous agent's state.
+    pub fn start_saving(&self) {
+        if let Some(shared) = &self.0 {
+            tokio::spawn(writer::run(Arc::clone(shared)));
+        }
+    }
+
+    /// Stops saving, after writing the last changes if `flush` is set.
+    pub async fn close(&self, flush: bool) {
+        let Some(shared) = self.0.clone() else { return };
+        let _ = spawn_blocking(move || writer::close(&shared, flush)).await;
+    }
+}
+
+impl Shared {
+    fn parts(&self) -> Vec<Arc<dyn AnyPart>> {
+        lock(&self.parts).values().cloned().collect()
+    }
+
+    fn required(&self) -> Vec<Arc<dyn AnyPart>> {
+        self.parts().into_iter().filter(|part| part.spec().is_required).collect()
+    }
+
+    /// Fills all of `parts` that are empty, or none.
+    async fn restore(self: &Arc<Self>, mut parts: Vec<Arc<dyn AnyPart>>) -> bool {
+        parts.retain(|part| part.is_empty());
+        let shared = Arc::clone(self);
+        let restore = move || -> Result<(), String> {
+            let (mut decoded, mut newest) = (Vec::new(), Duration::MAX);
+            for part in &parts {
+                let name = &part.spec().name;
+                let (content, age) = shared.storage.read(name)?;
+                // The decoder's own message could quote a Secret.
+                let invalid = |_| format!("part {name} has invalid content");
+                decoded.push(part.decode(&content).map_err(invalid)?);
+                // Only changes are saved, so the newest part tells when the state was last known to be current.
+                newest = newest.min(age);
+            }
+            decoded.into_iter().for_each(|publish| publish(&shared.freshness, newest));
+            Ok(())
+        };
+        let result = spawn_blocking(restore).await.unwrap_or_else(|error| Err(error.to_string()));
+        result.inspect_err(|error| warn!("ignoring the saved cluster state: {error}")).is_ok()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

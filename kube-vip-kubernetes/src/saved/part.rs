@@ -1,0 +1,213 @@
+//! Connects a channel to its part of the saved state.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tokio::time::sleep_until;
+
+use super::format::Format;
+use super::{STARTUP_TIMEOUT, SavedState, Shared, Storage, lock};
+use crate::freshness::{Freshness, Tracker};
+
+const BUFFER_SIZE: usize = 64 << 10;
+
+/// Describes a part.
+pub(crate) struct Spec {
+    pub(super) name: String,
+    pub(super) is_required: bool,
+    /// The resource that is reported as stale while the part is restored.
+    resource: Option<&'static str>,
+}
+
+impl Spec {
+    pub(crate) fn required(name: &str) -> Self {
+        Self { name: name.to_owned(), is_required: true, resource: None }
+    }
+
+    pub(crate) fn optional(name: &str) -> Self {
+        Self { is_required: false, ..Self::required(name) }
+    }
+
+    pub(crate) fn of(self, resource: &'static str) -> Self {
+        Self { resource: Some(resource), ..self }
+    }
+}
+
+/// Publishes a decoded value of the given age.
+type Publish<'a> = Box<dyn FnOnce(&Freshness, Duration) + 'a>;
+
+/// A registered part of any type.
+pub(super) trait AnyPart: Send + Sync {
+    fn spec(&self) -> &Spec;
+    fn is_empty(&self) -> bool;
+    fn mark_dirty(&self);
+    /// The value no longer stems from saved state.
+    fn confirm(&self);
+    fn decode(&self, content: &[u8]) -> serde_json::Result<Publish<'_>>;
+    /// Writes the value if it has changed.
+    fn save(&self, storage: &dyn Storage) -> Result<(), String>;
+}
+
+struct Entry<T> {
+    spec: Spec,
+    format: Format<T>,
+    value: watch::Sender<Option<T>>,
+    is_dirty: AtomicBool,
+    restored: Mutex<Option<Tracker>>,
+}
+
+/// Empty content stands for `None`.
+impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
+    fn spec(&self) -> &Spec {
+        &self.spec
+    }
+
+    fn is_empty(&self) -> bool {
+        self.value.borrow().is_none()
+    }
+
+    fn mark_dirty(&self) {
+        self.is_dirty.store(true, Ordering::SeqCst);
+    }
+
+    fn confirm(&self) {
+        *lock(&self.restored) = None;
+    }
+
+    fn decode(&self, content: &[u8]) -> serde_json::Result<Publish<'_>> {
+        let saved = (!content.is_empty()).then(|| (self.format.read)(content)).transpose()?;
+        Ok(Box::new(move |freshness, age| {
+            self.value.send_if_modified(|value| {
+                // A list may have arrived meanwhile.
+                if value.is_some() || saved.is_none() {
+                    return false;
+                }
+                *lock(&self.restored) = self.spec.resource.map(|it| freshness.track_saved(it, age));
+                *value = saved;
+                true
+            });
+        }))
+    }
+
+    fn save(&self, storage: &dyn Storage) -> Result<(), String> {
+        if !self.is_dirty.swap(false, Ordering::SeqCst) {
+            return Ok(());
+        }
+        // Encoding under the channel's lock would stall the watch. Clones of large caches share their objects.
+        let value = self.value.borrow().clone();
+        let content = |out: &mut dyn Write| -> io::Result<()> {
+            let Some(value) = &value else { return Ok(()) };
+            let mut out = BufWriter::with_capacity(BUFFER_SIZE, out);
+            (self.format.write)(value, &mut out)?;
+            out.flush()
+        };
+        storage.write(&self.spec.name, &content).inspect_err(|_| self.mark_dirty())
+    }
+}
+
+/// Lets the writer of a channel report its updates.
+#[derive(Default)]
+pub(crate) struct Registration(Option<(Arc<Shared>, Arc<dyn AnyPart>)>);
+
+impl Registration {
+    /// The value has changed, and must be saved.
+    pub(crate) fn changed(&self) {
+        if let Some((shared, part)) = &self.0 {
+            part.mark_dirty();
+            shared.changed.notify_one();
+        }
+    }
+
+    /// A complete list has replaced the value.
+    pub(crate) fn listed(&self) {
+        if let Some((_, part)) = &self.0 {
+            part.confirm();
+        }
+    }
+}
+
+impl SavedState {
+    /// Makes a channel's value a part, in place of any earlier one of that name.
+    pub(crate) fn register<T: Clone + Send + Sync + 'static>(
+        &self,
+        spec: Spec,
+        format: Format<T>,
+        value: &watch::Sender<Option<T>>,
+    ) -> Registration {
+        let Some(shared) = &self.0 else { return Registration::default() };
+        let part: Arc<dyn AnyPart> = Arc::new(Entry {
+            spec,
+            format,
+            value: value.clone(),
+            is_dirty: AtomicBool::new(false),
+            restored: Mutex::default(),
+        });
+        lock(&shared.parts).insert(part.spec().name.clone(), Arc::clone(&part));
+        if !part.spec().is_required {
+            tokio::spawn(restore_optional(Arc::clone(shared), Arc::clone(&part)));
+        }
+        Registration(Some((Arc::clone(shared), part)))
+    }
+}
+
+/// Restores only in an outage that has lasted since the start. Later, the part may be left from a Service that was
+/// deleted long ago.
+async fn restore_optional(shared: Arc<Shared>, part: Arc<dyn AnyPart>) {
+    sleep_until(shared.created + STARTUP_TIMEOUT).await;
+    let is_outage = !shared.requests.has_succeeded() || shared.freshness.saved_age().is_some();
+    if is_outage && shared.storage.exists(&part.spec().name) {
+        shared.restore(vec![part]).await;
+    }
+}
+
+/// A part whose value is not a watch's cache, such as the result of polling.
+pub struct Part<T> {
+    value: watch::Sender<Option<T>>,
+    registration: Registration,
+}
+
+impl<T> Part<T>
+where
+    T: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
+    /// A part that [`SavedState::restore`] restores, and does not succeed without.
+    pub fn required(state: &SavedState, name: &str) -> Self {
+        Self::new(state, Spec::required(name))
+    }
+
+    /// A part that restores itself if the agent has started during an outage.
+    pub fn optional(state: &SavedState, name: &str) -> Self {
+        Self::new(state, Spec::optional(name))
+    }
+
+    fn new(state: &SavedState, spec: Spec) -> Self {
+        let value = watch::Sender::new(None);
+        Self { registration: state.register(spec, Format::json(), &value), value }
+    }
+
+    /// The value that was last set or restored.
+    pub fn get(&self) -> Option<T> {
+        self.value.borrow().clone()
+    }
+
+    /// Replaces the value, and saves it if it differs.
+    pub fn set(&self, new: T) {
+        if self.value.send_if_modified(|value| value.replace(new) != *value) {
+            self.registration.changed();
+        }
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Option<T>> {
+        self.value.subscribe()
+    }
+
+    /// Waits until all receivers are dropped.
+    pub async fn closed(&self) {
+        self.value.closed().await;
+    }
+}

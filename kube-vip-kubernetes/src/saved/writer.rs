@@ -1,0 +1,73 @@
+//! Writes changed parts on a blocking thread, at a bounded share of its time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::{Shared, lock};
+
+/// Lets related changes, such as a Service and its slices, be saved together.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// Each write is followed by a pause of this many times its duration, within the bounds below.
+const PAUSE_FACTOR: u32 = 50;
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(shared: Arc<Shared>) {
+    let (mut is_failing, mut has_answer) = (false, false);
+    loop {
+        if !has_answer && shared.requests.has_succeeded() {
+            has_answer = true;
+            // Record which parts this agent runs without, as when RBAC forbids their lists.
+            shared.required().iter().filter(|it| it.is_empty()).for_each(|it| it.mark_dirty());
+        }
+        let (begun, state) = (Instant::now(), Arc::clone(&shared));
+        let write = move || {
+            let is_closed = lock(&state.is_closed);
+            (!*is_closed).then(|| save(&state))
+        };
+        let Ok(Some(result)) = spawn_blocking(write).await else { return };
+        let pause = (begun.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        match &result {
+            Err(error) if !is_failing => log(error),
+            Ok(()) if is_failing => info!("resumed saving the cluster state"),
+            _ => {}
+        }
+        is_failing = result.is_err();
+        if is_failing {
+            sleep(pause.max(RETRY_INTERVAL)).await;
+        } else {
+            sleep(pause).await;
+            shared.changed.notified().await;
+            sleep(BATCH_DELAY).await;
+        }
+    }
+}
+
+/// Waits for a write in progress, and prevents further ones.
+pub(super) fn close(shared: &Shared, flush: bool) {
+    let mut is_closed = lock(&shared.is_closed);
+    if flush && let Err(error) = save(shared) {
+        log(&error);
+    }
+    *is_closed = true;
+}
+
+/// Tries all parts even after an error, because an outdated one must not stay.
+fn save(shared: &Shared) -> Result<(), String> {
+    let results: Vec<_> = shared.parts().iter().map(|part| part.save(&*shared.storage)).collect();
+    results.into_iter().collect()
+}
+
+fn log(error: &str) {
+    warn!(
+        "failed to save the cluster state: {error}; until the directory is writable and has \
+         space, a restarted agent needs the API server"
+    );
+}

@@ -1,0 +1,103 @@
+//! Keeps the last known cluster state in the run directory.
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kube_vip_kubernetes::client::{Access, ClientOptions, connect, own_namespace};
+use kube_vip_kubernetes::saved::{SavedState, Storage};
+use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
+use sha2::{Digest as _, Sha256};
+use tracing::{info, warn};
+
+use crate::agent::shutdown::ShutdownMode;
+use crate::host::{StateFile, run_dir, state_file};
+use crate::instance;
+use crate::settings::Manager;
+
+/// Lets `server`'s watches save and restore their objects.
+pub(super) async fn enable(server: Access, manager: &Manager) -> Access {
+    let dir = run_dir();
+    // A container's own layer is lost with it, and would put Secrets on disk.
+    if statfs(&dir).is_ok_and(|it| it.filesystem_type() == OVERLAYFS_SUPER_MAGIC) {
+        info!(
+            "not saving the cluster state: {} is not a volume; mount it from the host to let \
+             the agent restart during an API outage",
+            dir.display()
+        );
+        return server;
+    }
+    let instance = instance::file_name(&manager.instance);
+    server.with_storage(Files { dir, instance, scope: scope(manager).await })
+}
+
+/// Saves the last changes if the data plane stays, and otherwise removes all state files of the instance.
+pub(in crate::agent) async fn close(state: &SavedState, instance: &str, mode: ShutdownMode) {
+    let keeps = matches!(mode, ShutdownMode::Keep);
+    state.close(keeps).await;
+    if keeps {
+        return;
+    }
+    for (path, result) in state_file::remove_all(&run_dir(), instance) {
+        if let Err(error) = result {
+            warn!("failed to remove {}: {error}; run `kube-vip cleanup`", path.display());
+        }
+    }
+}
+
+/// A digest of the cluster's identity and of the settings that select what is watched.
+async fn scope(manager: &Manager) -> String {
+    // Without the control plane's options, the server does not depend on DNS, which may share the outage.
+    let options = ClientOptions {
+        kubeconfig: Some(manager.kubernetes.config.clone()),
+        address: manager.kubernetes.address.clone(),
+        ..ClientOptions::default()
+    };
+    let cluster = connect(&options).await.ok().map(|it| (it.cluster_url.to_string(), it.root_cert));
+    let (plane, services) = (manager.control_plane.as_ref(), manager.services.as_ref());
+    let leases = [plane.map(|it| &it.lease), services.map(|it| &it.lease)];
+    let settings = serde_json::json!([
+        cluster,
+        manager.node,
+        own_namespace(),
+        services.map(|it| [&it.namespace]),
+        plane.map(|it| it.balancer.is_some()),
+        leases.map(|lease| lease.map(|it| (&it.namespace, &it.fallback_namespace))),
+        manager.mode.is_routed(),
+        manager.bgp.as_ref().map(|it| &it.secret),
+        manager.wireguard_namespace,
+    ]);
+    format!("{:x}", Sha256::digest(settings.to_string()))
+}
+
+struct Files {
+    dir: PathBuf,
+    instance: String,
+    scope: String,
+}
+
+impl Files {
+    fn file(&self, part: &str) -> StateFile {
+        StateFile::new(&self.dir, &self.instance, part, &self.scope)
+    }
+}
+
+impl Storage for Files {
+    fn exists(&self, part: &str) -> bool {
+        self.file(part).path().exists()
+    }
+
+    fn read(&self, part: &str) -> Result<(Vec<u8>, Duration), String> {
+        let file = self.file(part);
+        file.read_bytes().map_err(|error| format!("{}: {error}", file.path().display()))
+    }
+
+    fn write(
+        &self,
+        part: &str,
+        content: &dyn Fn(&mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), String> {
+        let file = self.file(part);
+        file.write_with(content).map_err(|error| format!("{}: {error}", file.path().display()))
+    }
+}

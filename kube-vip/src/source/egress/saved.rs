@@ -1,0 +1,72 @@
+//! The selected Pods as saved state.
+//!
+//! The result is saved rather than the Pod objects, because it includes the MAC addresses. Learning those again
+//! could give a rule to another Pod that has taken over the address during the outage.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_kubernetes::pods::ClusterNetworks;
+use kube_vip_kubernetes::saved::{Part, SavedState};
+use kube_vip_kubernetes::services::Name;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::view::{EgressPod, EgressPods, Mac};
+
+#[derive(Clone, PartialEq, Deserialize, Serialize)]
+struct SavedPods {
+    pods: Vec<SavedPod>,
+    networks: ClusterNetworks,
+}
+
+#[derive(Clone, PartialEq, Deserialize, Serialize)]
+struct SavedPod {
+    sandbox: (String, i64),
+    services: Vec<Name>,
+    addresses: BTreeMap<IpAddr, Option<([u8; 6], u32)>>,
+}
+
+/// Saves and publishes each value of `listed`, with the restored Pods until it has its own.
+pub(super) async fn publish(
+    state: &SavedState,
+    mut listed: watch::Receiver<EgressPods>,
+    sender: &watch::Sender<Arc<EgressPods>>,
+) {
+    let part = Part::<SavedPods>::optional(state, "egress-pods");
+    let mut restored = part.subscribe();
+    loop {
+        let mut new = listed.borrow_and_update().clone();
+        if let Some(pods) = &new.pods {
+            let pods = pods.iter().cloned().map(SavedPod::from).collect();
+            part.set(SavedPods { pods, networks: new.networks.clone() });
+        } else if let Some(SavedPods { pods, networks }) = part.get() {
+            new.pods = Some(pods.into_iter().map(SavedPod::into_pod).collect());
+            new.networks = networks;
+        }
+        sender.send_if_modified(|old| std::mem::replace(old, Arc::new(new)) != *old);
+        tokio::select! {
+            result = listed.changed() => if result.is_err() { return },
+            Ok(()) = restored.changed() => {}
+        }
+    }
+}
+
+impl From<EgressPod> for SavedPod {
+    fn from(EgressPod { sandbox, services, addresses }: EgressPod) -> Self {
+        let addresses = addresses.into_iter();
+        let addresses = addresses.map(|(ip, link)| (ip, link.map(|(mac, index)| (mac.0, index))));
+        Self { sandbox, services, addresses: addresses.collect() }
+    }
+}
+
+impl SavedPod {
+    fn into_pod(self) -> EgressPod {
+        let Self { sandbox, services, addresses } = self;
+        let addresses = addresses.into_iter();
+        let addresses =
+            addresses.map(|(ip, link)| (ip, link.map(|(mac, index)| (Mac(mac), index))));
+        EgressPod { sandbox, services, addresses: addresses.collect() }
+    }
+}
