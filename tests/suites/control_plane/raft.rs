@@ -113,7 +113,10 @@ impl Nodes {
         let questions = questions.finish_answered()?;
         expect_one_answer(&questions)?;
         self.agent(&old).restart()?;
-        self.agent(&old).wait_ready()?;
+        // Without the API server, the agent reports its saved Nodes as a stale view.
+        self.agent(&old).wait_until("ready, or running from saved state", |status| {
+            status["ready"] == true || status["notices"].to_string().contains("state saved")
+        })?;
         outage(&questions, from, to)
     }
 
