@@ -31,7 +31,8 @@ pub struct Service {
     pub ports: Vec<IngressPort>,
     /// The last owner recorded on the Service object; `None` while it is served.
     pub last_owner: Option<String>,
-    /// The status with stale addresses removed; `None` if it has no stale address.
+    /// The status to write while the Service is not served: its admitted addresses if it only lacks endpoints, and
+    /// otherwise the present status without stale addresses. `None` if no write is needed.
     pub true_status: Option<Vec<Ingress>>,
     pub troubles: Vec<ServiceCondition>,
 }

@@ -1,7 +1,7 @@
 //! Writes each Service's load balancer status and owner annotation.
 //!
-//! The owner of the Service's address does this, and removes stale entries. Values that already match are not
-//! rewritten, so an idle cluster sees no writes.
+//! The owner of the Service's address does this, or one chosen node if it has no owner. Values that already match are
+//! not rewritten, so an idle cluster sees no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,7 +82,7 @@ impl<W: Wanted> Statuses<W> {
         Self { wanted, task: tokio::spawn(writer.run(updates)) }
     }
 
-    /// Sets the desired statuses of the Services that this host owns or owned. Other Services are not touched.
+    /// Sets the desired statuses of the Services that this host is responsible for. Other Services are not touched.
     pub fn set(&self, wanted: &CowMap<Name, W>) {
         self.wanted.send_if_modified(|old| {
             let changed = old != wanted;

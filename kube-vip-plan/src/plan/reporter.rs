@@ -1,6 +1,6 @@
 //! Chooses the single host that writes the status and events of a Service without an owner.
 //!
-//! The last owner comes first because the host that wrote a status has to clear it.
+//! The last owner comes first because the host that wrote a status has to correct it.
 
 use super::nodes::first;
 use super::vips::is_anycast;

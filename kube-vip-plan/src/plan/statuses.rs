@@ -1,4 +1,4 @@
-//! Plans the statuses of Services whose VIPs this host owns, or owned last.
+//! Plans the statuses of Services whose VIPs this host owns, and of unserved ones for which it is the reporter.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::view::View;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub service: Arc<Service>,
-    /// Publish the Service's VIPs. If false, only remove stale addresses.
+    /// Publish the Service's VIPs. If false, write [`Service::true_status`].
     pub served: bool,
     /// This host's id, if it owns one of the VIPs.
     pub host: Option<Symbol>,
@@ -69,14 +69,15 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
 /// A Service's desired status, if this host is responsible for writing it.
 pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
     let is_here = service.vips.iter().any(|vip| is_owned(vips, vip));
-    let is_cleared = || service.true_status.is_some() && is_reporter(view, service);
+    let is_corrected = || service.true_status.is_some() && is_reporter(view, service);
     let host = || is_here.then(|| Symbol::from(&view.config.local_peer.id));
     let served = is_here || is_anycast_reporter(view, service);
-    (served || is_cleared()).then(|| Status {
+    let has_address = served || service.true_status.as_ref().is_some_and(|it| !it.is_empty());
+    (served || is_corrected()).then(|| Status {
         service: Arc::clone(service),
         served,
         host: host(),
-        extras: extras(view, service).filter(|_| served),
+        extras: extras(view, service).filter(|_| has_address),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use kube_vip_kubernetes::services::{Ingress, Service};
+use kube_vip_kubernetes::services::{Ingress, IngressPort, Service};
 
 use super::quota::{MAX_NAMES_PER_NAMESPACE, counted as annotated};
 use crate::config::{ServiceCondition, unfit_as_vip};
@@ -82,10 +82,31 @@ pub(super) fn external(service: &Service) -> Option<IpAddr> {
         .last()
 }
 
-/// The status to write for an unserved Service: only the addresses that are recorded nowhere else. `None` if nothing
+/// The status of an admitted Service that waits for endpoints. `None` if other Services hold all its ports.
+pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<Ingress>> {
+    let ports = service.ports.iter().map(|it| IngressPort { port: it.port, protocol: it.protocol });
+    let ports: Vec<IngressPort> = ports.collect();
+    let entry = |vip: &IpAddr| Ingress { place: vip.to_string().into(), ports: ports.clone() };
+    (!ports.is_empty()).then(|| vips.iter().map(entry).collect())
+}
+
+/// Whether the Service already has this status. Another load balancer's entries, which list no ports, count: it may
+/// still be running, and would revert a change.
+pub(super) fn is_published(service: &Service, status: &[Ingress]) -> bool {
+    let matches = |(old, new): (&Ingress, &Ingress)| {
+        old.place == new.place && (old.ports.is_empty() || old.ports == new.ports)
+    };
+    service.ingress.len() == status.len() && service.ingress.iter().zip(status).all(matches)
+}
+
+/// The status to write for a refused Service: only the addresses that are recorded nowhere else. `None` if nothing
 /// would be removed, or if another controller wrote the status.
 pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
-    service.annotations.get("vipHost")?;
+    // A Service that never had an owner has no `vipHost`, but unlike other load balancers, kube-vip lists ports.
+    let lists_ports = |it: &Ingress| it.address().is_some() && !it.ports.is_empty();
+    if service.annotations.get("vipHost").is_none() && !service.ingress.iter().all(lists_ports) {
+        return None;
+    }
     let is_annotated = annotated(service).next().is_some();
     let own = service.address.as_ref().and_then(|text| text.parse::<IpAddr>().ok());
     let own = own.map(|address| address.to_canonical());
@@ -189,6 +210,13 @@ mod tests {
         assert_eq!(left("", Some("10.0.0.9"), &["10.0.0.9", "fd00::9"]), some("fd00::9"));
         assert_eq!(left("", Some("10.0.0.9"), &["fd00::9"]), None);
         assert_eq!(left("", None, &["10.0.0.9", "fd00::9"]), None);
+    }
+
+    #[test]
+    fn a_refused_address_leaves_a_status_that_was_written_without_an_owner() {
+        let mut service = service("10.0.0.9", &["10.0.0.9"]);
+        service.ingress[0].ports.push(IngressPort { port: 80, protocol: "TCP".into() });
+        assert_eq!(true_status(&service), Some(Vec::new()));
     }
 
     #[test]

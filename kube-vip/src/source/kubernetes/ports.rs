@@ -39,6 +39,13 @@ pub(super) fn is_announce_only(rules: &Services, service: &Service) -> bool {
     service.annotations.get("announce-only").and_then(boolean).unwrap_or(rules.announce_only)
 }
 
+/// Whether the Service is not announced because it has no endpoints.
+pub(super) fn awaits_endpoints(rules: &Services, service: &Service, slices: &[Arc<Slice>]) -> bool {
+    let annotated = service.annotations.get("allow-reconcile-without-endpoints").and_then(boolean);
+    let is_allowed = annotated.unwrap_or(rules.allow_without_endpoints);
+    !is_allowed && !service.is_served_without_endpoints() && !slices.iter().any(|it| it.serves())
+}
+
 /// Builds the load balancer for one Service port on `vips`.
 pub(super) fn balancer(
     (name, service): (&Name, &Service),

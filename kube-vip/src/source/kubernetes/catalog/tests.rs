@@ -210,7 +210,8 @@ proptest! {
                     let published = whole.current.0.services.get(&name(number));
                     if let Some((published, service)) = published.zip(all.get_mut(&name(number))) {
                         let ingress = published.vips.iter().map(|it| ingress(*it, &published.ports));
-                        Arc::make_mut(service).ingress = ingress.collect();
+                        Arc::make_mut(service).ingress =
+                            published.true_status.clone().unwrap_or_else(|| ingress.collect());
                     }
                 }
                 Event::Pods(number, pods) => slices.add(name(number), slice(number, pods)),

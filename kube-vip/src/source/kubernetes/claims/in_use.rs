@@ -24,7 +24,8 @@ pub(super) struct ConflictCheck<'a> {
     links: &'a Links,
     /// The first uplink.
     interface: &'a str,
-    /// Addresses in any Service's status. Agents answer for these, so they are not probed.
+    /// Addresses in any Service's status. Agents may answer for these, so only their owner probes them, before its
+    /// first claim.
     served: OnceCell<HashSet<IpAddr>>,
     asked: BTreeMap<IpAddr, Segment>,
     /// Addresses that need no probe.

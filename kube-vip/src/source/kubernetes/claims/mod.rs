@@ -29,6 +29,7 @@ pub(super) use self::cluster_state::ClusterState;
 use self::in_use::ConflictCheck;
 use self::port_conflicts::{Reservation, ServiceRequest};
 use super::link_addresses::LinkAddresses;
+use super::ports::awaits_endpoints;
 use super::watches::ClusterWatches;
 use super::{addresses, wireguard};
 use crate::config::{self, Config, ServiceCondition, ServicesByName, VipInterface, WireGuard};
@@ -72,6 +73,8 @@ struct State {
     dirty_addresses: Vec<IpAddr>,
     /// Port reservations of Services that currently have no endpoints.
     reservations: BTreeMap<Name, Reservation>,
+    /// When the first reservation that has decided a port conflict expires.
+    next_expiry: Option<Instant>,
 }
 
 /// The inputs of admission, other than Services and endpoint slices.
@@ -175,11 +178,14 @@ impl Claims {
     /// Waits until an admission result may have changed. Returns true if that affects all Services, and false if only
     /// those at the addresses from [`Self::take_dirty_addresses`].
     pub(super) async fn changed(&self, Subscription { facts, answers }: &mut Subscription) -> bool {
-        let due = self.state().reservations.values().map(Reservation::end).min();
+        let due = self.state().next_expiry;
         tokio::select! {
             Ok(()) = facts.changed() => true,
             Ok(()) = answers.changed() => false,
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => true,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                self.state().next_expiry = None;
+                true
+            }
             else => std::future::pending().await,
         }
     }
@@ -242,7 +248,8 @@ impl Claims {
             match check(name, service, &mut vips) {
                 Ok(service) => {
                     let has_pods = slices.of(name).iter().any(|slice| slice.serves());
-                    requests.push(ServiceRequest { name, service, vips, has_pods });
+                    let waits = awaits_endpoints(rules, &service, slices.of(name));
+                    requests.push(ServiceRequest { name, service, vips, has_pods, waits });
                 }
                 Err(trouble) => refused.push(left_out(name, service, trouble)),
             }
@@ -260,8 +267,8 @@ impl Claims {
             (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
         });
         let mut state = self.state();
-        state.reservations.retain(|_, it| it.end() > Instant::now());
-        let lost = port_conflicts::decide(&mut requests, &state.reservations);
+        let (lost, expiry) = port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
+        state.next_expiry = state.next_expiry.into_iter().chain(expiry).min();
         let is_other = |it: &&ServiceRequest<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
         let changed =
             requests.iter().filter(is_other).map(|it| (it.name.clone(), Arc::clone(&it.service)));
@@ -275,7 +282,7 @@ impl Claims {
         AdmissionResult { services, refused, lost, interfaces }
     }
 
-    /// Records the evaluated Services, so that one that loses its last endpoint keeps its ports for a while.
+    /// Records the evaluated Services, so that one without endpoints keeps its ports for a while.
     pub(super) fn note(&self, config: &Config) {
         let mut state = self.state();
         let State { served, reservations, dirty_addresses, .. } = &mut *state;

@@ -24,7 +24,7 @@ use kube_vip_kubernetes::services::{
 use super::cache::{Cache, CacheEntry};
 use super::capacity::{self, Backends, CAPACITY_HINT, MAX_EXTRA_SLOTS};
 use super::placement::{common_lease, interface, own_lease};
-use super::ports::{TABLE_SIZE, balancer, is_announce_only, table_size, unsupported};
+use super::ports::{TABLE_SIZE, awaits_endpoints, balancer, is_announce_only, table_size, unsupported};
 use super::watches::Snapshot;
 use super::{addresses, annotations, fair_share, quota, routing, source_ranges};
 use crate::config::{
@@ -209,7 +209,11 @@ impl<'a> Builder<'a, '_> {
             // Only for unserved Services: otherwise every status update by the owner would change the configuration.
             if evaluated.vips.is_empty() {
                 evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
-                evaluated.true_status = addresses::true_status(service);
+                let admitted = evaluated.true_status.take();
+                evaluated.true_status = admitted.map_or_else(
+                    || addresses::true_status(service),
+                    |status| Some(status).filter(|it| !addresses::is_published(service, it)),
+                );
             }
             let evaluated = reuse(last.and_then(|it| it.evaluated.as_ref()), evaluated);
             let same = |(old, new): (&Arc<LoadBalancer>, &Arc<LoadBalancer>)| Arc::ptr_eq(old, new);
@@ -326,9 +330,9 @@ impl<'a> Builder<'a, '_> {
                 waits: true,
             });
         }
-        // By default, a Service without endpoints is not announced.
-        let waits = service.is_served_without_endpoints();
-        if !waits && !slices.iter().any(|it| it.serves()) {
+        if awaits_endpoints(self.rules, service, slices) {
+            // Some controllers create endpoints only once the status has an address.
+            evaluated.true_status = addresses::admitted_status(service, &vips);
             let all: Vec<String> = vips.iter().map(ToString::to_string).collect();
             let text = format!(
                 "no ready endpoints, so not announcing {}; to announce anyway and refuse \

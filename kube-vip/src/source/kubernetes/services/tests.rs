@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use kube_vip_kubernetes::nodes::{Node, Nodes};
-use kube_vip_kubernetes::services::{Omission, Services as Objects, Slices};
+use kube_vip_kubernetes::services::{Ingress, Omission, Services as Objects, Slices};
 
 use super::*;
 use crate::config::{Backend, VipInterface};
@@ -226,6 +226,38 @@ fn without_endpoints_there_is_no_address_unless_somebody_asks_for_it() {
     let troubles: Vec<Vec<_>> = troubles.map(Iterator::collect).collect();
     assert_eq!(troubles, [vec!["NoEndpoints"], vec![], vec!["NoAddress"]]);
     assert_eq!(config.warnings(), BTreeSet::new(), "they only wait");
+}
+
+#[test]
+fn a_service_without_endpoints_has_its_addresses_in_its_status() {
+    let status = |service: &Service| {
+        let (config, _) = config(&manager(&[]), &[("a", service.clone())], &[]);
+        assert_eq!(config.vips.len(), 0);
+        config.services[&name("a")].true_status.clone()
+    };
+    let mut service = web("10.0.0.9,fd00::9");
+    let ports = vec![IngressPort { port: 80, protocol: "TCP".into() }];
+    let entry = |place: &str| Ingress { place: place.into(), ports: ports.clone() };
+    let expected = vec![entry("10.0.0.9"), entry("fd00::9")];
+    assert_eq!(status(&service), Some(expected.clone()));
+    service.ingress = expected;
+    service.annotations.extend([("vipHost", "n1")]);
+    assert_eq!(status(&service), None, "it stays after the last Pod");
+    let without_ports = Service { ports: Vec::new(), ..service.clone() };
+    assert_eq!(status(&without_ports), Some(Vec::new()), "other Services hold its ports");
+    service.annotations.extend([("loadbalancerIPs", "10.0.0.2")]);
+    assert_eq!(status(&service), Some(Vec::new()), "a node's address is refused");
+}
+
+#[test]
+fn the_annotation_overrides_svc_allow_without_endpoints() {
+    let manager = manager(&[("svc_allow_without_endpoints", "true")]);
+    for (annotation, is_announced) in [(None, true), (Some("maybe"), true), (Some("false"), false)] {
+        let mut service = web("10.0.0.9");
+        service.annotations.extend(annotation.map(|it| ("allow-reconcile-without-endpoints", it)));
+        let (config, _) = config(&manager, &[("a", service)], &[]);
+        assert_eq!(config.vips.len(), usize::from(is_announced), "{annotation:?}");
+    }
 }
 
 #[test]

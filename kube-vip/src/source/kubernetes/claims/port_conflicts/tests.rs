@@ -22,21 +22,36 @@ fn request<'a>((_, ports, served, has_pods): &Case<'_>, name: &'a Name) -> Servi
     let entry = Ingress { place: VIP.into(), ports: served.iter().copied().map(open).collect() };
     let ingress = if served.is_empty() { Vec::new() } else { vec![entry] };
     let service = Arc::new(Service { ports, ingress, ..Service::default() });
-    ServiceRequest { name, service, vips: vec![VIP.parse().unwrap()], has_pods: *has_pods }
+    let vips = vec![VIP.parse().unwrap()];
+    ServiceRequest { name, service, vips, has_pods: *has_pods, waits: !has_pods }
 }
 
 /// Describes each lost port. `cases` are ordered oldest first.
 fn lost(cases: &[Case<'_>], reservations: &BTreeMap<Name, Reservation>) -> Vec<String> {
+    lost_at(cases, reservations, Instant::now()).0
+}
+
+/// Like `lost`, and when the result expires.
+fn lost_at(
+    cases: &[Case<'_>],
+    reservations: &BTreeMap<Name, Reservation>,
+    now: Instant,
+) -> (Vec<String>, Option<Instant>) {
     let names: Vec<Name> = cases.iter().map(|case| name(case.0)).collect();
     let requests = cases.iter().zip(&names).map(|(case, name)| request(case, name));
     let mut requests: Vec<ServiceRequest<'_>> = requests.collect();
-    let lost = decide(&mut requests, reservations);
+    let (lost, expiry) = decide(&mut requests, reservations, now);
     let texts = requests.iter().flat_map(|request| {
         let left: Vec<u16> = request.service.ports.iter().map(|it| it.port).collect();
         let published = lost.get(request.name).into_iter().flatten();
         published.map(move |it| format!("{} {left:?} {}", request.name, it.text))
     });
-    texts.map(|it| it.split(';').next().unwrap().to_owned()).collect()
+    (texts.map(|it| it.split(';').next().unwrap().to_owned()).collect(), expiry)
+}
+
+/// The error of a Service that loses its only port.
+fn loss(loser: &str, holder: &str) -> String {
+    format!("{loser} [] TCP port 80 of {VIP} is used by {holder}")
 }
 
 #[test]
@@ -56,7 +71,28 @@ fn who_serves_a_port_keeps_it() {
         (&[("other/old", &[81], &[], true), ("shop/web", &[80], &[80], true)], &[]),
         // The holder has no endpoints: only Services in its namespace may take the port.
         (&[("other/old", &[80, 81], &[], true), ("shop/web", &[80], &[80], false)], &[taken]),
-        (&[("shop/old", &[80], &[], true), ("shop/web", &[80], &[80], false)], &[]),
+        (
+            &[("shop/old", &[80], &[], true), ("shop/web", &[80], &[80], false)],
+            &[&*loss("shop/web", "shop/old")],
+        ),
+        // Only one status lists the port, even if a Service or both have no endpoints.
+        (
+            &[("other/old", &[80], &[], false), ("shop/web", &[80], &[], true)],
+            &[&*loss("other/old", "shop/web")],
+        ),
+        (
+            &[("shop/old", &[80], &[], false), ("shop/web", &[80], &[], false)],
+            &[&*loss("shop/web", "shop/old")],
+        ),
+        (
+            &[("shop/old", &[80], &[], false), ("shop/web", &[80], &[80], false)],
+            &[&*loss("shop/old", "shop/web")],
+        ),
+        // A status that is about to be cleared does not count against a Service that is served.
+        (
+            &[("other/old", &[80], &[80], false), ("shop/web", &[80], &[80], true)],
+            &[&*loss("other/old", "shop/web")],
+        ),
     ] {
         assert_eq!(lost(cases, &none), expected, "{cases:?}");
     }
@@ -84,15 +120,25 @@ fn who_has_lost_its_last_pod_is_waited_for_a_while() {
     assert_eq!(lost(&all, &reservations), [taken]);
     let later = [all[1], all[0]];
     assert_eq!(lost(&later, &reservations), [taken], "whatever was made first");
-    assert_eq!(lost(&[("shop/new", &[80], &[], true), all[1]], &reservations), [] as [&str; 0]);
+    let near = [("shop/new", &[80][..], &[][..], true), all[1]];
+    assert_eq!(lost(&near, &reservations), [loss("shop/web", "shop/new")]);
     assert!(reservations[&name("shop/web")].end() > Instant::now() + RESERVATION_TIME / 2);
     // A reservation does not pass to a recreated Service, and ends when the Service is served again.
     let other = BTreeMap::from([(
         name("shop/web"),
         Reservation { uid: "2".into(), ..reservations.remove(&name("shop/web")).unwrap() },
     )]);
-    assert_eq!(lost(&all, &other), [] as [&str; 0]);
+    assert_eq!(lost(&all, &other), [loss("shop/web", "other/new")]);
     let mut reservations = other;
     note(&mut reservations, &ServicesByName::new(), &published("", &[VIP], &[]));
     assert!(reservations.is_empty());
+
+    // A status holds a port only as long, also for a Service that was never served.
+    let waiting = published("", &[], &["NoEndpoints"]);
+    note(&mut reservations, &ServicesByName::new(), &waiting);
+    let end = reservations[&name("shop/web")].end();
+    note(&mut reservations, &waiting, &published("", &[], &["NoEndpoints", "AnnotationUnclear"]));
+    let listed = [("shop/web", &[80][..], &[80][..], false), all[0]];
+    assert_eq!(lost_at(&listed, &reservations, Instant::now()), (vec![taken.into()], Some(end)));
+    assert_eq!(lost_at(&listed, &reservations, end), (vec![loss("shop/web", "other/new")], None));
 }
