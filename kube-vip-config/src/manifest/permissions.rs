@@ -78,8 +78,8 @@ pub(super) fn rules(settings: &Settings, role: bool) -> Vec<Value> {
     if duties.elects_each || role {
         rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
     } else if duties.services {
-        // Agents with svc_election may still hold a Service's own Lease.
-        rules.push(rule(LEASES, &["leases"], &["list"]));
+        // Agents with svc_election may still hold a Service's own Lease. Only `get` has leader-election priority.
+        rules.push(rule(LEASES, &["leases"], &["get", "list"]));
     }
     rules
 }

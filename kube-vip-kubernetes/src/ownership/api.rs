@@ -1,13 +1,19 @@
 //! The claimer's requests to the API server.
+//!
+//! API Priority and Fairness gives `get`, `create` and `update` of Leases the priority of leader elections. A `list`
+//! queues with ordinary requests, so it is used only for many Leases, or where RBAC allows nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use http::header::RETRY_AFTER;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{ListParams, PostParams};
-use kube::{Client, ResourceExt as _};
-use tokio::time::timeout;
+use kube::api::{GetParams, ListParams, ObjectList, PostParams};
+use kube::core::Status;
+use kube::{Client, Resource as _, ResourceExt as _};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use super::{Api, ApiError};
@@ -17,8 +23,15 @@ use crate::lease::{LeaseName, Snapshot};
 use crate::objects::Lease;
 
 const ANNOTATION: &str = "kube-vip.io/address-claims";
-/// Namespaces that are listed concurrently.
+/// Concurrent requests for Leases.
 const CONCURRENCY: usize = 8;
+/// With more Leases than this, a namespace is listed.
+const MAX_GETS: usize = 16;
+/// Bounds `Retry-After`, because addresses are unanswered meanwhile.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(10);
+
+type Request = Result<http::Request<Vec<u8>>, kube::core::request::Error>;
+type Leases = BTreeMap<LeaseName, Option<Snapshot>>;
 
 /// The registry and the Leases on an API server.
 pub struct RegistryApi {
@@ -27,111 +40,231 @@ pub struct RegistryApi {
     timeout: Duration,
     /// From the last read; its `resourceVersion` and UID are the preconditions of a write.
     metadata: Option<ObjectMeta>,
+    /// No request is sent before this time.
+    retry_at: Instant,
+    /// No `list` is sent before this time. Its priority level may be overloaded while that of other requests is not.
+    list_retry_at: Instant,
+}
+
+/// A request that did not succeed.
+struct Failure {
+    /// `None` without an error response.
+    status: Option<Box<Status>>,
+    text: String,
+    retry_after: Option<Duration>,
 }
 
 impl RegistryApi {
     /// Sends no request yet.
     pub fn new(server: Access, name: LeaseName, timeout: Duration) -> Self {
-        Self { server: LazyClient::new(server), name, timeout, metadata: None }
+        let (server, now) = (LazyClient::new(server), Instant::now());
+        Self { server, name, timeout, metadata: None, retry_at: now, list_retry_at: now }
     }
 
-    async fn leases(&mut self) -> Result<kube::Api<Lease>, ApiError> {
-        Ok(kube::Api::namespaced(
-            send(self.timeout, self.server.client()).await?,
-            &self.name.namespace,
-        ))
-    }
-
-    /// Reconnects after a failure, with fresh credentials.
-    fn check<T>(&mut self, result: Result<T, ApiError>) -> Result<T, ApiError> {
-        if let Err(ApiError::Failed(error)) = &result {
-            debug!(%error, "address registry request failed");
-            self.server.renew();
+    async fn client(&mut self) -> Result<Client, Failure> {
+        if Instant::now() < self.retry_at {
+            sleep_until(self.retry_at).await;
         }
-        result
+        within(self.timeout, async { Ok(self.server.client().await?) }).await
+    }
+
+    async fn call(&mut self, request: Request) -> Result<Lease, Failure> {
+        let result = send(self.client().await?, request, self.timeout).await;
+        result.inspect_err(|failure| self.back_off(failure))
+    }
+
+    fn back_off(&mut self, failure: &Failure) {
+        if let Some(pause) = failure.retry_after {
+            self.retry_at = self.retry_at.max(Instant::now() + pause);
+        }
+        self.renew_after(failure);
+    }
+
+    /// Reconnects with fresh credentials, unless the server is only busy.
+    fn renew_after(&mut self, failure: &Failure) {
+        if !matches!(failure.code(), Some(403 | 404 | 409)) {
+            debug!(error = failure.text, "address registry request failed");
+            if failure.retry_after.is_none() {
+                self.server.renew();
+            }
+        }
+    }
+
+    /// Reads Leases one by one. Returns those that RBAC does not allow to `get`.
+    async fn get_leases<'a>(
+        &mut self,
+        client: &Client,
+        names: &[&'a LeaseName],
+        leases: &mut Leases,
+    ) -> Vec<&'a LeaseName> {
+        let get = |name: &&LeaseName| {
+            let request = requests(&name.namespace).get(&name.name, &GetParams::default());
+            send::<Lease>(client.clone(), request, self.timeout)
+        };
+        let gets: Vec<_> = names.iter().map(get).collect();
+        let (mut responses, mut forbidden) = (stream::iter(gets).buffered(CONCURRENCY), Vec::new());
+        for name in names.iter().copied() {
+            match responses.next().await {
+                Some(Ok(lease)) => drop(leases.insert(name.clone(), Some(Snapshot::of(&lease)))),
+                Some(Err(it)) if it.code() == Some(404) => drop(leases.insert(name.clone(), None)),
+                Some(Err(it)) if it.code() == Some(403) => forbidden.push(name),
+                Some(Err(failure)) => {
+                    self.back_off(&failure);
+                    if failure.retry_after.is_some() {
+                        break;
+                    }
+                }
+                None => break,
+            }
+        }
+        forbidden
+    }
+
+    /// Reads Leases with one request for each namespace. `names` must be grouped by namespace.
+    async fn list_leases(&mut self, client: &Client, names: &[&LeaseName], leases: &mut Leases) {
+        if Instant::now() < self.list_retry_at {
+            return;
+        }
+        let list = |names: &[&LeaseName]| {
+            let mut params = ListParams::default();
+            if let [only] = names {
+                params = params.fields(&format!("metadata.name={}", only.name));
+            }
+            let request = requests(&names[0].namespace).list(&params);
+            send::<ObjectList<Lease>>(client.clone(), request, self.timeout)
+        };
+        let lists: Vec<_> = by_namespace(names).map(list).collect();
+        let mut responses = stream::iter(lists).buffered(CONCURRENCY);
+        for names in by_namespace(names) {
+            let items = match responses.next().await {
+                Some(Ok(list)) => list.items,
+                // Agents share a service account, so none can renew these Leases either.
+                Some(Err(failure)) if matches!(failure.code(), Some(403 | 404)) => Vec::new(),
+                Some(Err(failure)) => {
+                    self.renew_after(&failure);
+                    let Some(pause) = failure.retry_after else { continue };
+                    self.list_retry_at = Instant::now() + pause;
+                    break;
+                }
+                None => break,
+            };
+            let found: BTreeMap<_, _> = items.iter().map(|it| (it.name_any(), it)).collect();
+            let snapshot = |name: &LeaseName| found.get(&name.name).copied().map(Snapshot::of);
+            leases.extend(names.iter().map(|name| ((*name).clone(), snapshot(name))));
+        }
     }
 }
 
 impl Api for RegistryApi {
     async fn read_registry(&mut self) -> Result<String, ApiError> {
         self.metadata = None;
-        let result = send(self.timeout, self.leases().await?.get_opt(&self.name.name)).await;
-        self.metadata = self.check(result)?.map(|lease| lease.metadata);
-        Ok(self
-            .metadata
-            .as_mut()
-            .and_then(|it| it.annotations.as_mut()?.remove(ANNOTATION))
-            .unwrap_or_default())
+        let request = requests(&self.name.namespace).get(&self.name.name, &GetParams::default());
+        let metadata = match self.call(request).await {
+            Ok(lease) => self.metadata.insert(lease.metadata),
+            Err(failure) if failure.code() == Some(404) => return Ok(String::new()),
+            Err(failure) => return Err(failure.into()),
+        };
+        Ok(metadata.annotations.as_mut().and_then(|it| it.remove(ANNOTATION)).unwrap_or_default())
     }
 
     async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
-        let (api, exists) = (self.leases().await?, self.metadata.is_some());
+        let (requests, exists) = (requests(&self.name.namespace), self.metadata.is_some());
         let mut lease = Lease { metadata: self.metadata.take().unwrap_or_default(), spec: None };
         lease.metadata.name = Some(self.name.name.clone());
         lease.annotations_mut().insert(ANNOTATION.to_owned(), text);
-        let params = PostParams::default();
-        let result = match exists {
-            true => send(self.timeout, api.replace(&self.name.name, &params, &lease)).await,
-            false => send(self.timeout, api.create(&params, &lease)).await,
+        let body = serde_json::to_vec(&lease).map_err(|it| ApiError::Failed(it.to_string()))?;
+        let request = match exists {
+            true => requests.replace(&self.name.name, &PostParams::default(), body),
+            false => requests.create(&PostParams::default(), body),
         };
-        self.check(result).map(drop)
+        self.call(request).await.map(drop).map_err(|failure| match failure.status {
+            Some(status) if is_refusal(&status) => ApiError::Forbidden(status.message),
+            _ => failure.into(),
+        })
     }
 
-    async fn read_leases(
-        &mut self,
-        names: &BTreeSet<LeaseName>,
-    ) -> BTreeMap<LeaseName, Option<Snapshot>> {
-        let mut leases = BTreeMap::new();
-        let Ok(client) = send(self.timeout, self.server.client()).await else { return leases };
-        let names: Vec<LeaseName> = names.iter().cloned().collect();
-        let namespaces = names.chunk_by(|one, next| one.namespace == next.namespace);
-        let requests: Vec<_> =
-            namespaces.map(|names| list(client.clone(), names, self.timeout)).collect();
-        let mut responses = stream::iter(requests).buffer_unordered(CONCURRENCY);
-        while let Some(response) = responses.next().await {
-            leases.extend(self.check(response).unwrap_or_default());
-        }
+    async fn read_leases(&mut self, names: &BTreeSet<LeaseName>) -> Leases {
+        let (mut leases, names) = (Leases::new(), Vec::from_iter(names));
+        let Ok(client) = self.client().await else { return leases };
+        let many = by_namespace(&names).filter(|names| names.len() > MAX_GETS);
+        let many: Vec<&LeaseName> = many.flatten().copied().collect();
+        self.list_leases(&client, &many, &mut leases).await;
+        // Where a list has failed, each round still makes some progress.
+        let unread = by_namespace(&names).filter(|names| !leases.contains_key(names[0]));
+        let unread: Vec<&LeaseName> =
+            unread.flat_map(|names| names.iter().copied().take(MAX_GETS)).collect();
+        let forbidden = self.get_leases(&client, &unread, &mut leases).await;
+        self.list_leases(&client, &forbidden, &mut leases).await;
         leases
     }
 }
 
-/// Reads Leases of one namespace.
-async fn list(
-    client: Client,
-    names: &[LeaseName],
-    limit: Duration,
-) -> Result<Vec<(LeaseName, Option<Snapshot>)>, ApiError> {
-    let mut params = ListParams::default();
-    if let [only] = names {
-        params = params.fields(&format!("metadata.name={}", only.name));
+impl Failure {
+    fn code(&self) -> Option<u16> {
+        self.status.as_ref().map(|status| status.code)
     }
-    let api = kube::Api::<Lease>::namespaced(client, &names[0].namespace);
-    let items = match send(limit, api.list(&params)).await {
-        Ok(list) => list.items,
-        // Agents share a service account, so none can renew these Leases either.
-        Err(ApiError::Forbidden(_)) => Vec::new(),
-        Err(error) => return Err(error),
-    };
-    let found: BTreeMap<_, _> = items.iter().map(|lease| (lease.name_any(), lease)).collect();
-    Ok(names
-        .iter()
-        .map(|it| (it.clone(), found.get(&it.name).copied().map(Snapshot::of)))
-        .collect())
 }
 
-async fn send<T>(
-    limit: Duration,
-    request: impl Future<Output = kube::Result<T>>,
-) -> Result<T, ApiError> {
-    let response = timeout(limit, request).await;
-    response.map_err(|_| ApiError::Failed(format!("timeout after {limit:?}")))?.map_err(|error| {
-        match &error {
-            kube::Error::Api(status) if status.code == 409 => ApiError::Conflict,
-            // 404: the namespace does not exist.
-            kube::Error::Api(status) if matches!(status.code, 403 | 404) => {
-                ApiError::Forbidden(status.message.clone())
-            }
-            _ => ApiError::Failed(error::of_request(&error)),
+impl From<kube::Error> for Failure {
+    fn from(error: kube::Error) -> Self {
+        let text = error::of_request(&error);
+        let status = if let kube::Error::Api(status) = error { Some(status) } else { None };
+        Self { status, text, retry_after: None }
+    }
+}
+
+impl From<Failure> for ApiError {
+    fn from(Failure { status, text, .. }: Failure) -> Self {
+        match status {
+            Some(status) if status.code == 409 => Self::Conflict,
+            Some(status) if status.code == 403 => Self::Forbidden(status.message),
+            _ => Self::Failed(text),
         }
+    }
+}
+
+/// Whether a write was refused, and would be again. Admission policies and webhooks choose their own status codes.
+fn is_refusal(Status { code, message, .. }: &Status) -> bool {
+    let is_transient = matches!(code, 401 | 408 | 409 | 429 | 500..);
+    !is_transient || ["denied request", "denied the request"].iter().any(|it| message.contains(it))
+}
+
+fn requests(namespace: &str) -> kube::core::Request {
+    kube::core::Request::new(Lease::url_path(&(), Some(namespace)))
+}
+
+fn by_namespace<'a, 'n>(names: &'a [&'n LeaseName]) -> impl Iterator<Item = &'a [&'n LeaseName]> {
+    names.chunk_by(|one, next| one.namespace == next.namespace)
+}
+
+/// Like [`Client::request`], which drops the headers: an overloaded server sends `Retry-After` with a plain-text body.
+async fn send<T: DeserializeOwned>(
+    client: Client,
+    request: Request,
+    limit: Duration,
+) -> Result<T, Failure> {
+    let request = request.map_err(kube::Error::BuildRequest)?;
+    within(limit, async move {
+        let (head, body) = client.send(request.map(Into::into)).await?.into_parts();
+        let body = body.collect_bytes().await?;
+        if head.status.is_success() {
+            return Ok(serde_json::from_slice(&body).map_err(kube::Error::SerdeError)?);
+        }
+        let status = serde_json::from_slice(&body)
+            .unwrap_or_else(|_| Status::failure(String::from_utf8_lossy(&body).trim(), ""));
+        let error = kube::Error::Api(status.with_code(head.status.as_u16()).boxed());
+        let seconds = head.headers.get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
+        let retry_after = seconds.map(|it| Duration::from_secs(it).min(MAX_RETRY_AFTER));
+        Err(Failure { retry_after, ..error.into() })
+    })
+    .await
+}
+
+async fn within<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    timeout(limit, request).await.unwrap_or_else(|_| {
+        Err(Failure { status: None, text: format!("timeout after {limit:?}"), retry_after: None })
     })
 }

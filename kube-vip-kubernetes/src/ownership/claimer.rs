@@ -42,7 +42,7 @@ pub enum ApiError {
     /// Another node wrote first.
     #[error("the registry has changed")]
     Conflict,
-    /// This agent lacks permission.
+    /// RBAC or admission control refuses the request.
     #[error("{0}")]
     Forbidden(String),
     /// A write may have been applied, or may still be.
@@ -106,8 +106,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.obstacle.clone().or_else(|| {
             let (error, _) = self.forbidden.as_ref()?;
             Some(format!(
-                "failed to record addresses in Lease {REGISTRY}: {error}; apply `kube-vip manifest rbac` before \
-                 changing the election mode"
+                "failed to record addresses in Lease {REGISTRY}: {error}; before changing the election mode, \
+                 apply `kube-vip manifest rbac` and exempt this Lease from admission policies"
             ))
         })
     }
@@ -219,6 +219,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 
     /// The RBAC rules of earlier releases do not cover the registry, and changing only the image must keep working.
+    /// The same goes for admission policies that allow only known Leases.
     fn tolerate_forbidden<T: Default>(
         &mut self,
         result: Result<T, ApiError>,

@@ -3,6 +3,7 @@
 //! `KUBE_VIP_SIM_SCHEDULES` sets the number of random schedules (2,000); `KUBE_VIP_SIM_SEED` traces one of them.
 
 mod agent;
+mod api;
 #[path = "../simulation/clock.rs"]
 mod clock;
 mod config;

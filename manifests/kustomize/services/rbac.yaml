@@ -57,6 +57,7 @@ rules:
   resources:
   - leases
   verbs:
+  - get
   - list
 - apiGroups:
   - events.k8s.io

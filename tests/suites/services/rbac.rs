@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Admin, Agent, ApiServer, Host, Lab, container, eventually, program};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -125,6 +125,9 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
             serve(false)?;
             told(false)?;
         }
+        // Only `get` has leader-election priority.
+        let is_get = |it: &Value| it["verb"] == "get" && it["objectRef"]["name"] == "kubevip-web";
+        ensure!(server.audited()?.iter().any(is_get), "no get of the Service's own Lease");
         expect_used(&server, &rights)
     })();
     result.with_context(|| agent.log())
@@ -180,6 +183,22 @@ fn with_rights_for_one_namespace_its_services_are_served() -> Result<()> {
 #[test]
 fn without_access_to_the_registry_services_are_served_with_a_warning() -> Result<()> {
     const WARNING: &str = "apply `kube-vip manifest rbac`";
+    const REGISTRY: &str =
+        "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-vip-addresses";
+    const POLICY: &str = "apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: no-registry}
+spec:
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [coordination.k8s.io], apiVersions: [v1], operations: [UPDATE], resources: [leases]}
+  validations: [{expression: \"object.metadata.name != 'kube-vip-addresses'\", message: no registry here}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: no-registry}
+spec: {policyName: no-registry, validationActions: [Deny]}
+";
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let server = ApiServer::start(node)?;
@@ -191,22 +210,34 @@ fn without_access_to_the_registry_services_are_served_with_a_warning() -> Result
         printed(node, "manifest daemonset --services --arp --inCluster --interface eth0")?;
     let mut agent = Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?)?;
     // The first address creates the registry, which the rules of earlier releases allow.
-    for host in [110, 111] {
+    let serve = |host: u8, agent: &Agent| {
         admin.apply(&format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: web-{host}, namespace: default, annotations: \
              {{kube-vip.io/allow-reconcile-without-endpoints: 'true'}}}}, \
              spec: {{type: LoadBalancer, loadBalancerIP: 10.77.0.{host}, ports: [{{port: 80}}]}}}}"
         ))?;
         eventually(TIMEOUT, "an owner", || lab.owner_of([10, 77, 0, host].into()))
-            .with_context(|| agent.log())?;
-    }
+            .with_context(|| agent.log())
+    };
+    serve(110, &agent)?;
+    serve(111, &agent)?;
     agent.wait_until("a warning", |status| status.to_string().contains(WARNING))?;
     admin.apply(&rights)?;
     eventually(TIMEOUT, "both claims, and no warning", || {
-        let registry = admin
-            .get("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-vip-addresses")?;
+        let registry = admin.get(REGISTRY)?;
         ensure!(registry.to_string().contains("10.77.0.110-10.77.0.111 n1/"), "{registry}");
         ensure!(!agent.status()?.to_string().contains(WARNING));
         Ok(())
-    })
+    })?;
+
+    // An admission policy refuses with 422 instead of 403.
+    admin.apply(POLICY)?;
+    eventually(TIMEOUT, "the policy in force", || {
+        let label = json!({ "metadata": { "labels": { "checked": "true" } } });
+        ensure!(admin.merge(&format!("{REGISTRY}?dryRun=All"), &label).is_err(), "accepted");
+        Ok(())
+    })?;
+    serve(112, &agent)?;
+    agent.wait_until("a warning", |status| status.to_string().contains("no registry here"))?;
+    Ok(())
 }
