@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use tracing::{error, warn};
+
 use super::expiry::Expiry;
 use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry};
 use super::state::{Claim, Kernel, Shared};
@@ -34,6 +36,12 @@ pub trait Legacy {
         &mut self,
         addresses: &BTreeSet<IpAddr>,
     ) -> impl Future<Output = BTreeMap<IpAddr, String>>;
+
+    /// The addresses that this node has taken over from a silent host, and that another host answers for again, with
+    /// its MAC address. Called in every round, so it must not wait.
+    fn returned(&mut self, _is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
+        BTreeMap::new()
+    }
 }
 
 /// A failed request for the registry.
@@ -76,6 +84,8 @@ pub struct Claimer<K, A, L> {
     expiry: Expiry,
     /// When addresses were found to have no legacy owner.
     cleared: BTreeMap<IpAddr, Duration>,
+    /// Addresses given back to another host. No claim to them may be inherited, since that skips the probe.
+    yielded: BTreeSet<IpAddr>,
     /// A write may still be in flight, and only a newer one invalidates it.
     is_uncertain: bool,
     is_full: bool,
@@ -94,6 +104,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             timing,
             expiry: Expiry::default(),
             cleared: BTreeMap::new(),
+            yielded: BTreeSet::new(),
             is_uncertain: false,
             is_full: false,
             forbidden: None,
@@ -115,6 +126,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// Makes one attempt. Sends no request while everything is recorded.
     pub async fn round(&mut self) -> Outcome {
         self.obstacle = None;
+        self.yield_to_returned_hosts();
         if !self.has_work() {
             return if self.ownership.lock().pending().next().is_some() {
                 Outcome::Blocked
@@ -137,6 +149,20 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                 }
                 Outcome::Blocked
             }
+        }
+    }
+
+    fn yield_to_returned_hosts(&mut self) {
+        let grants = self.ownership.lock().grants().clone();
+        let returned = self.legacy.returned(|address| grants.contains_key(address));
+        let mut ownership = self.ownership.lock();
+        self.yielded.retain(|it| !grants.contains_key(it) && ownership.assignments().contains_key(it));
+        for (address, mac) in returned {
+            warn!(%address, %mac, "releasing the VIP, because another host answers for it again");
+            if let Err(error) = ownership.revoke(&address) {
+                error!(%address, %error, "failed to update the fence");
+            }
+            self.yielded.insert(address);
         }
     }
 
@@ -173,6 +199,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             (ownership.claims(), ownership.grants().clone())
         };
         self.release_ended(&mut registry, &claims).await;
+        for entry in registry.entries.iter_mut().filter(|it| it.claimant.is_none()) {
+            entry.addresses.retain(|it| !self.yielded.contains(it));
+        }
         self.drop_taken(&registry, &mut claims);
 
         let (mut new, mut unchecked) = (BTreeSet::new(), BTreeSet::new());

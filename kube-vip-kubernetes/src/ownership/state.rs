@@ -362,7 +362,7 @@ impl<K: Kernel> Ownership<K> {
     }
 
     /// After an error the address stays granted, and so in the registry.
-    fn revoke(&mut self, address: &IpAddr) -> io::Result<()> {
+    pub(super) fn revoke(&mut self, address: &IpAddr) -> io::Result<()> {
         self.kernel.withdraw(address)?;
         if let Some(lease) =
             self.moving.remove(address).or_else(|| self.assignments.get(address).cloned())

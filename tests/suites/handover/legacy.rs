@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Launch, Services, program, who_has};
+use lab::{Host, Launch, Services, eventually, program, responders, who_has};
+use serde_json::json;
 
 use super::{
-    ADDRESSES, LEASE, NODES, addresses, cluster, create, expect_warning, holder, observed, owner,
+    ADDRESSES, LEASE, NODES, TIMEOUT, addresses, cluster, create, expect_warning, holder, observed, owner,
     update,
 };
 
@@ -118,6 +120,48 @@ fn an_unrecorded_lease_or_responder_delays_a_claim() -> Result<()> {
                 foreign.shell(&format!("ip address del {address}/{length} dev eth0"))?;
             }
             owner(cluster, &[&node]).map(drop)
-        })
+        })?;
+        another_balancer_keeps_its_addresses(cluster)
     })
+}
+
+/// The addresses are only in the Service's status, so admission does not probe them.
+fn another_balancer_keeps_its_addresses(cluster: &Services) -> Result<()> {
+    const ADOPTED: [&str; 2] = ["10.77.0.111", "fd77::111"];
+    const PRESENCE: Duration = Duration::from_secs(6);
+    let speaker = cluster.lab.host("x1");
+    let speak = || {
+        let add = |it: &&str| speaker.shell(&format!("ip address add {it} dev eth0 nodad"));
+        ADOPTED.iter().try_for_each(|it| add(it).map(drop))
+    };
+    let fall_silent = || {
+        let [v4, v6] = ADOPTED;
+        speaker.shell(&format!("ip address del {v4}/32 dev eth0; ip address del {v6}/128 dev eth0"))
+    };
+    let expect_answers = |expected: &[&Host]| {
+        ADOPTED.iter().try_for_each(|address| {
+            let answers = responders(cluster.lab.host("c1"), address.parse()?)?;
+            ensure!(answers == expected.iter().map(|it| it.mac()).collect(), "{address}: {answers:?}");
+            Ok(())
+        })
+    };
+    speak()?;
+    cluster.serve("adopted", "web", "labels: {}")?;
+    let status = json!({ "loadBalancer": { "ingress": ADOPTED.map(|it| json!({ "ip": it })) } });
+    cluster.admin.set_status("/api/v1/namespaces/default/services/adopted", &status)?;
+    let node = holder(cluster, "adopted", &NODES)?;
+    let in_use = format!("{} is in use: {}", ADOPTED[0], speaker.mac());
+    expect_warning(cluster, &node, &in_use)?;
+    sleep(PRESENCE);
+
+    let silent_since = Instant::now();
+    fall_silent()?;
+    eventually(TIMEOUT, "a takeover", || expect_answers(&[cluster.lab.host(&node)]))?;
+    let silence = silent_since.elapsed();
+    ensure!(silence > PRESENCE * 2 / 3, "taken after {silence:?} of silence");
+
+    speak()?;
+    eventually(TIMEOUT, "only the speaker's answers", || expect_answers(&[speaker]))?;
+    expect_warning(cluster, &node, &in_use)?;
+    expect_answers(&[speaker])
 }

@@ -1,6 +1,7 @@
 //! Duplicate address detection for new Service addresses (RFC 5227 §2.1, RFC 4862 §5.4). It protects hosts that
 //! Kubernetes does not know, such as routers and DNS servers.
 
+mod incumbents;
 mod probe;
 mod state;
 
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+pub(crate) use self::incumbents::Incumbents;
 pub(crate) use self::probe::ask;
 use self::state::ProbeHistory;
 use crate::config::is_network;

@@ -11,8 +11,8 @@ use super::ProbeResult;
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 /// Bounds of the probe interval for an address that is in use.
-const MIN_INTERVAL: Duration = Duration::from_millis(500);
-const MAX_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The probe history of one address.
 #[derive(Debug)]
@@ -49,6 +49,11 @@ impl ProbeHistory {
 
     pub(super) fn answer(&self) -> &ProbeResult {
         &self.answer
+    }
+
+    /// The time from the first reply to the latest.
+    pub(super) fn presence(&self) -> Duration {
+        self.taken.map_or(Duration::ZERO, |(since, last)| last - since)
     }
 
     /// When to probe again; `None` if the address is free.

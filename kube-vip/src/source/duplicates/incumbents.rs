@@ -1,0 +1,96 @@
+//! Tracks the hosts that answer for addresses which this node is about to claim, such as the speakers of another load
+//! balancer. Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::ProbeResult;
+use super::state::{MAX_INTERVAL, MIN_INTERVAL, ProbeHistory};
+use crate::view::Mac;
+
+/// After a longer gap between probes, a history says nothing about the time in between.
+const MAX_GAP: Duration = Duration::from_secs(30);
+
+/// A host that answers for less time is finishing a handover, and is not expected back.
+const MIN_PRESENCE: Duration = Duration::from_secs(1);
+
+/// How long an address is probed after its incumbent has gone.
+const WATCH_TIME: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Default)]
+pub(crate) struct Incumbents {
+    /// Addresses in use, and when each was last probed.
+    in_use: BTreeMap<IpAddr, (ProbeHistory, Instant)>,
+    /// When addresses became free.
+    vacated: BTreeMap<IpAddr, Instant>,
+    last_check: Option<Instant>,
+}
+
+impl Incumbents {
+    /// Records a probe result. Returns the incumbent, until it has been silent for as long as it was seen.
+    pub(crate) fn note(&mut self, address: IpAddr, answer: Option<Mac>, now: Instant) -> Option<Mac> {
+        let known = self.in_use.remove(&address).filter(|(_, at)| now - *at < MAX_GAP);
+        let mut history = known.map(|(history, _)| history).unwrap_or_default();
+        let presence = history.presence();
+        history.note(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
+        let &ProbeResult::Somebody(mac) = history.answer() else {
+            self.vacated.extend((presence >= MIN_PRESENCE).then_some((address, now)));
+            return None;
+        };
+        self.in_use.insert(address, (history, now));
+        Some(mac)
+    }
+
+    /// Frees an address whose incumbent will not return.
+    pub(crate) fn forget(&mut self, address: &IpAddr) {
+        self.in_use.remove(address);
+    }
+
+    /// The vacated addresses, if a probe for returning hosts is due.
+    pub(crate) fn take_due(&mut self, now: Instant) -> BTreeSet<IpAddr> {
+        self.in_use.retain(|_, (_, at)| now - *at < MAX_GAP);
+        self.vacated.retain(|_, at| now - *at < WATCH_TIME);
+        let Some(latest) = self.vacated.values().max() else { return BTreeSet::new() };
+        let interval = ((now - *latest) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        if self.last_check.is_some_and(|last| now < last + interval) {
+            return BTreeSet::new();
+        }
+        self.last_check = Some(now);
+        self.vacated.keys().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9));
+    const SPEAKER: Option<Mac> = Some(Mac([2, 0, 0, 0, 0, 9]));
+
+    #[test]
+    fn a_silent_host_is_awaited_and_then_watched_for() {
+        let (mut incumbents, start) = (Incumbents::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (seconds, answer, expected) in
+            [(0, SPEAKER, SPEAKER), (27, SPEAKER, SPEAKER), (31, None, SPEAKER), (54, None, None)]
+        {
+            assert!(incumbents.take_due(at(seconds)).is_empty());
+            assert_eq!(incumbents.note(ADDRESS, answer, at(seconds)), expected, "at {seconds} s");
+        }
+        let is_due = [55, 200, 205, 210, 4000].map(|it| !incumbents.take_due(at(it)).is_empty());
+        assert_eq!(is_due, [true, true, false, true, false]);
+    }
+
+    #[test]
+    fn brief_answers_delay_no_claim() {
+        let (mut incumbents, start) = (Incumbents::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        incumbents.note(ADDRESS, SPEAKER, at(0));
+        incumbents.note(ADDRESS, SPEAKER, at(100));
+        assert_eq!(incumbents.note(ADDRESS, None, at(101)), None);
+        assert!(incumbents.take_due(at(102)).is_empty());
+    }
+}
