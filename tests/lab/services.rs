@@ -300,10 +300,21 @@ impl Services {
     }
 
     /// Waits until the Service's status lists exactly these addresses.
-    pub fn expect_told(&self, name: &str, addresses: &[&str]) -> Result<()> {
+    pub fn expect_status(&self, name: &str, addresses: &[&str]) -> Result<()> {
         eventually(TIMEOUT, "the Service's status", || {
             let told = self.told(name)?;
             ensure!(told == addresses, "{name} is at {told:?}, not at {addresses:?}");
+            Ok(())
+        })
+    }
+
+    /// Like `expect_status`, and waits until the Service names an owner, since a status may precede the endpoints.
+    pub fn expect_told(&self, name: &str, addresses: &[&str]) -> Result<()> {
+        self.expect_status(name, addresses)?;
+        eventually(TIMEOUT, "the Service's owner", || {
+            let service = self.service(name)?;
+            let owner = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
+            ensure!(owner.is_string(), "{name} names none");
             Ok(())
         })
     }

@@ -44,11 +44,11 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
         let wishes = format!("{BOTH}, kube-vip.io/bgp-communities: '65001:7, no-export', kube-vip.io/bgp-med: many");
         routed.cluster.serve("web", "web", &annotated(&wishes))?;
         routed.cluster.expect_event("web", "NoEndpoints", "no ready endpoints")?;
+        routed.cluster.expect_status("web", &["10.99.0.1", "fd99::1"])?;
         routed.expect_paths(&VIPS, &[])?;
         let pods = [routed.cluster.run_pod("n1", "web")?, routed.cluster.run_pod("n2", "web")?];
         routed.expect_paths(&VIPS, &NODES)?;
         let cluster = &mut routed.cluster;
-        cluster.expect_told("web", &["10.99.0.1", "fd99::1"])?;
         cluster.expect_event("web", "AnnotationUnclear", "kube-vip.io/bgp-med is ignored")?;
         let (client, neighbour) = (cluster.lab.host("c1").clone(), cluster.lab.host("x1").clone());
         let _ssh = cluster.lab.nodes().map(|it| Server::start(it, &[(Ipv4Addr::UNSPECIFIED, 22).into()])).collect::<Result<Vec<_>>>()?;
@@ -88,7 +88,7 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
             "{apiVersion: v1, kind: Service, metadata: {name: shop, namespace: default}, spec: {type: LoadBalancer, \
              loadBalancerIP: 10.99.0.1, selector: {app: web}, ports: [{port: 81, targetPort: 8080}]}}",
         )?;
-        routed.cluster.expect_told("shop", &["10.99.0.1"])?;
+        routed.cluster.expect_status("shop", &["10.99.0.1"])?;
         routed.cluster.admin.delete("/api/v1/namespaces/default/services/web")?;
         routed.expect_paths(&VIPS[1..], &[])?;
         routed.expect_paths(&VIPS[..1], &NODES)?;

@@ -47,7 +47,6 @@ fn first_lease(cluster: &mut Services) -> Result<()> {
         node.in_net(|| Ok([UdpSocket::bind("0.0.0.0:68")?, UdpSocket::bind("[::]:546")?]))
     };
     let _ports = cluster.lab.nodes().map(own_client).collect::<Result<Vec<_>>>()?;
-    NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
     cluster.serve(
         "web",
         "web",
@@ -62,6 +61,8 @@ fn first_lease(cluster: &mut Services) -> Result<()> {
         "not Go's IDs: {leases:?}"
     );
 
+    // The lease, the status and the annotations have not waited for Pods.
+    NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
     let owner = owner(&cluster.lab, &vips, &mac, "")?;
     let uid = cluster.service("web")?["metadata"]["uid"].take();
     expect_macvlans(

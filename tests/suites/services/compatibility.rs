@@ -154,6 +154,7 @@ fn vanishing_endpoints(cluster: &mut Services) -> Result<()> {
         served(cluster, address)?;
         cluster.end_pod(&pod)?;
         nobody(cluster, address)?;
+        cluster.expect_status(&name, &[&address.to_string()])?;
         delete(cluster, &name)?;
     }
     Ok(())

@@ -141,7 +141,6 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let address = |number: usize| -> Result<IpAddr> { Ok(format!("10.77.0.12{number}").parse()?) };
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
-        cluster.run_pod("n1", "all")?;
         for (number, name) in NAMES.iter().enumerate() {
             let more = annotated(&[&address(number)?.to_string()]);
             // The last two Services share a Lease.
@@ -151,6 +150,11 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
             };
             cluster.serve(name, "all", &more)?;
         }
+        // Without Pods there is no Lease yet, but a status.
+        for (number, name) in NAMES.iter().enumerate() {
+            cluster.expect_status(name, &[&address(number)?.to_string()])?;
+        }
+        cluster.run_pod("n1", "all")?;
         let owners = |cluster: &Services| -> Result<Vec<String>> {
             (0..NAMES.len()).map(|number| cluster.lab.owner_of(address(number)?)).collect()
         };
@@ -251,15 +255,23 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
             cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
         })?;
         cluster.end_pods("n2")?;
-        cluster.expect_told("web", &[])?;
         cluster.expect_event("web", "NoEndpoints", WEB[0])?;
         cluster.expect_event("own", "NoEndpoints", OWN)?;
-        cluster.expect_told("own", &[OWN])?;
+        cluster.expect_status("own", &[OWN])?;
+        ensure!(cluster.told("web")? == WEB[..1], "the address left the status with the last Pod");
+        ensure!(cluster.told("late")?.is_empty(), "a Service without a port has an address");
+
+        // A Service that never had a Pod gets a status, and loses it when its address is refused.
+        cluster.serve("early", "none", &annotated(&["10.77.0.114"]))?;
+        cluster.expect_status("early", &["10.77.0.114"])?;
+        ensure!(lab::who_has(&stranger, "10.77.0.114".parse()?)?.is_empty(), "it is announced");
+        cluster.serve("early", "none", &annotated(&[&node.v4().to_string()]))?;
+        cluster.expect_status("early", &[])?;
 
         // A failover must not change the status. Delete `late` first, since it would race `web` for the port.
         cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
         cluster.run_pod("n3", "web")?;
-        cluster.expect_told("web", &WEB[..1])?;
+        cluster.expect_owner(WEB[0])?;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         let mut told = BTreeSet::new();
         eventually(TIMEOUT, "another owner's name", || {

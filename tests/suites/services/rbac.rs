@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Admin, Agent, ApiServer, Host, Lab, container, eventually, program};
+use lab::{Admin, Agent, ApiServer, Host, Lab, container, eventually, program, who_has};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -103,11 +103,13 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
              endpoints: [{{addresses: [10.244.11.9], nodeName: n1, conditions: {{ready: {ready}}}}}]}}"
         ))
     };
-    let told = |there: bool| {
-        eventually(TIMEOUT, "the Service's status", || {
+    let announced = |expected: bool| {
+        eventually(TIMEOUT, "an announcement that follows the endpoints", || {
             let service = admin.get(SERVICE)?;
             let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
-            ensure!(told.is_string() == there, "{service:#}");
+            let address = told.as_str().with_context(|| format!("{service:#}"))?.parse()?;
+            let owners = who_has(lab.host("c1"), address)?;
+            ensure!(owners.is_empty() != expected, "{owners:?} answer");
             Ok(())
         })
     };
@@ -121,9 +123,9 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
         // Repeat the change so that an existing event is patched.
         for _ in 0..2 {
             serve(true)?;
-            told(true)?;
+            announced(true)?;
             serve(false)?;
-            told(false)?;
+            announced(false)?;
         }
         // Only `get` has leader-election priority.
         let is_get = |it: &Value| it["verb"] == "get" && it["objectRef"]["name"] == "kubevip-web";

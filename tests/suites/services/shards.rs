@@ -88,8 +88,11 @@ fn set_cordoned(cluster: &Services, node: &str, cordoned: bool) -> Result<()> {
 fn addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others() -> Result<()> {
     Services::start(&[("svc_leases", "6")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;
-        NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
         serve(cluster)?;
+        for number in 0..SERVICES {
+            cluster.expect_status(&format!("s{number}"), &[&address(number).to_string()])?;
+        }
+        NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
         expect_shares(cluster, 6, &[("n1", 2), ("n2", 2), ("n3", 2)])?;
 
         cluster.agent("n3").process().kill()?;
