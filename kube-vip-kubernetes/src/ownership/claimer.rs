@@ -156,7 +156,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let grants = self.ownership.lock().grants().clone();
         let returned = self.legacy.returned(|address| grants.contains_key(address));
         let mut ownership = self.ownership.lock();
-        self.yielded.retain(|it| !grants.contains_key(it) && ownership.assignments().contains_key(it));
+        self.yielded
+            .retain(|it| !grants.contains_key(it) && ownership.assignments().contains_key(it));
         for (address, mac) in returned {
             warn!(%address, %mac, "releasing the VIP, because another host answers for it again");
             if let Err(error) = ownership.revoke(&address) {

@@ -70,7 +70,9 @@ fn response((code, message): (u16, &str)) -> String {
     };
     let body = body.to_string();
     let length = body.len();
-    format!("HTTP/1.1 {code} \r\n{header}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}")
+    format!(
+        "HTTP/1.1 {code} \r\n{header}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+    )
 }
 
 fn is_list(line: &str) -> bool {

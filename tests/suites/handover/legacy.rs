@@ -9,8 +9,8 @@ use lab::{Host, Launch, Services, eventually, program, responders, who_has};
 use serde_json::json;
 
 use super::{
-    ADDRESSES, LEASE, NODES, TIMEOUT, addresses, cluster, create, expect_warning, holder, observed, owner,
-    update,
+    ADDRESSES, LEASE, NODES, TIMEOUT, addresses, cluster, create, expect_warning, holder, observed,
+    owner, update,
 };
 
 fn path(variable: &str) -> Result<PathBuf> {
@@ -141,7 +141,10 @@ fn another_balancer_keeps_its_addresses(cluster: &Services) -> Result<()> {
     let expect_answers = |expected: &[&Host]| {
         ADOPTED.iter().try_for_each(|address| {
             let answers = responders(cluster.lab.host("c1"), address.parse()?)?;
-            ensure!(answers == expected.iter().map(|it| it.mac()).collect(), "{address}: {answers:?}");
+            ensure!(
+                answers == expected.iter().map(|it| it.mac()).collect(),
+                "{address}: {answers:?}"
+            );
             Ok(())
         })
     };

@@ -254,12 +254,16 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         eventually(TIMEOUT, "an answer at an address out of a status", || {
             cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
         })?;
+        // `late` would take the port if its endpoints were the last to go.
+        cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
+        cluster.serve("rival", "none", &annotated(&WEB[..1]))?;
+        cluster.expect_event("rival", "PortTaken", "TCP port 80")?;
         cluster.end_pods("n2")?;
         cluster.expect_event("web", "NoEndpoints", WEB[0])?;
         cluster.expect_event("own", "NoEndpoints", OWN)?;
         cluster.expect_status("own", &[OWN])?;
         ensure!(cluster.told("web")? == WEB[..1], "the address left the status with the last Pod");
-        ensure!(cluster.told("late")?.is_empty(), "a Service without a port has an address");
+        ensure!(cluster.told("rival")?.is_empty(), "a Service without a port has an address");
 
         // A Service that never had a Pod gets a status, and loses it when its address is refused.
         cluster.serve("early", "none", &annotated(&["10.77.0.114"]))?;
@@ -268,8 +272,7 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.serve("early", "none", &annotated(&[&node.v4().to_string()]))?;
         cluster.expect_status("early", &[])?;
 
-        // A failover must not change the status. Delete `late` first, since it would race `web` for the port.
-        cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
+        // A failover must not change the status.
         cluster.run_pod("n3", "web")?;
         cluster.expect_owner(WEB[0])?;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");

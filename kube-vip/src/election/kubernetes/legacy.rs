@@ -75,7 +75,9 @@ impl LegacyOwners {
                 let peer = config.remote_peers.iter().filter(|peer| peer.id == node);
                 let further = config.link_addresses.get(node).into_iter().flatten();
                 let mut addresses = peer.flat_map(|peer| &peer.addresses).chain(further);
-                owners.extend(addresses.find(|it| segment.network.contains(*it)).map(|it| (*vip, *it)));
+                owners.extend(
+                    addresses.find(|it| segment.network.contains(*it)).map(|it| (*vip, *it)),
+                );
             }
         }
         owners
@@ -106,7 +108,8 @@ impl Legacy for LegacyOwners {
             in_use.extend(incumbent.map(|mac| (*address, mac)));
         }
         // A kube-vip agent that falls silent has handed over, so waiting for it would only prolong the outage.
-        segments.retain(|address, _| in_use.contains_key(address) && !answers.contains_key(address));
+        segments
+            .retain(|address, _| in_use.contains_key(address) && !answers.contains_key(address));
         if !segments.is_empty() {
             let owners = self.last_owners(&segments);
             let nodes = owners.iter().map(|(vip, node)| (*node, segments[vip])).collect();

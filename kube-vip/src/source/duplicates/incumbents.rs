@@ -31,7 +31,12 @@ pub(crate) struct Incumbents {
 
 impl Incumbents {
     /// Records a probe result. Returns the incumbent, until it has been silent for as long as it was seen.
-    pub(crate) fn note(&mut self, address: IpAddr, answer: Option<Mac>, now: Instant) -> Option<Mac> {
+    pub(crate) fn note(
+        &mut self,
+        address: IpAddr,
+        answer: Option<Mac>,
+        now: Instant,
+    ) -> Option<Mac> {
         let known = self.in_use.remove(&address).filter(|(_, at)| now - *at < MAX_GAP);
         let mut history = known.map(|(history, _)| history).unwrap_or_default();
         let presence = history.presence();

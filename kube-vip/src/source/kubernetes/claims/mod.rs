@@ -267,7 +267,8 @@ impl Claims {
             (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
         });
         let mut state = self.state();
-        let (lost, expiry) = port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
+        let (lost, expiry) =
+            port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
         state.next_expiry = state.next_expiry.into_iter().chain(expiry).min();
         let is_other = |it: &&ServiceRequest<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
         let changed =

@@ -24,7 +24,9 @@ use kube_vip_kubernetes::services::{
 use super::cache::{Cache, CacheEntry};
 use super::capacity::{self, Backends, CAPACITY_HINT, MAX_EXTRA_SLOTS};
 use super::placement::{common_lease, interface, own_lease};
-use super::ports::{TABLE_SIZE, awaits_endpoints, balancer, is_announce_only, table_size, unsupported};
+use super::ports::{
+    TABLE_SIZE, awaits_endpoints, balancer, is_announce_only, table_size, unsupported,
+};
 use super::watches::Snapshot;
 use super::{addresses, annotations, fair_share, quota, routing, source_ranges};
 use crate::config::{

@@ -252,7 +252,8 @@ fn a_service_without_endpoints_has_its_addresses_in_its_status() {
 #[test]
 fn the_annotation_overrides_svc_allow_without_endpoints() {
     let manager = manager(&[("svc_allow_without_endpoints", "true")]);
-    for (annotation, is_announced) in [(None, true), (Some("maybe"), true), (Some("false"), false)] {
+    for (annotation, is_announced) in [(None, true), (Some("maybe"), true), (Some("false"), false)]
+    {
         let mut service = web("10.0.0.9");
         service.annotations.extend(annotation.map(|it| ("allow-reconcile-without-endpoints", it)));
         let (config, _) = config(&manager, &[("a", service)], &[]);

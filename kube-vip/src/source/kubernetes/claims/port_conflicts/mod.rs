@@ -198,7 +198,8 @@ pub(super) fn note(
         }
         addresses.extend(reservations.remove(name).into_iter().flat_map(|it| it.vips));
         if let Some(new) = waiting {
-            let (vips, ports) = old.map(|it| (it.vips.clone(), it.ports.clone())).unwrap_or_default();
+            let (vips, ports) =
+                old.map(|it| (it.vips.clone(), it.ports.clone())).unwrap_or_default();
             addresses.extend(&vips);
             let uid = Arc::clone(&new.uid);
             reservations.insert(name.clone(), Reservation { uid, since, vips, ports });
