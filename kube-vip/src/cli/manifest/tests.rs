@@ -230,7 +230,7 @@ fn an_agent_may_do_what_its_settings_need_and_no_more() {
         ]
     };
     let texts = |all: &[&str]| all.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
-    let of_services = texts(&[&services[..], &[nodes], &cluster, &["leases list"]].concat());
+    let of_services = texts(&[&services[..], &[nodes], &cluster, &["leases get,list"]].concat());
     assert_eq!(
         rights("--services"),
         [&of_services[..], &own("plndr-svcs-lock,kube-vip-addresses,kube-vip-dhcp")].concat()
