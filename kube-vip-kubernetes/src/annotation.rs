@@ -23,7 +23,7 @@ pub const SERVICES_PEER: &str = "kube-vip.io/services-peer";
 
 pub(crate) const KEYS: [&str; 2] = [PEER, SERVICES_PEER];
 
-/// First retry delay. It doubles each time, since missing RBAC permissions tend to stay missing.
+/// First retry delay. It doubles after each denial, since missing RBAC permissions tend to stay missing.
 const MIN_BACKOFF: Duration = Duration::from_secs(5);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
@@ -110,11 +110,12 @@ impl Writer {
             let text = self.text.borrow().clone();
             let result = self.write(Some(&text)).await;
             let failed = result.is_err();
+            let is_forbidden = result.as_ref().is_err_and(error::is_forbidden);
             self.log(result.err().map(|error| error::of_request(&error)));
             if failed {
                 self.server.renew();
                 sleep(pause).await;
-                pause = (pause * 2).min(MAX_BACKOFF);
+                pause = if is_forbidden { (pause * 2).min(MAX_BACKOFF) } else { MIN_BACKOFF };
                 continue;
             }
             pause = MIN_BACKOFF;
@@ -145,7 +146,7 @@ impl Writer {
         let before = self.last_error.send_replace(error.clone());
         match error {
             Some(error) if before.as_ref() != Some(&error) => {
-                warn!(%error, "failed to annotate this Node; peers cannot discover this agent");
+                warn!(%error, "failed to annotate this Node; peers that do not know this agent yet cannot discover it");
             }
             None if before.is_some() => info!("annotated this Node for peer discovery"),
             _ => {}

@@ -46,6 +46,11 @@ pub(crate) trait Protocol: Send {
 
     fn standing(&self, now: Duration) -> Standing;
 
+    /// Whether the server backs the term that was offered last.
+    fn is_confirmed(&self) -> bool {
+        true
+    }
+
     /// Starts a request; `None` if no server is configured.
     fn send(&self, request: Self::Request) -> Option<Pending<Self::Response>>;
 
@@ -125,7 +130,10 @@ impl<P: Protocol> Campaign<P> {
             match action {
                 Action::Offer(term) => {
                     self.until = term.until;
-                    if let Err(error) = self.fence.offer(term) {
+                    let is_confirmed = self.protocol.is_confirmed();
+                    let result =
+                        if is_confirmed { self.fence.offer(term) } else { self.fence.keep(term) };
+                    if let Err(error) = result {
                         error!(lease = %self.lease, %error, "failed to extend the fence deadline");
                     }
                 }

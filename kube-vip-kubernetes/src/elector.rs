@@ -22,6 +22,15 @@ pub trait Fence: Send + Sync + 'static {
     /// The kernel was not updated, so the earlier deadline still applies.
     fn offer(&self, term: Term) -> io::Result<()>;
 
+    /// Like [`Self::offer`], for a term that the Lease's record does not back.
+    ///
+    /// # Errors
+    ///
+    /// The kernel was not updated, so the earlier deadline still applies.
+    fn keep(&self, term: Term) -> io::Result<()> {
+        self.offer(term)
+    }
+
     /// Stops this host from answering for the VIP.
     ///
     /// # Errors

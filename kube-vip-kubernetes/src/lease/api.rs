@@ -7,12 +7,13 @@ use k8s_openapi::api::coordination::v1::LeaseSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
 
 use super::{
     Answer, LeaseName, ObservedLease, Observer, Record, Request, Snapshot, Timing, shards, snapshot,
 };
-use crate::client::Access;
+use crate::client::{Access, LazyClient};
+use crate::error;
 use crate::objects::Lease;
 
 /// Metadata versions retained for later writes. Small, because a host may watch hundreds of Leases.
@@ -26,6 +27,26 @@ const MAX_RECENT: usize = 3;
 pub fn client(access: &Access, mut config: kube::Config, timing: &Timing) -> kube::Result<Client> {
     config.connect_timeout = Some(timing.request());
     access.client(config)
+}
+
+/// Changes the annotations of an existing Lease, and leaves its record as it is.
+///
+/// # Errors
+///
+/// A request failed, or the Lease was written meanwhile.
+pub async fn annotate(
+    server: &Access,
+    lease: &LeaseName,
+    change: impl FnOnce(&mut BTreeMap<String, String>),
+) -> Result<(), String> {
+    let update = async {
+        let client = LazyClient::new(server.clone()).client().await?;
+        let api = Api::<Lease>::namespaced(client, &lease.namespace);
+        let mut object = api.get(&lease.name).await?;
+        change(object.annotations_mut());
+        api.replace(&lease.name, &PostParams::default(), &object).await
+    };
+    update.await.map(drop).map_err(|error| error::of_request(&error))
 }
 
 /// One Lease on the API server.
@@ -61,6 +82,7 @@ impl LeaseApi {
     /// Remembers the object's metadata, and extracts its version and record.
     pub(super) fn see(&mut self, lease: Option<Lease>) -> ObservedLease {
         if let (Some(observer), Some(lease)) = (&self.observer, &lease) {
+            observer.observe_annotations(lease.annotations());
             observer.observe(&Snapshot::of(lease));
         }
         let Some(Lease { metadata, spec }) = lease else { return ObservedLease { lease: None } };

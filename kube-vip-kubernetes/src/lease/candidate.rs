@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::claim::is_newer;
 use super::{Record, Timing};
 
 /// A reading of this host's clocks, taken before the step that it is passed to.
@@ -91,13 +92,16 @@ pub enum Standing {
 /// This host's state in the election for one Lease.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    name: String,
-    timing: Timing,
+    pub(super) name: String,
+    pub(super) timing: Timing,
     /// Whether the eBPF programs enforce the end of a term.
     fenced: bool,
-    fit: bool,
-    waits: bool,
-    observed: Option<Observed>,
+    pub(super) fit: bool,
+    pub(super) waits: bool,
+    /// No other host would take a free Lease sooner.
+    is_unopposed: bool,
+    permission: Permission,
+    pub(super) observed: Option<Observed>,
     /// Unconfirmed writes based on the observed version, which may have taken effect or may still do so.
     tried: Vec<UnconfirmedWrite>,
     pending: Option<Pending>,
@@ -111,14 +115,24 @@ pub struct Candidate {
     random: u64,
 }
 
+/// Which records an eligible candidate may write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Permission {
+    None,
+    /// Renewals, and the acquisition of a free Lease, with at least this epoch.
+    WhenFree(Option<u32>),
+    /// This epoch, over any record.
+    Always(u32),
+}
+
 /// The last known state of the Lease.
 #[derive(Clone, Debug)]
-struct Observed {
+pub(super) struct Observed {
     /// `None` if the Lease was deleted. Its last record still applies until it expires.
-    version: Option<String>,
-    record: Record,
+    pub(super) version: Option<String>,
+    pub(super) record: Record,
     /// When this record was first observed.
-    since: Duration,
+    pub(super) since: Duration,
     /// When another candidate may acquire the Lease.
     free: Duration,
     /// This process, or its predecessor on this host, wrote the record.
@@ -155,6 +169,8 @@ impl Candidate {
             fenced,
             fit: true,
             waits: false,
+            is_unopposed: false,
+            permission: Permission::WhenFree(None),
             observed: None,
             tried: Vec::new(),
             pending: None,
@@ -202,16 +218,22 @@ impl Candidate {
     /// Handles an event, and returns the actions to execute.
     pub fn step(&mut self, now: Now, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
+        self.apply(now, event, &mut actions);
+        self.send(now, &mut actions);
+        actions
+    }
+
+    pub(super) fn apply(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
-            Event::Heard(sight) => self.on_watch_event(now, sight, &mut actions),
-            Event::Answered(answer) => self.on_response(now, answer, &mut actions),
+            Event::Heard(sight) => self.on_watch_event(now, sight, actions),
+            Event::Answered(answer) => self.on_response(now, answer, actions),
             Event::Fit(fit) => {
                 if std::mem::replace(&mut self.fit, fit) != fit {
                     self.next = now.boot;
                 }
                 if !fit {
-                    self.withdraw(&mut actions);
+                    self.withdraw(actions);
                 }
             }
             Event::Waits(waits) => {
@@ -225,6 +247,10 @@ impl Candidate {
             // No withdrawal is needed: the kernel has already enforced the deadline.
             self.term = None;
         }
+    }
+
+    /// Adds the request that is due, if any.
+    pub(super) fn send(&mut self, now: Now, actions: &mut Vec<Action>) {
         if self.pending.is_none()
             && let Some(request) = self.request(now)
         {
@@ -236,11 +262,44 @@ impl Candidate {
             }
             actions.push(Action::Ask(request));
         }
-        actions
+    }
+
+    pub(super) fn permit(&mut self, now: Now, permission: Permission) {
+        if std::mem::replace(&mut self.permission, permission) != permission
+            && permission != Permission::None
+        {
+            self.plan(now);
+        }
+    }
+
+    pub(super) fn set_unopposed(&mut self, now: Now, is_unopposed: bool) {
+        if std::mem::replace(&mut self.is_unopposed, is_unopposed) != is_unopposed
+            && self.waits
+            && !self.holds()
+        {
+            self.plan(now);
+        }
+    }
+
+    /// Brings the next request forward, to find out whether the API server answers again.
+    pub(super) fn retry_soon(&mut self, now: Now) {
+        self.next = self.next.min(now.boot + self.pause());
+    }
+
+    /// When the record alone would let this host own the Lease.
+    pub(super) fn free_at(&self) -> Option<Duration> {
+        let observed = self.observed.as_ref()?;
+        Some(if self.holds() { observed.since } else { observed.free + self.head_start() })
+    }
+
+    /// The longest term that this host may be offered.
+    pub(super) fn usable(&self, duration: Duration) -> Duration {
+        let usable = Timing::usable(duration);
+        if self.fenced { usable } else { usable.min(self.timing.renew) }
     }
 
     /// Whether this host holds the Lease, or held it until its deletion and should recreate it.
-    fn holds(&self) -> bool {
+    pub(super) fn holds(&self) -> bool {
         let ours = |observed: &&Observed| observed.ours && observed.record.holder == self.name;
         let observed = self.observed.as_ref().filter(ours);
         observed.is_some_and(|observed| self.fit || observed.version.is_some())
@@ -378,9 +437,7 @@ impl Candidate {
         if !self.holds() || shorter {
             self.withdraw(actions);
         } else if let Some(sent) = sent {
-            let usable = Timing::usable(duration);
-            let usable = if self.fenced { usable } else { usable.min(self.timing.renew) };
-            self.extend(now, Term { epoch, until: sent + usable }, actions);
+            self.extend(now, Term { epoch, until: sent + self.usable(duration) }, actions);
         }
     }
 
@@ -413,7 +470,11 @@ impl Candidate {
     fn plan(&mut self, now: Now) {
         let Some(observed) = &self.observed else { return };
         let (free, since) = (observed.free, observed.since);
-        self.next = if self.holds() {
+        let may_write = self.permission != Permission::None;
+        let is_outdated = |epoch| !self.holds() || observed.record.transitions != epoch;
+        self.next = if matches!(self.permission, Permission::Always(epoch) if is_outdated(epoch)) {
+            now.boot
+        } else if self.holds() && (may_write || !self.fit) {
             // Renew immediately after an agent restart or a deletion of the Lease.
             let owns = self.fit && self.term.is_some() && observed.version.is_some();
             if owns { since + self.timing.retry } else { now.boot }
@@ -422,7 +483,7 @@ impl Candidate {
             let look = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
             // Jitter lets the other candidates see the first write before they try.
             let jitter = self.timing.retry.mul_f64(self.next_random() / 40.0);
-            if self.fit {
+            if self.fit && may_write {
                 look.min((free + self.head_start()).max(now.boot) + jitter)
             } else {
                 look
@@ -432,7 +493,7 @@ impl Candidate {
 
     /// How long this host leaves a free Lease to others.
     fn head_start(&self) -> Duration {
-        if self.waits { HEAD_START } else { Duration::ZERO }
+        if self.waits && !self.is_unopposed { HEAD_START } else { Duration::ZERO }
     }
 
     /// The jittered delay before retrying a failed request.
@@ -471,26 +532,30 @@ impl Candidate {
         let stamp = now.wall.max((self.stamp.div_euclid(SECOND) + 1) * SECOND);
         // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
         let stamp = stamp + i64::from(stamp == observed.record.renewed);
-        match (self.holds(), self.fit) {
-            (true, true) => Some(Record {
-                seconds: self.timing.lease.as_secs() as u32,
-                renewed: stamp,
-                ..observed.record.clone()
-            }),
-            (true, false) => Some(observed.record.released(stamp)),
-            (false, true) if observed.free + self.head_start() <= now.boot => Some(Record {
-                holder: self.name.clone(),
-                seconds: self.timing.lease.as_secs() as u32,
-                acquired: stamp,
-                renewed: stamp,
-                transitions: match &observed.version {
-                    // The Lease has never existed.
-                    None if observed.record == Record::default() => 0,
-                    _ => observed.record.next_transitions(),
-                },
-            }),
-            (false, _) => None,
+        let (holds, last) = (self.holds(), &observed.record);
+        if !self.fit {
+            return holds.then(|| last.released(stamp));
         }
+        let next = match &observed.version {
+            _ if holds => last.transitions,
+            // The Lease has never existed.
+            None if *last == Record::default() => 0,
+            _ => last.next_transitions(),
+        };
+        let transitions = match self.permission {
+            Permission::WhenFree(least) if self.free_at()? <= now.boot => {
+                least.filter(|least| is_newer(*least, next)).unwrap_or(next)
+            }
+            Permission::WhenFree(_) | Permission::None => return None,
+            Permission::Always(epoch) => epoch,
+        };
+        Some(Record {
+            holder: self.name.clone(),
+            seconds: self.timing.lease.as_secs() as u32,
+            acquired: if holds && transitions == last.transitions { last.acquired } else { stamp },
+            renewed: stamp,
+            transitions,
+        })
     }
 
     /// A random number in `0.0..1.0`, from splitmix64.

@@ -14,8 +14,10 @@ use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 use super::api::{self, LeaseApi};
+use super::shared_group::Membership;
 use super::{
-    Action, Candidate, Event, LeaseName, Now, Observer, Request, SharedWatch, Standing, Timing,
+    Action, Candidate, Event, LeaseId, LeaseName, Now, Observer, Request, SharedGroup, SharedWatch,
+    Standing, Succession, Timing,
 };
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
@@ -51,8 +53,31 @@ const FORBIDDEN_GRACE: Duration = Duration::from_secs(5);
 
 type Changes = Pin<Box<dyn Stream<Item = Result<Option<Lease>, String>> + Send>>;
 
+enum Machine {
+    /// Ownership ends with the recorded term.
+    Strict(Box<Candidate>),
+    InGroup(Box<Succession>, Membership),
+}
+
+impl Machine {
+    fn candidate(&self) -> &Candidate {
+        match self {
+            Self::Strict(candidate) => candidate,
+            Self::InGroup(succession, _) => succession.candidate(),
+        }
+    }
+
+    /// Waits until the group has news. Cancel safe.
+    async fn changed(&self) {
+        match self {
+            Self::Strict(_) => std::future::pending().await,
+            Self::InGroup(_, group) => group.changed().await,
+        }
+    }
+}
+
 struct LeaseProtocol {
-    candidate: Candidate,
+    machine: Machine,
     settings: Settings,
     api: LeaseApi,
     changes: Changes,
@@ -78,9 +103,21 @@ pub fn stand_observed(
     fence: Arc<dyn Fence>,
     observer: Option<Arc<dyn Observer>>,
 ) -> Elector {
+    stand_in_group(client, settings, fence, observer, None)
+}
+
+/// Like [`stand_observed`]. With a `group`, the Lease is also kept and taken over without the API server.
+pub fn stand_in_group(
+    client: Client,
+    settings: Settings,
+    fence: Arc<dyn Fence>,
+    observer: Option<Arc<dyn Observer>>,
+    group: Option<&SharedGroup>,
+) -> Elector {
+    let group = group.map(|group| group.join(LeaseId::of(&settings.lease)));
     Elector::start(|controls, state| async move {
         let (lease, grace) = (settings.lease.to_string(), settings.timing.renew);
-        let mut protocol = LeaseProtocol::new(client, settings, fence.now());
+        let mut protocol = LeaseProtocol::new(client, settings, group, fence.now());
         protocol.api.observer = observer;
         Campaign::new(protocol, lease, fence, state).run(controls, grace).await;
     })
@@ -97,9 +134,17 @@ impl Protocol for LeaseProtocol {
     fn step(&mut self, boot: Duration, event: Event) -> Vec<Action> {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let wall = i64::try_from(wall.as_micros()).unwrap_or(i64::MAX);
-        let had_namesake = self.candidate.has_namesake();
-        let actions = self.candidate.step(Now { boot, wall }, event);
-        if !had_namesake && self.candidate.has_namesake() {
+        let (now, had_namesake) = (Now { boot, wall }, self.machine.candidate().has_namesake());
+        let actions = match &mut self.machine {
+            Machine::Strict(candidate) => candidate.step(now, event),
+            Machine::InGroup(succession, group) => group.with(|it| succession.step(now, event, it)),
+        };
+        if let Machine::InGroup(succession, _) = &mut self.machine
+            && let Some(decision) = succession.take_decision()
+        {
+            info!(lease = %self.settings.lease, "{decision}");
+        }
+        if !had_namesake && self.machine.candidate().has_namesake() {
             let Settings { lease, name, .. } = &self.settings;
             error!(%lease, %name, "Lease held by another host with the same name; names must differ");
         }
@@ -107,15 +152,28 @@ impl Protocol for LeaseProtocol {
     }
 
     fn wake(&self) -> Duration {
-        self.candidate.wake()
+        match &self.machine {
+            Machine::Strict(candidate) => candidate.wake(),
+            Machine::InGroup(succession, _) => succession.wake(),
+        }
     }
 
     fn is_out(&self) -> bool {
-        self.candidate.is_out()
+        match &self.machine {
+            Machine::Strict(candidate) => candidate.is_out(),
+            Machine::InGroup(succession, _) => succession.is_out(),
+        }
     }
 
     fn standing(&self, now: Duration) -> Standing {
-        self.candidate.standing(now)
+        match &self.machine {
+            Machine::Strict(candidate) => candidate.standing(now),
+            Machine::InGroup(succession, _) => succession.standing(now),
+        }
+    }
+
+    fn is_confirmed(&self) -> bool {
+        !matches!(&self.machine, Machine::InGroup(succession, _) if !succession.is_confirmed())
     }
 
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
@@ -160,7 +218,11 @@ impl Protocol for LeaseProtocol {
     }
 
     async fn watched(&mut self) -> Event {
-        while let Some(change) = self.changes.next().await {
+        loop {
+            let change = tokio::select! {
+                Some(change) = self.changes.next() => change,
+                () = self.machine.changed() => return Event::Wake,
+            };
             match change {
                 Ok(lease) => return Event::Heard(self.api.see(lease)),
                 Err(error) => {
@@ -168,12 +230,11 @@ impl Protocol for LeaseProtocol {
                 }
             }
         }
-        std::future::pending().await
     }
 }
 
 impl LeaseProtocol {
-    fn new(client: Client, settings: Settings, now: Duration) -> Self {
+    fn new(client: Client, settings: Settings, group: Option<Membership>, now: Duration) -> Self {
         let Settings { lease, name, annotations, timing, fenced, number, service, .. } =
             settings.clone();
         let owner = service.map(|(name, uid)| OwnerReference {
@@ -184,13 +245,19 @@ impl LeaseProtocol {
             ..OwnerReference::default()
         });
         let seed = RandomState::new().build_hasher().finish();
-        let changes = changes(&settings);
+        let changes = Box::pin(changes(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
         if settings.many.as_ref().is_some_and(|many| many.delivers(&lease)) {
             candidate = candidate.told_by(now + timing.retry);
         }
+        let machine = match group {
+            Some(group) => {
+                Machine::InGroup(Box::new(Succession::new(candidate, LeaseId::of(&lease))), group)
+            }
+            None => Machine::Strict(Box::new(candidate)),
+        };
         Self {
-            candidate,
+            machine,
             settings,
             api: LeaseApi::new(client, lease, annotations, number, owner),
             changes,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Timing;
+use super::claim::next_epoch;
 
 /// The part of a Lease that an election reads and writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,9 +31,9 @@ impl Record {
         if self.holder.is_empty() { Duration::ZERO } else { self.duration() }
     }
 
-    /// `leaseTransitions` for the next holder. Wraps at the API's 31 bits, since it only has to differ.
+    /// `leaseTransitions` for the next holder.
     pub(super) fn next_transitions(&self) -> u32 {
-        self.transitions.wrapping_add(1) & i32::MAX.unsigned_abs()
+        next_epoch(self.transitions)
     }
 
     /// Whether this is a manual edit of `before`. Candidates update `renewTime` with every write.

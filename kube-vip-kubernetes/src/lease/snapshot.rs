@@ -1,6 +1,6 @@
 //! Lease metadata beyond the election record: the object's identity, and which kind of agent wrote it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -33,6 +33,9 @@ pub struct Snapshot {
 pub trait Observer: Send + Sync + 'static {
     /// Called for each version, before any term that follows from it is offered. Watch events may be outdated.
     fn observe(&self, lease: &Snapshot);
+
+    /// Called with the annotations of each version, before [`Self::observe`].
+    fn observe_annotations(&self, _annotations: &BTreeMap<String, String>) {}
 
     /// The value to write as [`Snapshot::verified`]; `None` on a Lease without control-plane addresses.
     fn verified(&self) -> Option<BTreeSet<IpAddr>>;

@@ -22,7 +22,8 @@ use crate::error;
 use crate::lease::{LeaseName, Snapshot};
 use crate::objects::Lease;
 
-const ANNOTATION: &str = "kube-vip.io/address-claims";
+/// The annotation that holds the registry's text.
+pub const ANNOTATION: &str = "kube-vip.io/address-claims";
 /// Concurrent requests for Leases.
 const CONCURRENCY: usize = 8;
 /// With more Leases than this, a namespace is listed.

@@ -42,6 +42,11 @@ pub trait Legacy {
     fn returned(&mut self, _is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
         BTreeMap::new()
     }
+
+    /// Whether another agent may still answer under a Lease of this duration without renewing it.
+    fn is_kept(&self, _lease: &LeaseName, _duration: Duration) -> bool {
+        false
+    }
 }
 
 /// A failed request for the registry.
@@ -278,6 +283,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             if leases
                 .get(&entry.lease)
                 .is_some_and(|it| self.expiry.has_ended(entry, it.as_ref(), &read))
+                && !self.legacy.is_kept(&entry.lease, self.timing.lease)
             {
                 entry.claimant = None;
             }

@@ -12,7 +12,7 @@ mod expiry;
 pub(crate) mod registry;
 mod state;
 
-pub use api::RegistryApi;
+pub use api::{ANNOTATION, RegistryApi};
 pub use claimer::{Api, ApiError, Claimer, Legacy, Outcome};
 pub use registry::REGISTRY;
 pub use state::{Kernel, Ownership, Shared};

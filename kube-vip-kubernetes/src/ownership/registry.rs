@@ -50,6 +50,14 @@ impl Registry {
         let entries = text.lines().filter_map(|line| Entry::parse(line.trim(), &mut budget));
         Self { revision: revision.unwrap_or(0), entries: entries.collect() }
     }
+
+    /// The entry of a Lease's most recent tenure. Parses no other Lease's line.
+    pub(super) fn latest_entry(text: &str, lease: &LeaseName) -> Option<Entry> {
+        let (prefix, mut budget) = (format!("{lease} "), MAX_ADDRESSES);
+        let lines = text.lines().map(str::trim).filter(|line| line.starts_with(&prefix));
+        let entries = lines.filter_map(|line| Entry::parse(line, &mut budget));
+        entries.max_by_key(|entry| (entry.claimant.is_some(), entry.epoch))
+    }
 }
 
 impl Entry {

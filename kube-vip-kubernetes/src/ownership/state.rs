@@ -9,6 +9,7 @@ use std::time::Duration;
 use kube_vip_base::{CowMap, CowSet};
 use tracing::error;
 
+use super::registry::Registry;
 use crate::Participation;
 use crate::lease::{LeaseName, Record, Snapshot, Term, Timing};
 
@@ -72,6 +73,8 @@ struct LeaseState {
     renewed: Option<i64>,
     /// This process has used the Lease, or seen a peer write it. Otherwise its entries may predate a rollback.
     is_active: bool,
+    /// The last term was not backed by the Lease's record.
+    is_kept: bool,
 }
 
 impl LeaseState {
@@ -169,6 +172,43 @@ impl<K: Kernel> Ownership<K> {
 
     /// Accepts a term of the Lease object `uid`. Returns whether it starts a tenure, which has to be recorded.
     pub fn offer(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
+        // Another node may have removed the claims of a Lease that was not renewed.
+        let was_kept = std::mem::take(&mut self.state(lease).is_kept);
+        self.has_surplus |= was_kept;
+        self.accept(lease, uid, term) || was_kept
+    }
+
+    /// Accepts a term that the Lease's record does not back. A new tenure inherits the addresses that `registry`, the
+    /// last known text, records for this Lease. With `None` there is no registry, and it takes all of the Lease's.
+    /// Returns whether it starts a tenure.
+    pub fn keep(
+        &mut self,
+        lease: &LeaseName,
+        uid: &str,
+        term: Term,
+        registry: Option<&str>,
+    ) -> bool {
+        self.expire(lease);
+        self.state(lease).is_kept = true;
+        if let Some(tenure) = self.tenure(lease).filter(|it| it.term.epoch == term.epoch) {
+            return self.accept(lease, &tenure.uid.clone(), term);
+        }
+        let entry = registry.map(|text| Registry::latest_entry(text, lease));
+        let known = entry.as_ref().and_then(Option::as_ref).map(|entry| entry.uid.as_str());
+        self.accept(lease, known.filter(|_| uid.is_empty()).unwrap_or(uid), term);
+        let state = self.state(lease);
+        let Some(tenure) = state.tenure.clone() else { return false };
+        let addresses = match entry {
+            Some(entry) => entry.map(|entry| entry.addresses).unwrap_or_default(),
+            None => state.assigned.iter().copied().collect(),
+        };
+        let lease = lease.clone();
+        self.commit(&Claim { lease, tenure, is_recorded: false, may_inherit: true, addresses });
+        self.has_surplus = true;
+        true
+    }
+
+    fn accept(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         self.expire(lease);
         self.tenures += 1;
         let (id, since) = (self.tenures, self.now());

@@ -4,6 +4,7 @@
 
 mod client_go;
 mod clock;
+mod outage;
 #[expect(dead_code, reason = "the quorum's simulation uses the rest")]
 #[path = "../../../kube-vip-quorum/tests/simulation/rng.rs"]
 mod rng;

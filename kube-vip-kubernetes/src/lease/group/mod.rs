@@ -1,0 +1,370 @@
+//! This agent's knowledge of the other agents and their claims, shared by all its Leases. No I/O.
+//!
+//! The caller carries [`Message`]s between agents, reports whether their kernels answer, and asks the link for
+//! addresses. [`Succession`](super::Succession) draws the conclusions for one Lease.
+
+mod members;
+mod seat;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+pub(super) use self::members::Members;
+pub use self::members::{Liveness, Rule};
+pub(super) use self::seat::{Check, Rival, Seat};
+pub use self::seat::{CheckRequest, Responder};
+use super::claim::{CLAIM_LIFETIME, ClaimKind, HEARTBEAT, LeaseId, Message};
+
+/// The interval between messages while there is news.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(25);
+
+/// A holder whose probes go unanswered sends this many messages. If only one direction has failed, they reach its
+/// successor in time.
+const SIGNS_OF_LIFE: u8 = 12;
+
+/// The message interval of a host that keeps a Lease while agents are missing. It bounds the overlap after a partition.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The group is polled with every heartbeat, so a longer gap is a pause of the process. Reading the messages that have
+/// queued up takes less than the second time.
+const PAUSE: Duration = Duration::from_millis(1250);
+const BACKLOG_TIME: Duration = Duration::from_millis(100);
+
+/// How long a Lease is remembered that this host has no election for.
+const UNUSED_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Kept Leases that are checked for another owner per heartbeat. Switches with ARP inspection allow about 15 frames a
+/// second.
+const KEPT_CHECKS: usize = 4;
+
+/// The agents that compete for the same Leases.
+#[derive(Debug)]
+pub struct Group {
+    members: Members,
+    seats: BTreeMap<LeaseId, Seat>,
+    /// Leases whose candidates have something to consider.
+    changed: BTreeSet<LeaseId>,
+    /// Leases with a message to send.
+    news: BTreeSet<LeaseId>,
+    requested_checks: BTreeSet<LeaseId>,
+    signs_of_life: u8,
+    next_heartbeat: Duration,
+    next_message: Duration,
+    next_search: Duration,
+    next_kept_check: Duration,
+    last_kept_check: LeaseId,
+    last_active: Duration,
+    pause: Range<Duration>,
+}
+
+impl Group {
+    /// A group of one. Keeping is off until [`Self::set_obstacle`] clears the obstacle.
+    pub fn new(node: String) -> Self {
+        Self {
+            members: Members::new(node),
+            seats: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            news: BTreeSet::new(),
+            requested_checks: BTreeSet::new(),
+            signs_of_life: 0,
+            next_heartbeat: Duration::ZERO,
+            next_message: Duration::ZERO,
+            next_search: Duration::MAX,
+            next_kept_check: Duration::ZERO,
+            last_kept_check: LeaseId(0),
+            last_active: Duration::ZERO,
+            pause: Range::default(),
+        }
+    }
+
+    /// Sets the other agents by node name, each with whether it is expected to run.
+    pub fn set_members(&mut self, members: BTreeMap<String, bool>) {
+        if self.members.set(members) {
+            self.next_heartbeat = Duration::ZERO;
+            self.change_all();
+        }
+    }
+
+    /// Sets the reason why some agent would not know that a Lease is kept.
+    pub fn set_obstacle(&mut self, obstacle: Option<String>) {
+        if std::mem::replace(&mut self.members.obstacle, obstacle) != self.members.obstacle {
+            self.change_all();
+        }
+    }
+
+    /// Sets the interfaces on which a Lease's addresses are answered; none if they are routed.
+    pub fn set_links(&mut self, lease: LeaseId, links: BTreeSet<u32>) {
+        self.seat(lease).links = links;
+    }
+
+    /// Makes the agents tell each other whether they wait for a Lease, so that they do not all wait for each other.
+    pub fn announce_reserves(&mut self, lease: LeaseId) {
+        self.seat(lease).announces_reserve = true;
+    }
+
+    /// Stops claiming a Lease, without releasing it.
+    pub(super) fn leave(&mut self, lease: LeaseId) {
+        let expires = self.next_message + CLAIM_LIFETIME;
+        self.seat(lease).leave(expires);
+    }
+
+    /// Continues from an earlier process on this host, which had heard `node` on these interfaces.
+    pub fn restore_links(&mut self, node: &str, links: impl IntoIterator<Item = u32>) {
+        self.members.restore_links(node, links);
+    }
+
+    /// The interfaces on which `node` was heard.
+    pub fn links_of(&self, node: &str) -> Vec<u32> {
+        self.members.links_of(node)
+    }
+
+    /// Continues from an earlier process on this host, which knew this epoch.
+    pub fn restore(&mut self, now: Duration, lease: LeaseId, epoch: u32, was_owner: bool) {
+        let seat = self.seat(lease);
+        (seat.restored, seat.highest) = (Some((now, was_owner)), Some(epoch));
+        seat.expires = Some(now + UNUSED_LIFETIME);
+    }
+
+    /// The arguments for [`Self::restore`].
+    pub fn epochs(&self) -> impl Iterator<Item = (LeaseId, u32, bool)> {
+        let seats = self.seats.iter().filter(|(_, it)| !it.is_foreign);
+        seats.filter_map(|(lease, it)| Some((*lease, it.highest?, it.is_owner() || it.was_owner())))
+    }
+
+    /// Handles an authenticated message. `link` is the interface, if it came as a frame on the link.
+    pub fn receive(&mut self, now: Duration, from: &str, link: Option<u32>, message: &Message) {
+        let heard = self.arrival(now);
+        let was_heard = self.members.is_live(now, from);
+        let Some(has_changed) = self.members.hear(heard, from, link, message.has_api) else {
+            return;
+        };
+        if has_changed {
+            self.change_all();
+        }
+        if !was_heard && self.holds_any() {
+            self.next_heartbeat = self.next_heartbeat.min(self.next_message);
+        }
+        for (lease, claim) in &message.claims {
+            if claim.kind == ClaimKind::Kept {
+                // The Lease may have been deleted without its owner's knowledge. Its addresses are still in use.
+                let seat = self.seats.entry(*lease).or_insert_with(Seat::unused);
+                seat.expires = seat.expires.map(|_| now + UNUSED_LIFETIME);
+            }
+            let Some(seat) = self.seats.get_mut(lease) else { continue };
+            if seat.hear(now, from, *claim, &self.members) {
+                self.changed.insert(*lease);
+            }
+            if seat.has_news() {
+                self.news.insert(*lease);
+            }
+        }
+    }
+
+    /// Reports whether the kernel of one of [`Self::monitored`] answers.
+    pub fn set_liveness(&mut self, node: &str, liveness: Liveness) {
+        let Some(before) = self.members.set_liveness(node, liveness) else { return };
+        if liveness == Liveness::Down && self.holds_any() {
+            self.signs_of_life = SIGNS_OF_LIFE;
+        }
+        if liveness == Liveness::Down || before == Liveness::Down {
+            self.change_all();
+        }
+    }
+
+    /// The nodes to probe: all for a holder, and otherwise the holders that this host would succeed.
+    pub fn monitored(&self) -> BTreeSet<String> {
+        if self.holds_any() {
+            return self.members.names().cloned().collect();
+        }
+        let watching = self.seats.values().filter(|seat| seat.is_successor);
+        let rivals = watching.filter_map(|seat| seat.rival.as_ref());
+        let nodes: BTreeSet<&String> =
+            rivals.filter(|it| it.claim.kind.is_active()).map(|it| &it.node).collect();
+        nodes.into_iter().cloned().collect()
+    }
+
+    /// The message to send now, if any.
+    pub fn poll(&mut self, now: Duration) -> Option<Message> {
+        self.arrival(now);
+        let is_heartbeat = self.next_heartbeat <= now;
+        let is_due = self.has_news() && self.next_message <= now || self.next_search <= now;
+        if !is_heartbeat && !is_due {
+            return None;
+        }
+        let mut leases = std::mem::take(&mut self.news);
+        if is_heartbeat {
+            self.seats.retain(|_, seat| seat.expires.is_none_or(|time| now < time));
+            leases.extend(self.seats.keys());
+            let period = if self.holds_any() { HEARTBEAT } else { self.members.heartbeat() };
+            self.next_heartbeat = now + period;
+        }
+        let mut claims = Vec::new();
+        for lease in leases {
+            let Some(seat) = self.seats.get_mut(&lease) else { continue };
+            claims.extend(seat.statements(now).map(|claim| (lease, claim)));
+            self.news.extend(seat.has_news().then_some(lease));
+        }
+        self.signs_of_life = self.signs_of_life.saturating_sub(1);
+        self.next_message = now + REPEAT_INTERVAL;
+        let searches = self.kept() > 0 && self.members.is_incomplete(now);
+        self.next_search = if searches { now + SEARCH_INTERVAL } else { Duration::MAX };
+        Some(Message { has_api: self.has_api(), claims })
+    }
+
+    /// The Leases whose addresses the link is to be asked for now. Each result goes to [`Self::checked`].
+    pub fn take_checks(&mut self, now: Duration) -> Vec<CheckRequest> {
+        let requested = std::mem::take(&mut self.requested_checks).into_iter();
+        let mut checks: Vec<_> = requested
+            .filter_map(|lease| Some(self.seats.get(&lease)?.request(lease, false)))
+            .collect();
+        if self.next_kept_check <= now {
+            self.next_kept_check = now + HEARTBEAT;
+            let is_isolated = self.members.is_isolated(now);
+            let (last, seats) = (self.last_kept_check, &self.seats);
+            let in_turn = seats.range(last..).filter(|(lease, _)| **lease != last);
+            let due = in_turn.chain(seats.range(..=last));
+            let due = due.filter(|(_, seat)| seat.needs_kept_check(now, is_isolated));
+            for (lease, seat) in due.take(KEPT_CHECKS) {
+                checks.push(seat.request(*lease, true));
+                self.last_kept_check = *lease;
+            }
+        }
+        checks
+    }
+
+    /// Reports a check that began at `started`.
+    pub fn checked(&mut self, lease: LeaseId, started: Duration, responder: Option<Responder>) {
+        let Some(seat) = self.seats.get_mut(&lease) else { return };
+        if seat.check.is_none_or(|last| last.started <= started) {
+            seat.check = Some(Check { started, responder });
+            self.changed.insert(lease);
+        }
+    }
+
+    /// Reports that some other host's frame has arrived, during or after a check.
+    pub fn hear_link(&mut self, now: Duration) {
+        let last = self.members.heard_link.replace(now);
+        if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
+            self.change_all();
+        }
+    }
+
+    /// When [`Self::poll`] or [`Self::take_checks`] is due.
+    pub fn wake(&self) -> Duration {
+        if !self.requested_checks.is_empty() {
+            return Duration::ZERO;
+        }
+        let heartbeat = self.next_heartbeat.min(self.next_kept_check).min(self.next_search);
+        if self.has_news() { heartbeat.min(self.next_message) } else { heartbeat }
+    }
+
+    /// The Leases whose candidates must get [`Event::Wake`](super::Event::Wake).
+    pub fn take_changed(&mut self) -> BTreeSet<LeaseId> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The Leases of this host under which another agent has answered too. Their addresses must be announced again.
+    pub fn take_contested(&mut self) -> Vec<LeaseId> {
+        let contested = self
+            .seats
+            .iter_mut()
+            .filter_map(|(lease, seat)| std::mem::take(&mut seat.was_contested).then_some(*lease));
+        contested.collect()
+    }
+
+    /// Whether a message is waiting to be sent or repeated.
+    pub fn has_news(&self) -> bool {
+        !self.news.is_empty() || self.signs_of_life > 0
+    }
+
+    /// Whether this host answers under any Lease.
+    pub fn holds_any(&self) -> bool {
+        self.seats.values().any(Seat::is_owner)
+    }
+
+    /// The number of Leases that this host owns without a current record.
+    pub fn kept(&self) -> usize {
+        self.seats.values().filter(|seat| seat.is(ClaimKind::Kept)).count()
+    }
+
+    /// Whether another agent may still answer under a Lease without renewing it.
+    pub fn is_kept_elsewhere(&self, now: Duration, lease: LeaseId, duration: Duration) -> bool {
+        let rival = self.seats.get(&lease).and_then(|seat| seat.rival.as_ref());
+        rival.is_some_and(|it| it.claim.kind == ClaimKind::Kept && now < it.expiry(duration))
+    }
+
+    /// Since when the requests for all Leases have failed.
+    pub fn api_failed(&self) -> Option<Duration> {
+        let failures = self.seats.values().filter(|it| !it.has_api).filter_map(|it| it.api_failed);
+        failures.min().filter(|_| !self.has_api())
+    }
+
+    /// Whether another agent that is heard reaches the API server.
+    pub fn peer_has_api(&self, now: Duration) -> bool {
+        self.members.has_api(now, None)
+    }
+
+    /// Whether an agent's messages arrive.
+    pub fn hears(&self, now: Duration, node: &str) -> bool {
+        self.members.is_live(now, node)
+    }
+
+    /// A monitored agent that is heard although its kernel answers no probes, so that its failure is noticed late.
+    pub fn unprobed(&self, now: Duration) -> Option<String> {
+        let mut monitored = self.monitored().into_iter();
+        monitored.find(|node| self.hears(now, node) && self.members.lacks_probes(node))
+    }
+
+    /// The weakest rule among this host's Leases.
+    pub fn rule(&self, now: Duration) -> Rule {
+        if self.members.obstacle.is_none() && self.seats.values().any(|seat| seat.is_foreign) {
+            let reason = "a Lease is held by Go kube-vip, an older release or an agent that cannot annotate its Node; \
+                          upgrade it, or let it patch Nodes";
+            return Rule::Strict(reason.to_owned());
+        }
+        let used = self.seats.values().filter(|seat| seat.expires.is_none());
+        let links: BTreeSet<_> = used.map(|seat| &seat.links).collect();
+        let rules = links.into_iter().map(|links| self.members.rule(now, links));
+        rules.max().unwrap_or_else(|| self.members.rule(now, &BTreeSet::new()))
+    }
+
+    /// The earliest time at which a message that is read now can have arrived. It may have waited through a pause.
+    fn arrival(&mut self, now: Duration) -> Duration {
+        let last_active = std::mem::replace(&mut self.last_active, now);
+        if last_active + PAUSE < now {
+            self.pause = last_active..now + BACKLOG_TIME;
+        }
+        if self.pause.contains(&now) && !self.pause.start.is_zero() {
+            self.pause.start
+        } else {
+            now
+        }
+    }
+
+    fn has_api(&self) -> bool {
+        self.seats.values().any(|seat| seat.has_api)
+    }
+
+    fn change_all(&mut self) {
+        self.changed.extend(self.seats.keys());
+    }
+
+    fn seat(&mut self, lease: LeaseId) -> &mut Seat {
+        self.seats.entry(lease).or_default()
+    }
+
+    /// Lends a Lease's state to its candidate, and schedules what that asks for.
+    pub(super) fn with_seat<T>(
+        &mut self,
+        lease: LeaseId,
+        step: impl FnOnce(&mut Seat, &Members) -> T,
+    ) -> T {
+        let seat = self.seats.entry(lease).or_default();
+        seat.expires = None;
+        let result = step(seat, &self.members);
+        self.news.extend(seat.has_news().then_some(lease));
+        self.requested_checks.extend(std::mem::take(&mut seat.wants_check).then_some(lease));
+        result
+    }
+}

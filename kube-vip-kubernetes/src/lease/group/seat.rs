@@ -1,0 +1,269 @@
+//! The claims to one Lease: this host's, and the strongest of the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{Members, Rule};
+use crate::lease::claim::{
+    CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, LeaseId, is_newer, newest, wins,
+};
+
+/// A changed claim is sent this often, in case of packet loss.
+const REPEATS: u8 = 3;
+
+/// Which node answered on the link for an address. Other hosts do not count, or any of them could evict an owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Responder {
+    /// An agent whose messages arrive.
+    Agent,
+    /// A host that may run Go kube-vip, or an agent that is not heard.
+    Node,
+}
+
+/// A request to ask the link for the addresses of a Lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckRequest {
+    pub lease: LeaseId,
+    /// The last holder. One of its addresses per link stands for all.
+    pub holder: Option<String>,
+    /// This host owns the Lease, and the check is repeated, so one probe is enough.
+    pub is_periodic: bool,
+}
+
+/// The result of asking the link.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Check {
+    pub(crate) started: Duration,
+    pub(crate) responder: Option<Responder>,
+}
+
+/// Another agent's claim.
+#[derive(Clone, Debug)]
+pub(crate) struct Rival {
+    pub(crate) node: String,
+    pub(crate) claim: Claim,
+    /// When the claim was first and last heard.
+    pub(crate) since: Duration,
+    pub(crate) heard: Duration,
+}
+
+impl Rival {
+    /// Whether it answers or is about to, as far as this host can hear.
+    pub(crate) fn is_live(&self, now: Duration, members: &Members) -> bool {
+        self.claim.kind.is_active()
+            && now < self.heard + CLAIM_LIFETIME
+            && !members.is_down(&self.node)
+    }
+
+    /// When its fence has certainly closed, unless it is heard again. It may have extended it since its last message.
+    pub(crate) fn expiry(&self, duration: Duration) -> Duration {
+        self.heard + HEARTBEAT + duration
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Seat {
+    pub(crate) links: BTreeSet<u32>,
+    pub(crate) duration: Duration,
+    pub(crate) rival: Option<Rival>,
+    /// The newest epoch under which any host is known to have answered.
+    pub(crate) highest: Option<u32>,
+    own: Option<Claim>,
+    /// How and when this host's last tenure ended.
+    pub(crate) ended: Option<(Claim, Duration)>,
+    announces_end: bool,
+    /// When this process continued from an earlier one, and whether that owned the Lease.
+    pub(crate) restored: Option<(Duration, bool)>,
+    /// The record names a holder that is no member.
+    pub(crate) is_foreign: bool,
+    /// Without an election, the state is dropped at this time.
+    pub(super) expires: Option<Duration>,
+    /// Another agent has answered beside this host, so some clients know the wrong MAC address.
+    pub(super) was_contested: bool,
+    /// The end of the last term that the record backs.
+    pub(crate) confirmed_until: Duration,
+    pub(crate) vetoed: Option<Duration>,
+    pub(crate) check: Option<Check>,
+    pub(crate) wants_check: bool,
+    /// This host is one of the next to take over, so it probes the holder.
+    pub(crate) is_successor: bool,
+    /// Followers that wait say so, and these have, at these times.
+    pub(crate) announces_reserve: bool,
+    reserves: BTreeMap<String, Duration>,
+    pub(crate) has_api: bool,
+    /// Since when requests have failed.
+    pub(crate) api_failed: Option<Duration>,
+    /// How often the own claim is still to be sent.
+    repeats: u8,
+    vetoes: bool,
+}
+
+impl Seat {
+    /// The state of a Lease without an election on this host.
+    pub(super) fn unused() -> Self {
+        Self { expires: Some(Duration::ZERO), ..Self::default() }
+    }
+
+    pub(crate) fn is(&self, kind: ClaimKind) -> bool {
+        self.own.is_some_and(|own| own.kind == kind)
+    }
+
+    pub(super) fn is_owner(&self) -> bool {
+        self.is(ClaimKind::Held) || self.is(ClaimKind::Kept)
+    }
+
+    pub(crate) fn announce(&mut self, claim: Option<Claim>) {
+        if std::mem::replace(&mut self.own, claim) != claim && claim.is_some() {
+            self.repeats = REPEATS;
+        }
+        if let Some(claim) = claim.filter(|it| it.kind.is_active()) {
+            self.highest = newest([self.highest, Some(claim.epoch)]);
+            (self.ended, self.restored) = (None, None);
+        }
+    }
+
+    /// Ends this host's tenure, without telling the others yet.
+    pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
+        (self.own, self.ended, self.announces_end) = (None, Some((claim, now)), false);
+    }
+
+    /// To be called once the kernel has stopped answering.
+    pub(crate) fn announce_end(&mut self) {
+        (self.announces_end, self.repeats) = (true, REPEATS);
+    }
+
+    pub(crate) fn was_owner(&self) -> bool {
+        self.restored.is_some_and(|(_, was_owner)| was_owner)
+    }
+
+    /// Keeps only what an election that has ended still has to announce.
+    pub(super) fn leave(&mut self, expires: Duration) {
+        let Self { ended, announces_end, repeats, highest, .. } = *self;
+        let (links, expires) = (std::mem::take(&mut self.links), Some(expires));
+        let rival = self.rival.take();
+        *self = Self {
+            links,
+            rival,
+            ended,
+            announces_end,
+            repeats,
+            highest,
+            expires,
+            ..Self::default()
+        };
+    }
+
+    /// Notes another agent's claim. Returns whether the candidate has to consider it.
+    pub(super) fn hear(
+        &mut self,
+        now: Duration,
+        from: &str,
+        claim: Claim,
+        members: &Members,
+    ) -> bool {
+        let is_active = self.own.is_some_and(|own| own.kind.is_active());
+        let holder = self.rival.as_ref().filter(|it| it.node != from && it.is_live(now, members));
+        match claim.kind {
+            ClaimKind::Intent => {
+                self.vetoes |= holder.is_some_and(|it| members.is_up(&it.node))
+                    || self.is_unprotected(now, from, members);
+                // Any reply shows the sender that it can hear the network.
+                self.repeats = self.repeats.max((is_active || self.is_successor).into());
+                return false;
+            }
+            ClaimKind::Veto => {
+                self.vetoed = Some(now);
+                return self.is(ClaimKind::Intent);
+            }
+            ClaimKind::Reserve => {
+                let last = self.reserves.insert(from.to_owned(), now);
+                return last.is_none_or(|last| last + CLAIM_LIFETIME <= now);
+            }
+            _ => {}
+        }
+        if claim.kind.is_active() {
+            self.highest = newest([self.highest, Some(claim.epoch)]);
+            self.repeats = self.repeats.max(is_active.into());
+        }
+        let is_stronger = |it: &Rival| wins((claim.epoch, from), (it.claim.epoch, &it.node));
+        let is_old_end = |it: &Rival| {
+            it.node != from && !claim.kind.is_active() && is_newer(it.claim.epoch, claim.epoch)
+        };
+        if holder.is_some_and(|it| !claim.kind.is_active() || !is_stronger(it))
+            || self.rival.as_ref().is_some_and(is_old_end)
+        {
+            return false;
+        }
+        let is_owner = self.is_owner();
+        match &mut self.rival {
+            Some(rival) if rival.node == from && rival.claim == claim => {
+                let has_lapsed = std::mem::replace(&mut rival.heard, now) + CLAIM_LIFETIME <= now;
+                has_lapsed || self.own.is_some()
+            }
+            rival => {
+                self.was_contested |= is_owner && claim.kind != ClaimKind::Taking;
+                *rival = Some(Rival { node: from.to_owned(), claim, since: now, heard: now });
+                true
+            }
+        }
+    }
+
+    /// Whether all agents that are heard, except the last holder, leave a free Lease to others.
+    pub(crate) fn has_only_reserves(&self, now: Duration, members: &Members) -> bool {
+        let holder = self.rival.as_ref().map(|it| &it.node);
+        let mut others = members.names().filter(|node| Some(*node) != holder);
+        self.announces_reserve
+            && !matches!(members.rule(now, &self.links), Rule::Strict(_))
+            && others.all(|node| self.is_reserve(now, node) || !members.is_live(now, node))
+    }
+
+    /// Whether an agent that is heard has the API server, and would take a free Lease at once.
+    pub(crate) fn has_better_owner(&self, now: Duration, members: &Members) -> bool {
+        let mut others = members.names().filter(|node| members.is_live(now, node));
+        self.announces_reserve
+            && others.any(|node| members.reaches_api(node) && !self.is_reserve(now, node))
+    }
+
+    fn is_reserve(&self, now: Duration, node: &str) -> bool {
+        self.reserves.get(node).is_some_and(|at| now < *at + CLAIM_LIFETIME)
+    }
+
+    /// Whether a holder's fence may be open, and neither the link nor the record would show that to `successor`.
+    fn is_unprotected(&self, now: Duration, successor: &str, members: &Members) -> bool {
+        self.rival.as_ref().is_some_and(|it| {
+            let is_recorded = it.claim.kind == ClaimKind::Held && members.reaches_api(successor);
+            it.node != successor
+                && it.claim.kind.is_active()
+                && !is_recorded
+                && !members.is_on(&it.node, &self.links)
+                && now < it.expiry(self.duration)
+        })
+    }
+
+    pub(super) fn has_news(&self) -> bool {
+        self.repeats > 0 || self.vetoes
+    }
+
+    /// What to say about this Lease in the next message.
+    pub(super) fn statements(&mut self, now: Duration) -> impl Iterator<Item = Claim> + use<> {
+        self.repeats = self.repeats.saturating_sub(1);
+        let ended = self.ended.filter(|(_, at)| self.announces_end && now < *at + CLAIM_LIFETIME);
+        let veto = Claim { kind: ClaimKind::Veto, epoch: self.highest.unwrap_or_default() };
+        let veto = std::mem::take(&mut self.vetoes).then_some(veto);
+        [ended.map(|(claim, _)| claim), self.own, veto].into_iter().flatten()
+    }
+
+    /// Once the record has expired, an agent that sends no claims may have taken the Lease.
+    pub(super) fn needs_kept_check(&self, now: Duration, is_isolated: bool) -> bool {
+        self.is(ClaimKind::Kept)
+            && !self.links.is_empty()
+            && (is_isolated || self.confirmed_until <= now)
+    }
+
+    pub(super) fn request(&self, lease: LeaseId, is_periodic: bool) -> CheckRequest {
+        let holder = self.rival.as_ref().filter(|_| !is_periodic).map(|it| it.node.clone());
+        CheckRequest { lease, holder, is_periodic }
+    }
+}

@@ -1,0 +1,102 @@
+//! Shares a [`Group`] between the elections of all Leases and the task that does its I/O.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+use super::{Group, LeaseId};
+
+/// A handle to a [`Group`]. Clones share it.
+#[derive(Clone, Debug)]
+pub struct SharedGroup(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    state: Mutex<State>,
+    /// The group's next message or check is due earlier than before.
+    due: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    group: Group,
+    elections: BTreeMap<LeaseId, Arc<Notify>>,
+}
+
+impl SharedGroup {
+    pub fn new(group: Group) -> Self {
+        let state = Mutex::new(State { group, elections: BTreeMap::new() });
+        Self(Arc::new(Inner { state, due: Notify::new() }))
+    }
+
+    /// Reads or changes the group, and wakes the tasks that this concerns.
+    pub fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
+        let State { group, elections } = &mut *self.lock();
+        let wake = group.wake();
+        let result = access(group);
+        group
+            .take_changed()
+            .iter()
+            .filter_map(|it| elections.get(it))
+            .for_each(|it| it.notify_one());
+        if group.wake() < wake {
+            self.0.due.notify_one();
+        }
+        result
+    }
+
+    /// Waits until [`Group::wake`] has moved forward. Cancel safe.
+    pub async fn rescheduled(&self) {
+        self.0.due.notified().await;
+    }
+
+    /// Registers the election of a Lease, replacing one that is still stopping.
+    pub(super) fn join(&self, lease: LeaseId) -> Membership {
+        let changed = Arc::new(Notify::new());
+        self.lock().elections.insert(lease, Arc::clone(&changed));
+        Membership { shared: self.clone(), lease, changed }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One election's place in the group. Dropping it ends the election's claims without releasing the Lease.
+#[derive(Debug)]
+pub(super) struct Membership {
+    shared: SharedGroup,
+    lease: LeaseId,
+    changed: Arc<Notify>,
+}
+
+impl Membership {
+    /// Gives an election that has been replaced a group of its own, in which it can only finish its release.
+    pub(super) fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
+        let is_current = self.is_current(&self.shared.lock());
+        match is_current {
+            true => self.shared.with(access),
+            false => access(&mut Group::new(String::new())),
+        }
+    }
+
+    /// Waits until the group has news for this election. Cancel safe.
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    fn is_current(&self, state: &State) -> bool {
+        state.elections.get(&self.lease).is_some_and(|it| Arc::ptr_eq(it, &self.changed))
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        let mut state = self.shared.lock();
+        if self.is_current(&state) {
+            state.elections.remove(&self.lease);
+            state.group.leave(self.lease);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Ownership of one Lease that outlasts the API server. No I/O.
+//!
+//! The [`Candidate`] keeps the record. This state machine decides when this host answers, from the record and from
+//! the [`Group`]'s evidence: `vacancy` while it follows, and `tenure` once it has claimed the Lease.
+//!
+//! See `docs/design.md#without-the-api-server` for the rules and their limits.
+
+mod tenure;
+mod vacancy;
+
+use std::time::Duration;
+
+use self::tenure::Tenure;
+use self::vacancy::Attempt;
+use super::candidate::Permission;
+use super::claim::{CLAIM_LIFETIME, ClaimKind, LeaseId, is_newer, newest};
+use super::group::{Group, Members, Rival, Rule, Seat};
+use super::{Action, Answer, Candidate, Event, Now, Record, Standing};
+
+/// This host's state in the election for one Lease, as a member of a [`Group`].
+#[derive(Clone, Debug)]
+pub struct Succession {
+    candidate: Candidate,
+    lease: LeaseId,
+    tenure: Option<Tenure>,
+    attempt: Attempt,
+    /// Since when all requests have succeeded.
+    api_since: Option<Duration>,
+    /// When the Lease was first read.
+    first_read: Option<Duration>,
+    /// The holder according to other agents' claims; `None` if the record is more recent.
+    claimant: Option<Option<String>>,
+    /// A tenure has ended in the last step, whose actions close the fence.
+    has_ended: bool,
+    /// The other agents take over without a release in the record, which cannot be written.
+    skips_release: bool,
+    /// A decision that the record does not explain, for the log.
+    decision: Option<String>,
+    wake: Duration,
+}
+
+/// The inputs and outputs of one step.
+struct Step<'a> {
+    now: Now,
+    seat: &'a mut Seat,
+    members: &'a Members,
+    actions: Vec<Action>,
+    wake: Duration,
+}
+
+impl Step<'_> {
+    /// Whether `time` has come. If not, another step follows then.
+    fn has_reached(&mut self, time: Duration) -> bool {
+        if self.now.boot < time {
+            self.wake = self.wake.min(time);
+        }
+        time <= self.now.boot
+    }
+
+    /// The claim of another agent that is still heard.
+    fn live_rival(&mut self) -> Option<Rival> {
+        let rival = self.seat.rival.clone().filter(|it| it.is_live(self.now.boot, self.members))?;
+        self.has_reached(rival.heard + CLAIM_LIFETIME);
+        Some(rival)
+    }
+}
+
+impl Succession {
+    pub fn new(candidate: Candidate, lease: LeaseId) -> Self {
+        Self {
+            candidate,
+            lease,
+            tenure: None,
+            attempt: Attempt::default(),
+            api_since: None,
+            first_read: None,
+            claimant: None,
+            has_ended: false,
+            skips_release: false,
+            decision: None,
+            wake: Duration::MAX,
+        }
+    }
+
+    /// The state machine of the record.
+    pub fn candidate(&self) -> &Candidate {
+        &self.candidate
+    }
+
+    /// When [`Event::Wake`] is due, since the host's boot.
+    pub fn wake(&self) -> Duration {
+        self.wake.min(self.candidate.wake())
+    }
+
+    /// Whether this host has released the Lease, and has nothing more to write or announce.
+    pub fn is_out(&self) -> bool {
+        (self.candidate.is_out() || self.skips_release) && !self.has_ended
+    }
+
+    pub(super) fn take_decision(&mut self) -> Option<String> {
+        self.decision.take()
+    }
+
+    /// This host's role at `now`.
+    pub fn standing(&self, now: Duration) -> Standing {
+        if let Some(term) = self.tenure.as_ref().and_then(Tenure::term).filter(|it| now < it.until)
+        {
+            return Standing::Owner { epoch: term.epoch };
+        }
+        let is_current = |holder: &String| {
+            !holder.is_empty() && (self.candidate.fit || *holder != self.candidate.name)
+        };
+        let recorded = || self.record().map(|it| it.holder.clone()).filter(is_current);
+        Standing::Follower { holder: self.claimant.clone().unwrap_or_else(recorded) }
+    }
+
+    /// Whether the record backs the term that was offered last.
+    pub fn is_confirmed(&self) -> bool {
+        self.tenure.as_ref().is_some_and(Tenure::is_confirmed)
+    }
+
+    /// Handles an event, and returns the actions to execute. Call it with [`Event::Wake`] for the Leases of
+    /// [`Group::take_changed`]. The actions must have been executed before the next step.
+    pub fn step(&mut self, now: Now, event: Event, group: &mut Group) -> Vec<Action> {
+        group.with_seat(self.lease, |seat, members| {
+            seat.duration = self.candidate.timing.lease;
+            let mut step = Step { now, seat, members, actions: Vec::new(), wake: Duration::MAX };
+            if std::mem::take(&mut self.has_ended) {
+                step.seat.announce_end();
+            }
+            self.follow_record(&mut step, event);
+            self.hold(&mut step);
+            let permission = match &self.tenure {
+                None => self.follow(&mut step),
+                Some(_) => Permission::None,
+            };
+            let permission = self.tenure.as_ref().map_or(permission, |it| self.permission(it));
+            self.candidate.permit(now, permission);
+            self.candidate.send(now, &mut step.actions);
+            self.claimant = self.claimant(&step);
+            self.skips_release = !self.candidate.fit
+                && step.seat.api_failed.is_some()
+                && !matches!(members.rule(now.boot, &step.seat.links), Rule::Strict(_));
+            self.wake = if self.has_ended { now.boot } else { step.wake };
+            step.actions
+        })
+    }
+
+    /// Passes an event to the candidate, and notes what it shows about the API server and the record.
+    fn follow_record(&mut self, step: &mut Step<'_>, event: Event) {
+        let now = step.now.boot;
+        let is_watch_event = matches!(event, Event::Heard(_));
+        match &event {
+            Event::Answered(Answer::Lost) => {
+                self.api_since = None;
+                step.seat.api_failed.get_or_insert(now);
+            }
+            // A watch may work while requests time out.
+            Event::Heard(_) if step.seat.api_failed.is_some() => {}
+            Event::Answered(_) | Event::Heard(_) => {
+                self.api_since.get_or_insert(now);
+                step.seat.api_failed = None;
+            }
+            Event::Wake | Event::Fit(_) | Event::Waits(_) => {}
+        }
+        step.seat.has_api = self.api_since.is_some();
+
+        let (before, mut actions) = (self.record().cloned(), Vec::new());
+        self.candidate.apply(step.now, event, &mut actions);
+        if is_watch_event && !step.seat.has_api {
+            self.candidate.retry_soon(step.now);
+        }
+        if self.candidate.observed.is_some() {
+            self.first_read.get_or_insert(now);
+        }
+        // The message about a release may have been lost. A kept epoch may have been used twice.
+        if let Some(record) = self.record().filter(|it| before.as_ref() != Some(it))
+            && record.is_released_by_holder()
+            && let Some(rival) = &mut step.seat.rival
+            && rival.claim.kind != ClaimKind::Kept
+            && !is_newer(rival.claim.epoch, record.transitions)
+        {
+            rival.claim.kind = ClaimKind::Released;
+        }
+        step.seat.is_foreign = self.record().is_some_and(|Record { holder, .. }| {
+            !holder.is_empty() && *holder != self.candidate.name && !step.members.contains(holder)
+        });
+        for action in actions {
+            match action {
+                Action::Offer(term) => self.confirm(step, term),
+                Action::Withdraw => self.revoke(step),
+                Action::Ask(_) => step.actions.push(action),
+            }
+        }
+    }
+
+    /// The last record that was read; the Lease may have been deleted since.
+    fn record(&self) -> Option<&Record> {
+        self.candidate.observed.as_ref().map(|observed| &observed.record)
+    }
+
+    /// Whether the record names a holder that came after a claim, or has renewed long after it.
+    fn is_outdated(&self, epoch: u32, heard: Duration) -> bool {
+        let observed = self.candidate.observed.as_ref().filter(|it| !it.record.holder.is_empty());
+        observed.is_some_and(|it| {
+            is_newer(it.record.transitions, epoch)
+                || it.record.transitions == epoch && heard + CLAIM_LIFETIME < it.since
+        })
+    }
+
+    /// The strongest claim of another agent, unless the record is more recent.
+    fn rival(&self, step: &Step<'_>) -> Option<Rival> {
+        step.seat.rival.clone().filter(|it| !self.is_outdated(it.claim.epoch, it.heard))
+    }
+
+    fn claimant(&self, step: &Step<'_>) -> Option<Option<String>> {
+        let Rival { node, claim, .. } = self.rival(step)?;
+        if claim.kind.is_active() {
+            return Some(Some(node));
+        }
+        (!step.seat.has_api || self.record().is_some_and(|it| it.holder == node)).then_some(None)
+    }
+
+    fn newest_epoch(&self, step: &Step<'_>) -> Option<u32> {
+        newest([step.seat.highest, self.record().map(|it| it.transitions)])
+    }
+}

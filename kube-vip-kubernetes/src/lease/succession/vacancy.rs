@@ -1,0 +1,266 @@
+//! The rules for a host that follows: when it may take a Lease, by the record or on the group's evidence.
+
+use std::time::Duration;
+
+use super::{Step, Succession};
+use crate::lease::candidate::Permission;
+use crate::lease::claim::{CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, next_epoch};
+use crate::lease::group::{Check, Rival, Rule};
+
+/// This many successors probe the holder even if other hosts are preferred, and take their turns one after the other.
+const SUCCESSORS: usize = 4;
+const TURN: Duration = Duration::from_millis(40);
+
+/// Time for the record to show a release that a message has announced.
+const RECORD_DELAY: Duration = Duration::from_millis(100);
+
+/// The pause after a failed attempt. A veto may be due to a witness that notices the failure a moment later.
+const RETRY_AFTER_VETO: Duration = Duration::from_millis(200);
+const RETRY_AFTER_CHECK: Duration = Duration::from_secs(1);
+
+/// A check without a result after this long is abandoned. An older result proves nothing.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A starting agent has heard every holder after this long.
+const LISTENING_PERIOD: Duration = HEARTBEAT.saturating_add(Duration::from_millis(500));
+
+/// The progress towards a takeover.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Attempt {
+    phase: Phase,
+    not_before: Duration,
+    /// The network was heard after a check had ended, which counts for the next one.
+    has_heard: bool,
+}
+
+impl Attempt {
+    pub(super) fn has_passed(&self) -> bool {
+        matches!(self.phase, Phase::Acquiring(_))
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    /// The Lease has looked vacant since then, and it is not yet this host's turn.
+    Waiting(Duration),
+    /// The intent was announced then, and the link is being asked.
+    Checking(Duration),
+    /// Nothing at all was heard during the check that began then.
+    Deaf(Duration),
+    /// The check has passed, and the record may be written until then.
+    Acquiring(Duration),
+}
+
+impl Succession {
+    /// Takes the next step towards a vacant Lease, and returns what the candidate may write.
+    pub(super) fn follow(&mut self, step: &mut Step<'_>) -> Permission {
+        let rival = self.rival(step);
+        let rank = step.members.rank(step.now.boot, self.lease, rival.as_ref().map(|it| &*it.node));
+        step.seat.is_successor = rank < SUCCESSORS || self.candidate.fit && !self.candidate.waits;
+        self.candidate
+            .set_unopposed(step.now, step.seat.has_only_reserves(step.now.boot, step.members));
+        let least = step.seat.highest.filter(|_| !self.resumes(step)).map(next_epoch);
+        let write = Permission::WhenFree(least);
+
+        let live = step.live_rival();
+        let is_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
+        let is_plain = live.is_none() && step.seat.has_api && self.needs_no_check(step);
+        let is_vacant = self.candidate.fit
+            && live.is_none()
+            && !is_plain
+            && (is_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
+        let phase = if is_vacant { self.next_phase(step, rank, is_free) } else { Phase::Idle };
+        self.attempt.phase = phase;
+        self.attempt.has_heard &= is_vacant;
+        if self.tenure.is_none() {
+            let is_reserve =
+                step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
+            let kind = match phase {
+                Phase::Checking(_) => Some(ClaimKind::Intent),
+                _ => is_reserve.then_some(ClaimKind::Reserve),
+            };
+            step.seat.announce(kind.map(|kind| Claim { kind, epoch: least.unwrap_or_default() }));
+        }
+        let may_write = is_plain
+            || matches!(phase, Phase::Acquiring(_))
+            || live.is_some_and(|it| self.deposes(step, &it));
+        if may_write { write } else { Permission::None }
+    }
+
+    /// Whether the record names this host with the newest epoch.
+    fn resumes(&self, step: &Step<'_>) -> bool {
+        let is_newest = self.record().map(|it| it.transitions) == self.newest_epoch(step);
+        let is_shared = step.seat.rival.as_ref().map(|it| it.claim.epoch) == step.seat.highest;
+        self.candidate.holds() && is_newest && (!is_shared || step.seat.highest.is_none())
+    }
+
+    /// Whether the record alone proves that no agent answers.
+    fn needs_no_check(&self, step: &mut Step<'_>) -> bool {
+        let (Some(observed), Some(first_read)) = (&self.candidate.observed, self.first_read) else {
+            return false;
+        };
+        let is_new = observed.version.is_none() && observed.record.renewed == 0;
+        let may_be_kept = self.rival(step).is_some_and(|it| it.claim.kind.is_active());
+        let is_released =
+            observed.record.holder.is_empty() && step.has_reached(first_read + LISTENING_PERIOD);
+        step.members.is_empty() || !may_be_kept && (is_new || is_released)
+    }
+
+    /// Whether the holder alone has lost the API server, so that it serves outdated endpoints or a dead server.
+    fn deposes(&self, step: &mut Step<'_>, holder: &Rival) -> bool {
+        let lease = self.candidate.timing.lease;
+        holder.claim.kind == ClaimKind::Kept
+            && self.api_since.is_some_and(|since| step.has_reached(since + lease))
+            && step.has_reached(holder.since + lease / 2)
+    }
+
+    /// Whether the group's evidence suggests that no host answers.
+    fn is_vacant(&self, step: &mut Step<'_>, rival: Option<&Rival>) -> bool {
+        let (now, members) = (step.now.boot, step.members);
+        let Some(time) = self.vacant_at(step, rival) else { return false };
+        if !step.has_reached(time) {
+            return false;
+        }
+        // An agent with the API server knows better which Services still exist.
+        let leaver = rival.filter(|it| !it.claim.kind.is_active()).map(|it| it.node.as_str());
+        let defers = !step.seat.has_api && members.has_api(now, leaver);
+        if defers || matches!(members.rule(now, &step.seat.links), Rule::Strict(_)) {
+            // Either can end through silence, which raises no event.
+            step.has_reached(now + HEARTBEAT);
+            return false;
+        }
+        true
+    }
+
+    fn vacant_at(&self, step: &Step<'_>, rival: Option<&Rival>) -> Option<Duration> {
+        let (seat, members, lease) = (&*step.seat, step.members, self.candidate.timing.lease);
+        // While the API server answers, the record decides about a holder that has merely fallen silent.
+        let without_api = |time| seat.api_failed.map(|_| time);
+        let after = |claim: Claim, at: Duration| match claim.kind {
+            ClaimKind::Released if seat.has_api => Some(at + RECORD_DELAY),
+            ClaimKind::Released => Some(at),
+            _ => without_api(at + lease),
+        };
+        let own = seat.ended.filter(|(claim, at)| !self.is_outdated(claim.epoch, *at));
+        let rival = rival.filter(|rival| own.is_none_or(|(_, at)| at <= rival.heard));
+        match (rival, own) {
+            (Some(rival), _) if !rival.claim.kind.is_active() => after(rival.claim, rival.since),
+            (Some(Rival { node, heard, .. }), _) if members.is_on(node, &seat.links) => {
+                match members.is_down(node) {
+                    true => Some(*heard),
+                    false if members.lacks_probes(node) => Some(*heard + CLAIM_LIFETIME),
+                    false => without_api(rival?.expiry(lease)),
+                }
+            }
+            (Some(rival), _) => without_api(rival.expiry(lease)),
+            (None, Some((claim, at))) => after(claim, at),
+            // A holder that sends no claims follows the record alone, and so does its successor.
+            (None, None) if seat.is_foreign => None,
+            (None, None) => match (self.candidate.free_at(), seat.restored) {
+                (Some(time), _) => without_api(time),
+                (None, Some((at, true))) => Some(at),
+                (None, Some((at, false))) if seat.links.is_empty() && !members.is_empty() => {
+                    Some(at + HEARTBEAT + lease)
+                }
+                (None, restored) => Some(restored?.0 + LISTENING_PERIOD),
+            },
+        }
+    }
+
+    /// Advances the attempt on a Lease that looks vacant. `is_free`: the record says so too.
+    fn next_phase(&mut self, step: &mut Step<'_>, rank: usize, is_free: bool) -> Phase {
+        let now = step.now.boot;
+        let by_record = is_free && step.seat.has_api;
+        match self.attempt.phase {
+            Phase::Idle => {
+                self.attempt.phase = Phase::Waiting(now.max(self.attempt.not_before));
+                self.next_phase(step, rank, is_free)
+            }
+            Phase::Waiting(since) => {
+                let turn =
+                    rank.min(SUCCESSORS - 1) + usize::from(self.candidate.waits) * SUCCESSORS;
+                // The last owner goes first, so that a restart moves nothing.
+                let is_first = self.candidate.holds() || step.seat.was_owner();
+                if !step.has_reached(since + TURN * if is_first { 0 } else { turn as u32 }) {
+                    return Phase::Waiting(since);
+                }
+                step.seat.wants_check = true;
+                step.has_reached(now + CHECK_TIMEOUT);
+                Phase::Checking(now)
+            }
+            Phase::Checking(since) if step.seat.vetoed >= Some(since) => {
+                self.retry(step, RETRY_AFTER_VETO)
+            }
+            Phase::Checking(since) if step.has_reached(since + CHECK_TIMEOUT) => {
+                self.retry(step, Duration::ZERO)
+            }
+            Phase::Checking(since) => match step.seat.check.filter(|it| it.started >= since) {
+                None => Phase::Checking(since),
+                Some(check) if by_record => match self.kept_until(step, check) {
+                    Some(time) if now < time => self.retry(step, RETRY_AFTER_CHECK.min(time - now)),
+                    _ => Phase::Acquiring(now + self.candidate.timing.request()),
+                },
+                Some(check) if check.responder.is_some() => self.retry(step, RETRY_AFTER_CHECK),
+                Some(_)
+                    if !std::mem::take(&mut self.attempt.has_heard)
+                        && !hears_network(step, since) =>
+                {
+                    step.has_reached(since + RETRY_AFTER_CHECK);
+                    Phase::Deaf(since)
+                }
+                Some(_) => {
+                    self.take(step, self.newest_epoch(step).map_or(0, next_epoch));
+                    Phase::Idle
+                }
+            },
+            Phase::Deaf(since) => {
+                self.attempt.has_heard = hears_network(step, since);
+                match self.attempt.has_heard || step.has_reached(since + RETRY_AFTER_CHECK) {
+                    true => self.retry(step, Duration::ZERO),
+                    false => Phase::Deaf(since),
+                }
+            }
+            Phase::Acquiring(until) if by_record && !step.has_reached(until) => {
+                Phase::Acquiring(until)
+            }
+            Phase::Acquiring(_) => self.retry(step, Duration::ZERO),
+        }
+    }
+
+    fn retry(&mut self, step: &mut Step<'_>, after: Duration) -> Phase {
+        self.attempt.not_before = step.now.boot + after.max(TURN);
+        step.has_reached(self.attempt.not_before);
+        Phase::Waiting(self.attempt.not_before)
+    }
+
+    /// Until when an agent may answer although its record has expired.
+    ///
+    /// An answer on the link delays a takeover only that long, because switches and routers answer for absent hosts.
+    fn kept_until(&self, step: &Step<'_>, check: Check) -> Option<Duration> {
+        let (lease, links) = (self.candidate.timing.lease, &step.seat.links);
+        let is_answered = check.responder.is_some();
+        match self.rival(step).filter(|it| it.claim.kind.is_active()) {
+            Some(rival) if rival.claim.kind == ClaimKind::Held => None,
+            Some(rival) => (is_answered || !step.members.is_on(&rival.node, links))
+                .then(|| rival.expiry(lease)),
+            None if is_answered => Some(self.first_read? + lease),
+            None => {
+                // No successor can have replaced a record that is still fresh.
+                let age = step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();
+                let is_old = Duration::from_micros(age) >= lease;
+                (links.is_empty() && is_old).then_some(self.first_read? + LISTENING_PERIOD)
+            }
+        }
+    }
+}
+
+/// A host that hears nothing may be the one that has failed.
+fn hears_network(step: &Step<'_>, since: Duration) -> bool {
+    match step.members.rule(step.now.boot, &step.seat.links) {
+        Rule::Link => step.members.network_heard() >= Some(since),
+        Rule::Alone | Rule::Majority | Rule::UnverifiedLink => true,
+        Rule::Strict(_) => false,
+    }
+}

@@ -1,0 +1,165 @@
+//! A simulated host: its kernel's fence, and the agent that runs on it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::{Action, Candidate, Event, Group, LeaseId, Now, Succession};
+
+use crate::client_go::ClientGo;
+use crate::clock::Clock;
+use crate::rng::Rng;
+use crate::world::TIMING;
+
+pub(super) const LEASE: LeaseId = LeaseId(7);
+pub(super) const LINK: u32 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Current,
+    /// An older release, or `vip_strictlease`.
+    Strict,
+    Go,
+}
+
+pub(super) enum Agent {
+    Current(Box<(Succession, Group)>),
+    Strict(Box<Candidate>),
+    Go(Box<ClientGo>),
+}
+
+/// What an agent leaves in the run directory.
+#[derive(Default)]
+struct Memory {
+    epoch: Option<(u32, bool)>,
+    links: BTreeMap<String, Vec<u32>>,
+}
+
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) kind: Kind,
+    pub(super) clock: Clock,
+    pub(super) has_power: bool,
+    pub(super) agent: Option<Agent>,
+    /// Counts the host's processes, so that none receives its predecessor's responses.
+    pub(super) life: u64,
+    pub(super) frozen_until: u64,
+    /// The kernel's deadline, by the host's clock.
+    pub(super) fence: Duration,
+    /// The request in flight, and the latest timer.
+    pub(super) request: u64,
+    pub(super) timer: u64,
+    /// The last version that its watch has delivered.
+    pub(super) watched: u64,
+    /// Unanswered liveness probes, for the hosts that have answered before.
+    pub(super) misses: BTreeMap<usize, u32>,
+    memory: Memory,
+}
+
+impl Host {
+    pub(super) fn new(index: usize, kind: Kind, rng: &mut Rng) -> Self {
+        Self {
+            name: format!("n{index}"),
+            kind,
+            clock: Clock::new(rng),
+            has_power: true,
+            agent: None,
+            life: 0,
+            frozen_until: 0,
+            fence: Duration::ZERO,
+            request: 0,
+            timer: 0,
+            watched: 0,
+            misses: BTreeMap::new(),
+            memory: Memory::default(),
+        }
+    }
+
+    /// Starts an agent that finds these others in the API.
+    pub(super) fn start(&mut self, now: Now, all: &[(String, Kind)], is_routed: bool, rng: Rng) {
+        self.stop();
+        (self.has_power, self.fence) = (true, Duration::ZERO);
+        let candidate = Candidate::new(self.name.clone(), TIMING, true, rng.0);
+        self.agent = Some(match self.kind {
+            Kind::Go => Agent::Go(ClientGo::new(self.name.clone(), TIMING, now, rng).into()),
+            Kind::Strict => Agent::Strict(candidate.into()),
+            Kind::Current => {
+                let mut group = Group::new(self.name.clone());
+                let members =
+                    all.iter().filter(|(name, kind)| *kind == Kind::Current && *name != self.name);
+                group.set_members(members.map(|(name, _)| (name.clone(), true)).collect());
+                group.set_obstacle(
+                    all.iter().find(|it| it.1 == Kind::Strict).map(|it| it.0.clone()),
+                );
+                group.set_links(LEASE, (!is_routed).then_some(LINK).into_iter().collect());
+                for (node, links) in &self.memory.links {
+                    group.restore_links(node, links.clone());
+                }
+                if let Some((epoch, was_owner)) = self.memory.epoch {
+                    group.restore(now.boot, LEASE, epoch, was_owner);
+                }
+                Agent::Current((Succession::new(candidate, LEASE), group).into())
+            }
+        });
+    }
+
+    pub(super) fn save(&mut self, all: &[(String, Kind)]) {
+        if let Some(Agent::Current(agent)) = &self.agent {
+            self.memory = Memory {
+                epoch: agent.1.epochs().next().map(|(_, epoch, owns)| (epoch, owns)),
+                links: all.iter().map(|(name, _)| (name.clone(), agent.1.links_of(name))).collect(),
+            };
+        }
+    }
+
+    /// Kills the agent. The fence stays.
+    pub(super) fn stop(&mut self) {
+        (self.agent, self.request, self.watched, self.frozen_until) = (None, 0, 0, 0);
+        self.life += 1;
+        self.misses.clear();
+    }
+
+    pub(super) fn lose_power(&mut self) {
+        self.stop();
+        (self.has_power, self.fence, self.memory) = (false, Duration::ZERO, Memory::default());
+    }
+
+    pub(super) fn group(&mut self) -> Option<&mut Group> {
+        match &mut self.agent {
+            Some(Agent::Current(agent)) => Some(&mut agent.1),
+            _ => None,
+        }
+    }
+
+    pub(super) fn answers(&self, time: u64) -> bool {
+        match &self.agent {
+            Some(Agent::Go(agent)) => agent.leads(),
+            _ => self.clock.now(time).boot < self.fence,
+        }
+    }
+
+    pub(super) fn step(&mut self, now: Now, event: Event) -> Vec<Action> {
+        match &mut self.agent {
+            None => Vec::new(),
+            Some(Agent::Current(agent)) => agent.0.step(now, event, &mut agent.1),
+            Some(Agent::Strict(candidate)) => candidate.step(now, event),
+            Some(Agent::Go(agent)) => {
+                let request = match event {
+                    Event::Wake => agent.woken(now),
+                    Event::Answered(answer) => agent.answered(now, &answer),
+                    Event::Fit(false) => agent.cancel(now),
+                    Event::Heard(_) | Event::Fit(true) | Event::Waits(_) => None,
+                };
+                request.map(Action::Ask).into_iter().collect()
+            }
+        }
+    }
+
+    pub(super) fn wake(&self) -> Duration {
+        match &self.agent {
+            None => Duration::MAX,
+            Some(Agent::Current(agent)) => agent.0.wake().min(agent.1.wake()),
+            Some(Agent::Strict(candidate)) => candidate.wake(),
+            Some(Agent::Go(agent)) => agent.wake(),
+        }
+    }
+}

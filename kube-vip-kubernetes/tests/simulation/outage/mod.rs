@@ -1,0 +1,359 @@
+//! Simulates ownership without the API server, and judges it by what clients see.
+//!
+//! `KUBE_VIP_SIM_SCHEDULES` sets the number of schedules per scenario (40); `KUBE_VIP_SIM_SEED` traces one of them.
+
+mod clients;
+mod host;
+mod network;
+mod world;
+
+use self::clients::Clients;
+use self::host::Kind;
+use self::network::Network;
+use self::world::{Mutation, World};
+use crate::clock::{MS, SECOND};
+use crate::number;
+use crate::rng::Rng;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    ApiDown,
+    ApiSlow,
+    ApiCut,
+    PortFiltered,
+    PowerLoss,
+    Kill,
+    Freeze,
+    Drain,
+    Partition,
+    Deafness,
+    /// Nothing passes from this host to the next, or in the other direction.
+    OneWay(bool),
+}
+
+use Fault::{
+    ApiCut, ApiDown, ApiSlow, Deafness, Drain, Freeze, Kill, OneWay, Partition, PortFiltered,
+    PowerLoss,
+};
+
+/// The faults that leave the link whole.
+const HOST_FAULTS: [Fault; 8] =
+    [ApiDown, ApiSlow, ApiCut, PortFiltered, PowerLoss, Kill, Freeze, Drain];
+
+/// Begins or ends a fault of one host.
+fn set(world: &mut World, fault: Fault, host: usize, is_on: bool) {
+    world.note(|| format!("{fault:?} n{host} {}", if is_on { "begins" } else { "ends" }));
+    let (network, next) = (&mut world.network, (host + 1) % world.hosts.len());
+    match fault {
+        ApiDown => network.is_api_down = is_on,
+        ApiSlow => world.latency = if is_on { 20 * SECOND } else { 0 },
+        ApiCut => toggle(&mut network.without_api, host, is_on),
+        PortFiltered => toggle(&mut network.without_port, host, is_on),
+        Partition => toggle(&mut network.apart, host, is_on),
+        Deafness => toggle(&mut network.deaf, host, is_on),
+        OneWay(is_outgoing) => {
+            toggle(&mut network.cuts, if is_outgoing { (host, next) } else { (next, host) }, is_on);
+        }
+        PowerLoss if is_on => world.hosts[host].lose_power(),
+        Kill if is_on => world.hosts[host].stop(),
+        PowerLoss | Kill if world.hosts[host].agent.is_none() => world.start_after(host, 0),
+        PowerLoss | Kill => {}
+        Freeze if is_on => {
+            let until = world.time + world.rng.between(100 * MS, 30 * SECOND);
+            let frozen = &mut world.hosts[host].frozen_until;
+            *frozen = if *frozen > world.time { *frozen } else { until };
+        }
+        Freeze => {}
+        Drain => world.set_eligible(host, !is_on),
+    }
+}
+
+fn toggle<T: Ord>(set: &mut std::collections::BTreeSet<T>, item: T, is_on: bool) {
+    if is_on {
+        set.insert(item)
+    } else {
+        set.remove(&item)
+    };
+}
+
+#[derive(Clone, Copy)]
+struct Run {
+    seed: u64,
+    mutation: Option<Mutation>,
+    traces: bool,
+}
+
+type Scenario = fn(Run) -> Result<(), String>;
+
+impl Run {
+    /// A cluster whose first owner is serving.
+    fn start(self, kinds: &[Kind], network: Network) -> World {
+        let mut world = World::new(self.seed, kinds, network);
+        (world.mutation, world.traces) = (self.mutation, self.traces);
+        world.run_for(10 * SECOND);
+        let phase = world.rng.between(0, 2 * SECOND);
+        world.run_for(phase);
+        let owner = world.clients.owner;
+        world.clients = Clients::default();
+        world.clients.owner = owner;
+        world
+    }
+
+    /// Two to five current agents.
+    fn agents(self) -> Vec<Kind> {
+        vec![Kind::Current; 2 + self.seed as usize % 4]
+    }
+}
+
+fn ensure(condition: bool, violation: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(violation()) }
+}
+
+/// Injects overlapping faults, half of them at the owner, then ends them and expects one recorded owner.
+fn disturb(world: &mut World, faults: &[Fault]) -> Result<(), String> {
+    let mut active: Vec<(Fault, usize)> = Vec::new();
+    world.is_rough = true;
+    for _ in 0..20 {
+        if world.rng.between(0, 4) < active.len() as u64 {
+            let (fault, host) = active.remove(world.rng.between(0, active.len() as u64) as usize);
+            set(world, fault, host, false);
+        } else {
+            let any = world.rng.between(0, world.hosts.len() as u64) as usize;
+            let host = world.clients.owner.filter(|_| world.rng.permille(500)).unwrap_or(any);
+            let fault = faults[world.rng.between(0, faults.len() as u64) as usize];
+            // Beyond the guarantee: a paused Go agent's release, and a router that reaches a majority and the API
+            // server's side.
+            let (network, hosts) = (&world.network, world.hosts.len());
+            let is_excluded = fault == Freeze && world.hosts[host].kind == Kind::Go
+                || fault == Partition && network.is_routed && 2 * (network.apart.len() + 1) > hosts;
+            if !is_excluded {
+                set(world, fault, host, true);
+                active.push((fault, host));
+            }
+        }
+        let longest = if world.rng.permille(300) { SECOND } else { 30 * SECOND };
+        let pause = world.rng.between(MS, longest);
+        world.run_for(pause);
+    }
+    active.into_iter().for_each(|(fault, host)| set(world, fault, host, false));
+    world.is_rough = false;
+    world.run_for(80 * SECOND);
+    let before = world.clients.clone();
+    world.run_for(20 * SECOND);
+    let (after, holder) = (&world.clients, world.lease.as_ref().map(|(_, record)| &record.holder));
+    let counts = |it: &Clients| (it.downtime, it.moves, it.total_overlap);
+    ensure(counts(after) == counts(&before), || {
+        format!("no stable owner: {before:?}, then {after:?}")
+    })?;
+    let owner = after.owner.map(|owner| &world.hosts[owner].name);
+    ensure(owner == holder, || format!("{owner:?} answers, but the Lease names {holder:?}"))
+}
+
+fn expect_overlap_within(world: &World, limit: u64) -> Result<(), String> {
+    let (length, end) = world.clients.longest_overlap;
+    let total = world.clients.total_overlap;
+    ensure(length <= limit && (limit > 0 || total == 0), || {
+        format!(
+            "two owners for {} ms, until {} ms ({} ms in all)",
+            length / MS,
+            end / MS,
+            total / MS
+        )
+    })
+}
+
+fn whole_link(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    let result = disturb(&mut world, &HOST_FAULTS);
+    expect_overlap_within(&world, 0).and(result)
+}
+
+fn partitioned_link(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    let result = disturb(&mut world, &[&HOST_FAULTS[..], &[Partition; 4]].concat());
+    expect_overlap_within(&world, 1100 * MS).and(result)
+}
+
+fn one_way_link(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    let faults = [ApiDown, ApiCut, Drain, OneWay(run.seed % 8 < 4)];
+    // Cuts in both directions between two hosts that clients still reach are beyond the guarantee.
+    let faults = if world.hosts.len() == 2 { &faults[..3] } else { &faults };
+    let fixed = world.hosts.len() == 2;
+    set(&mut world, OneWay(run.seed % 8 < 4), 0, fixed);
+    world.run_for(20 * SECOND);
+    set(&mut world, OneWay(run.seed % 8 < 4), 0, false);
+    expect_overlap_within(&world, 0)?;
+    let result = disturb(&mut world, faults);
+    expect_overlap_within(&world, 3 * SECOND).and(result)
+}
+
+/// Without a link that decides, a majority does.
+fn no_link(run: Run) -> Result<(), String> {
+    let is_routed = run.seed % 8 < 4;
+    let mut world = run.start(
+        &run.agents(),
+        Network { is_routed, is_isolating: !is_routed, ..Network::default() },
+    );
+    let result =
+        disturb(&mut world, &[ApiDown, ApiSlow, ApiCut, PowerLoss, Kill, Freeze, Drain, Partition]);
+    expect_overlap_within(&world, 0).and(result)
+}
+
+fn older_release(run: Run) -> Result<(), String> {
+    let mut world = run.start(&[&run.agents()[1..], &[Kind::Strict]].concat(), Network::default());
+    let result = disturb(&mut world, &[&HOST_FAULTS[..], &[Partition, OneWay(true)]].concat());
+    expect_overlap_within(&world, 0).and(result)
+}
+
+/// A Go standby takes an expired Lease without asking.
+fn go_standby(run: Run) -> Result<(), String> {
+    let mut world = run.start(&[&run.agents()[1..], &[Kind::Go]].concat(), Network::default());
+    let result = disturb(&mut world, &[ApiDown, ApiCut, PortFiltered, PowerLoss, Kill, Freeze]);
+    expect_overlap_within(&world, 3500 * MS).and(result)
+}
+
+fn api_outage_changes_nothing(run: Run) -> Result<(), String> {
+    let network = Network {
+        is_routed: run.seed % 3 == 1,
+        is_isolating: run.seed % 3 == 2,
+        ..Network::default()
+    };
+    let mut world = run.start(&run.agents()[run.seed as usize / 4 % 2..], network);
+    for fault in [ApiDown, ApiSlow] {
+        for is_on in [true, false] {
+            set(&mut world, fault, 0, is_on);
+            let length = world.rng.between(SECOND, 200 * SECOND);
+            world.run_for(length);
+        }
+    }
+    let clients = &world.clients;
+    ensure((clients.downtime, clients.moves) == (0, 0), || format!("clients noticed: {clients:?}"))
+}
+
+fn failover_takes_under_a_second(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    set(&mut world, ApiDown, 0, run.seed % 8 < 4);
+    let delay = world.rng.between(0, 2) * 30 * SECOND;
+    world.run_for(delay);
+    let owner = world.clients.owner.ok_or("no owner")?;
+    set(&mut world, PowerLoss, owner, true);
+    world.run_for(60 * SECOND);
+    set(&mut world, PowerLoss, owner, false);
+    set(&mut world, ApiDown, 0, false);
+    world.run_for(60 * SECOND);
+    let clients = &world.clients;
+    ensure(clients.downtime < SECOND && clients.moves == 1, || {
+        format!("slow or repeated: {clients:?}")
+    })?;
+    expect_overlap_within(&world, 0)
+}
+
+/// Runs the same faults against the strict rule. One of them hits the owner, and one any host.
+fn never_less_available(run: Run) -> Result<(), String> {
+    let all = [&HOST_FAULTS[..], &[Partition, Deafness, OneWay(true), OneWay(false)]].concat();
+    let [strict, current] = [Kind::Strict, Kind::Current].map(|kind| {
+        let mut rng = Rng(run.seed);
+        let network = Network {
+            is_routed: rng.permille(150),
+            is_isolating: rng.permille(150),
+            ..Network::default()
+        };
+        let mut world = run.start(&vec![kind; run.agents().len()], network);
+        let (owner, hosts) = (world.clients.owner.unwrap_or(0), world.hosts.len() as u64);
+        let mut faults = [owner, (owner + rng.between(0, hosts) as usize) % hosts as usize]
+            .map(|host| (all[rng.between(0, all.len() as u64) as usize], host));
+        faults.rotate_left(rng.between(0, 2) as usize);
+        for is_on in [true, false] {
+            for (fault, host) in faults {
+                world.rng = Rng(rng.next());
+                set(&mut world, fault, host, is_on);
+            }
+            world.run_for(60 * SECOND);
+        }
+        world.clients.downtime
+    });
+    // The runs differ in the phase of the renewals, and so of a request that must time out after an outage.
+    let tolerance = if strict > 30 * SECOND { 7 * SECOND } else { 3 * SECOND };
+    ensure(current <= strict + tolerance, || {
+        format!("down for {} ms instead of {}", current / MS, strict / MS)
+    })
+}
+
+fn check(scenario: Scenario) {
+    if let Some(seed) = number("KUBE_VIP_SIM_SEED") {
+        return scenario(Run { seed, mutation: None, traces: true }).unwrap();
+    }
+    let seeds = 1..=number("KUBE_VIP_SIM_SCHEDULES").unwrap_or(40);
+    let failures: Vec<_> = seeds
+        .filter_map(|seed| {
+            let violation = scenario(Run { seed, mutation: None, traces: false }).err()?;
+            Some(format!("KUBE_VIP_SIM_SEED={seed}: {violation}"))
+        })
+        .take(5)
+        .collect();
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn no_client_sees_two_owners_while_the_link_is_whole() {
+    check(whole_link);
+}
+
+#[test]
+fn overlap_after_a_partition_is_brief() {
+    check(partitioned_link);
+}
+
+#[test]
+fn overlap_on_a_one_way_link_is_brief() {
+    check(one_way_link);
+}
+
+#[test]
+fn a_majority_decides_without_a_link() {
+    check(no_link);
+}
+
+#[test]
+fn an_older_release_restores_the_strict_rule() {
+    check(older_release);
+}
+
+#[test]
+fn an_owner_yields_to_a_go_standby() {
+    check(go_standby);
+}
+
+#[test]
+fn an_api_outage_neither_interrupts_nor_moves_an_address() {
+    check(api_outage_changes_nothing);
+}
+
+#[test]
+fn a_dead_owner_is_replaced_within_a_second() {
+    check(failover_takes_under_a_second);
+}
+
+#[test]
+fn no_fault_costs_more_than_under_the_strict_rule() {
+    check(never_less_available);
+}
+
+#[test]
+fn broken_variants_are_caught() {
+    let variants: [(Mutation, Scenario); 6] = [
+        (Mutation::LinkNotAsked, whole_link),
+        (Mutation::ClaimsIgnored, partitioned_link),
+        (Mutation::DeafnessIgnored, never_less_available),
+        (Mutation::LinkNotVerified, no_link),
+        (Mutation::DeadlineIgnored, whole_link),
+        (Mutation::WithdrawalForgotten, whole_link),
+    ];
+    for (mutation, scenario) in variants {
+        let run = |seed| scenario(Run { seed, mutation: Some(mutation), traces: false }).err();
+        let violation = (1..=200).find_map(run);
+        println!("{mutation:?}: {violation:?}");
+        assert!(violation.is_some(), "{mutation:?} was not noticed");
+    }
+}
