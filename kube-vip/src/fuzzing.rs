@@ -16,6 +16,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 
 use crate::config::Config;
 use crate::dataplane::ebpf::cgroup::root::mounts;
+pub use crate::election::kubernetes::group::claim;
 use crate::file::{self, Overrides};
 use crate::host::frames;
 pub use crate::netfilter::{conntrack, rule};
@@ -33,6 +34,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("answer", answer),
     ("bfd", bfd),
     ("bgp", bgp),
+    ("claim", claim),
     ("cluster", cluster),
     ("config", config),
     ("conntrack", conntrack),

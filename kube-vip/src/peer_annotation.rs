@@ -16,6 +16,9 @@ pub(crate) struct PeerAnnotation {
     pub(crate) leases: u32,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) addresses: Vec<IpAddr>,
+    /// The key that signs its claims to Leases; `None` if it sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) claims: Option<String>,
 }
 
 fn one() -> u32 {

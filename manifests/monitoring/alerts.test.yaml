@@ -58,7 +58,14 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'kube_vip_api_watch_stale_seconds{instance="n1",resource="services"}', values: 5+0x10 90+0x10}
+      - {series: 'kube_vip_api_outage_seconds{instance="n1"}', values: 5+0x10 90+0x10}
     alert_rule_test:
+      - {alertname: KubeVipWithoutApi, eval_time: 9m}
+      - alertname: KubeVipWithoutApi
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "n1"}
+            exp_annotations: {summary: "n1 runs without the API server, on the last known endpoints."}
       - {alertname: KubeVipStaleWatch, eval_time: 9m}
       - alertname: KubeVipStaleWatch
         eval_time: 20m

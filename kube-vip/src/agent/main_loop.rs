@@ -38,6 +38,8 @@ pub(super) struct Events {
     pub(super) changes: mpsc::Receiver<Result<Change, ConfigError>>,
     /// Foreign claims to VIPs.
     pub(super) claims: mpsc::Receiver<Claim>,
+    /// VIPs of this host for which another agent has answered, as during a partition.
+    pub(super) contested: mpsc::Receiver<Vec<IpAddr>>,
     /// Signalled when the clock stalled long enough for the eBPF programs to consider the agent gone.
     pub(super) late: Arc<Notify>,
     /// Signalled by `kube-vip drain` and `drain --undo`.
@@ -84,9 +86,7 @@ impl Agent {
                 }
                 _ = tick.tick() => {
                     self.tick().await;
-                    let view = &self.state.lock().await.view;
-                    let probes = self.sources.probes.borrow();
-                    if !self.stale_peers.update(view, &probes, Instant::now().into_std()) {
+                    if !self.review_peers().await {
                         continue;
                     }
                 }
@@ -98,6 +98,11 @@ impl Agent {
                 }
                 Some(claim) = events.claims.recv() => {
                     self.defend(claim).await;
+                    continue;
+                }
+                Some(addresses) = events.contested.recv() => {
+                    let drivers = &self.state.lock().await.drivers;
+                    addresses.into_iter().for_each(|address| drivers.defend(address));
                     continue;
                 }
                 () = events.late.notified() => {}
@@ -157,6 +162,14 @@ impl Agent {
         }
     }
 
+    /// Returns whether a peer has become stale or dead, or has recovered.
+    async fn review_peers(&mut self) -> bool {
+        let state = Arc::clone(&self.state).lock_owned().await;
+        let has_changed = self.find_dead_hosts(&state);
+        let probes = self.sources.probes.borrow();
+        self.stale_peers.update(&state.view, &probes, Instant::now().into_std()) || has_changed
+    }
+
     /// Time until the next timer-driven reconciliation.
     async fn changes_in(&self) -> Option<Duration> {
         let state = self.state.lock().await;
@@ -181,6 +194,13 @@ impl Agent {
         }
         let mut state = self.state.lock().await;
         let (address, mac) = (claim.address, claim.mac);
+        if let Some(group) = state.cluster.as_ref().and_then(|it| it.group.as_ref()) {
+            group.hear(address, mac);
+            // The election settles conflicts between agents.
+            if group.is_agent(mac) {
+                return debug!(%address, %mac, protocol = claim.by, "an agent announced the VIP");
+            }
+        }
         let dataplane = &state.desired.dataplane;
         let owned = dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
         let known = dataplane.vips.get(&address).is_some_and(|vip| vip.owner.is_some());

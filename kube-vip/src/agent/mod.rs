@@ -14,6 +14,7 @@ mod clock;
 mod configuration;
 mod conflict_detection;
 mod convergence;
+mod dead_hosts;
 pub(crate) mod diagnose;
 mod drivers;
 mod kubernetes;

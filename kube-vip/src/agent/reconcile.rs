@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::conflict_detection::ConflictDetector;
+use super::dead_hosts::DeadHosts;
 use super::drivers::{Outcome, Transition};
 use super::state::{Agent, Phase, State};
 use crate::election::{Eligibility, Placement, Priority};
@@ -37,6 +38,7 @@ impl Agent {
         let forwards = self.set_parameters(state, &mut outcome);
         self.sources.select_egress_pods(&state.config);
         self.sources.mark_seen();
+        self.find_dead_hosts(state);
         let elected = self.elect(state);
 
         let mut view = self.view(state, elected, forwards);
@@ -83,7 +85,10 @@ impl Agent {
             cluster.reporter.apply(&view, &desired, self.phase == Phase::Leaving);
         }
 
-        self.sources.probe(plan::targets(&view, &desired.dataplane));
+        self.sources.probe(&view.config, plan::targets(&view, &desired.dataplane));
+        if state.cluster.is_some() {
+            self.sources.monitor(DeadHosts::targets(&view), DeadHosts::is_entry(&view));
+        }
         self.record(state, view, desired, outcome);
         if !state.ready && state.failures.is_empty() && !is_partial {
             state.ready = true;
@@ -117,6 +122,12 @@ impl Agent {
         has_rules.then(|| self.parameters.forward(plan::forwarded(&state.config), &uplinks))
     }
 
+    /// Returns whether the set of dead hosts has changed.
+    pub(super) fn find_dead_hosts(&mut self, state: &State) -> bool {
+        let (down, probes) = (self.sources.liveness.down.borrow(), self.sources.probes.borrow());
+        self.dead_hosts.update(&state.config.remote_peers, &down, &probes, Instant::now())
+    }
+
     /// Advances the election and duplicate address detection.
     fn elect(&mut self, state: &mut State) -> Elected {
         state.quorum = self.election.member().map(|member| member.standing());
@@ -144,13 +155,15 @@ impl Agent {
             true => Arc::new(state.config.of_ipv4()),
             false => Arc::clone(&state.config),
         };
-        let probes = match self.phase {
+        let mut probes = match self.phase {
             // Do not rebuild tables for peer changes during shutdown.
             Phase::Leaving => state.view.probes.clone(),
             Phase::Preparing | Phase::Serving => {
                 self.stale_peers.mark(self.sources.probes.borrow().clone())
             }
         };
+        let mut hops = self.sources.hops.borrow().clone();
+        self.dead_hosts.mark(&mut probes, &mut hops);
         let leases = state.config.network.dhcp.values().map(|client| &client.lease);
         let is_serving = self.phase == Phase::Serving;
         View {
@@ -165,7 +178,7 @@ impl Agent {
             config,
             ports: self.next_ports.as_ref().unwrap_or(&state.view.ports).clone(),
             links: self.sources.links.borrow().clone(),
-            hops: self.sources.hops.borrow().clone(),
+            hops,
             probes,
             health: self.sources.health.borrow().clone(),
             unready: unready.or_else(|| self.sources.said.borrow().clone().counts(&standings)),

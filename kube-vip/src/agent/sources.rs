@@ -8,10 +8,11 @@ use std::time::Duration;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::pods::NodePods;
 use kube_vip_kubernetes::services::Name;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use crate::config::{Config, Egress, Peer, ServicePorts};
+use crate::election::kubernetes::group::Connections;
 use crate::peers::OwnerReadiness;
 use crate::plan;
 use crate::source::arp_flux::{self, FluxProbe};
@@ -20,7 +21,7 @@ use crate::source::health::{self, Healths};
 use crate::source::links::{self, Links};
 use crate::source::neighbours::{self, Hops};
 use crate::source::probes::{self, Notifier};
-use crate::source::{egress, service_proxy};
+use crate::source::{egress, liveness, service_proxy};
 use crate::view::{Check, EgressPods, EgressPorts, Hop, Probes, Targets, View};
 
 /// Time allowed for the kernel to resolve reachable peers.
@@ -34,6 +35,14 @@ pub(super) struct Sources {
     pub(super) probes: watch::Receiver<Probes>,
     targets: watch::Sender<Targets>,
     pub(super) notifier: Notifier,
+    /// The peer port, if the election listens there even without peers to probe.
+    election_port: Option<u16>,
+    pub(super) liveness: liveness::Results,
+    /// The hosts whose liveness the tables need, and those that the election needs.
+    forwarded_to: watch::Sender<BTreeSet<IpAddr>>,
+    monitored: watch::Sender<BTreeSet<IpAddr>>,
+    /// The hosts in the tables of a node that only the owner and local clients send to.
+    background: watch::Sender<BTreeSet<IpAddr>>,
     pub(super) health: watch::Receiver<Healths>,
     checks: watch::Sender<BTreeSet<Check>>,
     /// Backends that the owner has excluded, with Lease election.
@@ -58,8 +67,10 @@ impl Sources {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = watch::Sender::new(plan::checks(config));
         let (targets, arp_question) = (watch::Sender::default(), watch::Sender::default());
+        let background = watch::Sender::default();
         let (probes, notifier) = probes::follow(targets.subscribe());
         let balanced = watch::Sender::default();
+        let (forwarded_to, monitored) = (watch::Sender::default(), watch::Sender::default());
         Ok(Self {
             links: links::follow().await?,
             hops: neighbours::follow(destinations.subscribe()).await?,
@@ -67,6 +78,14 @@ impl Sources {
             probes,
             targets,
             notifier,
+            election_port: None,
+            liveness: liveness::follow(
+                [forwarded_to.subscribe(), monitored.subscribe()],
+                background.subscribe(),
+            ),
+            background,
+            forwarded_to,
+            monitored,
             health: health::follow(checks.subscribe()),
             checks,
             said: watch::Sender::default().subscribe(),
@@ -107,8 +126,34 @@ impl Sources {
     }
 
     /// Sets the peers to probe.
-    pub(super) fn probe(&self, targets: Targets) {
+    pub(super) fn probe(&self, config: &Config, mut targets: Targets) {
+        if let Some(port) = self.election_port.filter(|_| targets.peers.is_empty()) {
+            (targets.from, targets.port) = (config.local_peer.addresses.clone(), port);
+        }
         update(&self.targets, targets);
+    }
+
+    /// Sets the hosts whose failure must change the tables: at once if clients reach this host directly.
+    pub(super) fn monitor(&self, hosts: BTreeSet<IpAddr>, is_entry: bool) {
+        update(&self.forwarded_to, if is_entry { hosts.clone() } else { BTreeSet::new() });
+        update(&self.background, hosts);
+    }
+
+    /// The observations that a Lease election needs to outlast the API server.
+    pub(super) fn connect_group(
+        &mut self,
+        port: u16,
+        contested: mpsc::Sender<Vec<IpAddr>>,
+    ) -> Connections {
+        self.election_port = Some(port);
+        Connections {
+            links: self.links.clone(),
+            hops: self.hops.clone(),
+            datagrams: self.notifier.other_datagrams(),
+            monitored: self.monitored.clone(),
+            liveness: self.liveness.all.clone(),
+            contested,
+        }
     }
 
     /// Requests a check of the host's filter rules against a plan, and returns the warnings so far.
@@ -144,6 +189,7 @@ impl Sources {
             Ok(()) = self.links.changed() => {}
             Ok(()) = self.hops.changed() => {}
             Ok(()) = self.probes.changed() => {}
+            Ok(()) = self.liveness.down.changed() => {}
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
+use kube_vip_kubernetes::annotation::SERVICES_PEER;
 use kube_vip_kubernetes::client::Access;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
@@ -14,6 +15,7 @@ use tracing::warn;
 
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
+use super::dead_hosts::DeadHosts;
 use super::drivers::{self, Drivers};
 use super::kubernetes::{Cluster, saved};
 use super::main_loop::{Events, Tasks};
@@ -31,6 +33,7 @@ use crate::dataplane::ebpf::hidden_pins;
 use crate::dataplane::{Driver, Ipv6Upgrade, Sysctls};
 use crate::egress::Egress;
 use crate::election::fixed::Fixed;
+use crate::election::kubernetes::group::GroupTasks;
 use crate::election::kubernetes::{Candidacy, Candidates, ElectionStore};
 use crate::election::quorum::Member;
 use crate::election::vrrp::Groups;
@@ -77,7 +80,7 @@ pub(super) async fn run(
     preload: &mut Preload,
     signals: &mut Signals,
 ) -> anyhow::Result<()> {
-    let Setup { source, keep_on_exit, candidacy, discovery, cluster, api } = setup;
+    let Setup { source, keep_on_exit, candidacy, discovery, mut cluster, api } = setup;
     let Source { name, mut config, ports, changes } = source;
     capabilities::check()?;
     preload.resize(&config.limits);
@@ -141,11 +144,20 @@ pub(super) async fn run(
         sources.external_addresses = cluster.upnp.external_addresses();
     }
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
+    let (conflicts, contested) = mpsc::channel(EVENT_QUEUE_LEN);
+    let group = match (&mut cluster, &candidacy) {
+        (Some(cluster), Some(Candidacy { by: ElectionStore::Lease { settings, .. }, .. })) => {
+            cluster.start_group(&config, settings, &mut sources, conflicts)?
+        }
+        _ => None,
+    };
+    let claim_key = group.as_ref().map(|it| it.handle.public_key());
+    let leases = candidacy.map(|candidacy| (candidacy, group));
     let mut election =
-        election(&config, candidacy, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;
+        election(&config, leases, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;
     let peers = match election.vrrp().filter(|_| config.election.secret().is_some()) {
         Some(groups) => groups.replicate(&config, dataplane.travels()).await?.map(Arc::new),
-        None => peers(election.member(), discovery, &mut dataplane),
+        None => peers(election.member(), discovery, claim_key, &mut dataplane),
     };
     if let Some(peers) = &peers {
         sources.said = peers.said();
@@ -183,6 +195,7 @@ pub(super) async fn run(
         conflict_detector,
         convergence: Convergence::default(),
         stale_peers: StalePeers::default(),
+        dead_hosts: DeadHosts::default(),
         parameters,
         locks,
         http: HttpServer::new(ask, heartbeat.subscribe(), STALL_TIMEOUT),
@@ -201,7 +214,7 @@ pub(super) async fn run(
     };
     let (mut tasks, claims) = agent.spawn_tasks(socket, questions, dump).await;
     let ordered = Arc::clone(&agent.state.lock().await.ordered);
-    let mut events = Events { changes, claims, late: Arc::new(Notify::new()), ordered };
+    let mut events = Events { changes, claims, contested, late: Arc::new(Notify::new()), ordered };
     tokio::spawn(clock::advance(
         clock_writer,
         agent.heartbeat.subscribe(),
@@ -252,26 +265,28 @@ fn parameters(dir: &Path, config: &Config, dataplane: &Driver) -> Sysctls {
 
 async fn election(
     config: &Config,
-    candidacy: Option<Candidacy>,
+    leases: Option<(Candidacy, Option<GroupTasks>)>,
     unlinked: LinkDownPolicy,
     dataplane: &Driver,
     sources: &Sources,
     heartbeat: watch::Receiver<Instant>,
 ) -> anyhow::Result<Box<dyn Election>> {
     let fence = dataplane.fence();
-    Ok(match (&config.election, candidacy) {
+    Ok(match (&config.election, leases) {
         (config::Election::File, _) => Box::new(Fixed::start(config, fence, heartbeat)),
         (config::Election::Quorum(quorum), _) => {
             Box::new(Member::start(config, quorum, fence, unlinked, heartbeat).await?)
         }
         (config::Election::Vrrp(_), _) => Box::new(Groups::start(config, fence, heartbeat)?),
-        (config::Election::Lease { .. }, Some(mut candidacy)) => {
+        (config::Election::Lease { .. }, Some((mut candidacy, group))) => {
             if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
                 settings.fenced = dataplane.unavailable.is_none()
                     || dataplane.strength(&config.interface).keeps_deadlines();
             }
             let links = sources.links.clone();
-            Box::new(Candidates::new(config, candidacy, fence, unlinked, links, heartbeat)?)
+            Box::new(Candidates::in_group(
+                config, candidacy, fence, unlinked, links, heartbeat, group,
+            )?)
         }
         (config::Election::Lease { .. }, None) => {
             bail!("no Lease is configured for leader election")
@@ -283,6 +298,7 @@ async fn election(
 fn peers(
     member: Option<&mut Member>,
     discovery: Option<Discovery>,
+    claim_key: Option<String>,
     dataplane: &mut Driver,
 ) -> Option<Arc<Peers>> {
     let peers = match member {
@@ -292,9 +308,10 @@ fn peers(
             peers
         }
         None => {
-            // To spread Leases, agents must know which of them are alive, even with nothing to replicate.
+            // To place Service Leases, agents must know which of them are alive, even with nothing to replicate.
             let travels = dataplane.travels();
-            Peers::discover(discovery.filter(|it| travels.is_some() || it.leases > 1)?, travels)
+            let discovery = discovery.filter(|it| travels.is_some() || it.key == SERVICES_PEER)?;
+            Peers::discover_with_key(discovery, travels, claim_key)
         }
     };
     Some(Arc::new(peers))

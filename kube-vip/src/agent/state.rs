@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
+use super::dead_hosts::DeadHosts;
 use super::drivers::Drivers;
 use super::kubernetes::Cluster;
 use super::sources::Sources;
@@ -33,6 +34,7 @@ pub(super) struct Agent {
     pub(super) conflict_detector: Option<ConflictDetector>,
     pub(super) convergence: Convergence,
     pub(super) stale_peers: StalePeers,
+    pub(super) dead_hosts: DeadHosts,
     pub(super) parameters: Sysctls,
     pub(super) locks: VipLocks,
     pub(super) http: HttpServer,

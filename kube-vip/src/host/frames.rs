@@ -50,6 +50,24 @@ pub(crate) fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
+/// An ordinary ARP request (RFC 826).
+pub(crate) fn who_has(mac: Mac, own: Ipv4Addr, address: Ipv4Addr) -> [u8; MIN_FRAME] {
+    arp(1, (mac, own), (Mac::default(), address))
+}
+
+/// A frame to all hosts on the link.
+pub(crate) fn broadcast(source: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    put_ethernet(&mut frame, BROADCAST, source, ethertype);
+    frame.put_slice(payload);
+    frame
+}
+
+/// The source MAC address and payload of an Ethernet frame.
+pub(crate) fn split(frame: &[u8]) -> Option<(Mac, &[u8])> {
+    Some((Mac(*frame.get(6..)?.first_chunk()?), frame.get(14..)?))
+}
+
 /// The IP and MAC address that a frame claims: the ARP sender, or the target of a neighbour advertisement.
 pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let mac = |at| frame.get(at..at + 6)?.try_into().ok().map(Mac);
@@ -202,7 +220,7 @@ fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u
 }
 
 /// The RFC 1071 checksum, in network byte order. Only the last part may have an odd length.
-fn internet_checksum(parts: &[&[u8]]) -> u16 {
+pub(crate) fn internet_checksum(parts: &[&[u8]]) -> u16 {
     let pairs = parts.iter().flat_map(|part| part.chunks(2));
     let words = pairs.map(|pair| u16::from_ne_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
     words.fold(Sum::default(), |sum, word| sum.add(word.into())).checksum()

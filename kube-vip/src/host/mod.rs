@@ -19,6 +19,7 @@ pub(crate) mod tcp;
 pub(crate) mod tls;
 
 pub use boot_time::boot_time;
+pub(crate) use packet_socket::AsyncPacketSocket;
 pub use packet_socket::{PacketSocket, Wire};
 pub use run_dir::{RUN_DIR_VARIABLE, run_dir};
 pub use state_file::{StateFile, StateFileError};

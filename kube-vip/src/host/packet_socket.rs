@@ -2,11 +2,16 @@
 
 use std::io::{self, Read as _};
 use std::mem::size_of;
+use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use kube_vip_common::mark::AGENT_PRIORITY;
-use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
+use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt::RcvBufForce};
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::poll::poll;
 
 /// A sink for Ethernet frames.
 pub trait Wire: Send {
@@ -14,20 +19,21 @@ pub trait Wire: Send {
     fn send(&mut self, interface: u32, frame: &[u8]) -> io::Result<()>;
 }
 
-/// Classic BPF (`include/uapi/linux/bpf_common.h`): passes ARP, and neighbour advertisements without extension
+/// Classic BPF (`include/uapi/linux/bpf_common.h`): passes ARP, and neighbour discovery without extension
 /// headers, as RFC 4861 senders write them.
-const CLAIMS: [SockFilter; 9] = {
+const CLAIMS: [SockFilter; 10] = {
     const HALF: u16 = 0x28; // BPF_LD | BPF_H | BPF_ABS
     const BYTE: u16 = 0x30; // BPF_LD | BPF_B | BPF_ABS
     const IS: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
     const RETURN: u16 = 0x06; // BPF_RET | BPF_K
     [
         SockFilter::new(HALF, 0, 0, 12),
-        SockFilter::new(IS, 5, 0, 0x0806),
-        SockFilter::new(IS, 0, 5, 0x86dd),
+        SockFilter::new(IS, 6, 0, 0x0806),
+        SockFilter::new(IS, 0, 6, 0x86dd),
         SockFilter::new(BYTE, 0, 0, 20),
-        SockFilter::new(IS, 0, 3, 58),
+        SockFilter::new(IS, 0, 4, 58),
         SockFilter::new(BYTE, 0, 0, 54),
+        SockFilter::new(IS, 1, 0, 135),
         SockFilter::new(IS, 0, 1, 136),
         SockFilter::new(RETURN, 0, 0, u32::MAX),
         SockFilter::new(RETURN, 0, 0, 0),
@@ -59,11 +65,17 @@ impl PacketSocket {
         Socket::new(Domain::PACKET, Type::RAW, Some(everything)).map(Self)
     }
 
-    /// Opens a socket that receives only ARP and neighbour advertisements.
+    /// Opens a socket that receives only ARP, and neighbour solicitations and advertisements.
     pub fn open_for_claims() -> io::Result<Self> {
         let socket = Self::open_listening()?;
         socket.0.attach_filter(&CLAIMS)?;
         Ok(socket)
+    }
+
+    /// Opens a socket that receives the incoming frames of one EtherType.
+    pub(crate) fn open_for(ethertype: u16) -> io::Result<Self> {
+        let protocol = Protocol::from(i32::from(ethertype.to_be()));
+        Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).map(Self)
     }
 
     /// Lets about this many small frames queue up; needs `CAP_NET_ADMIN`.
@@ -89,6 +101,32 @@ impl PacketSocket {
             Ok(length) => Ok(Some(&buffer[..length])),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+}
+
+/// A [`PacketSocket`] that is registered with the runtime.
+pub(crate) struct AsyncPacketSocket(AsyncFd<Socket>);
+
+impl AsyncPacketSocket {
+    pub(crate) fn new(socket: PacketSocket) -> io::Result<Self> {
+        socket.0.set_nonblocking(true)?;
+        poll(socket.0).map(Self)
+    }
+
+    /// Sends one frame without blocking.
+    pub(crate) fn send(&self, interface: u32, frame: &[u8]) -> io::Result<()> {
+        self.0.get_ref().send_to(frame, &link_address(interface)).map(drop)
+    }
+
+    /// Waits for an incoming frame, and returns its interface and length. Cancel safe.
+    pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(u32, usize)> {
+        loop {
+            let read = |socket: &Socket| Ok(recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer)?);
+            let (length, from) = self.0.async_io(Interest::READABLE, read).await?;
+            if let Some(from) = from.filter(|it| it.pkttype() != libc::PACKET_OUTGOING) {
+                return Ok((from.ifindex() as u32, length.min(buffer.len())));
+            }
         }
     }
 }

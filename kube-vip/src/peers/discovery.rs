@@ -61,11 +61,12 @@ impl Discovery {
         self,
         post: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
+        claim_key: Option<String>,
     ) -> DiscoveryTask {
         let (end, ended) = oneshot::channel();
         let (told, last_error) = watch::channel(None);
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.run(post, receiver, told, ended));
+        tasks.spawn(self.run(post, receiver, claim_key, told, ended));
         DiscoveryTask { last_error, end, tasks }
     }
 
@@ -73,6 +74,7 @@ impl Discovery {
         mut self,
         post: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
+        claim_key: Option<String>,
         last_error: watch::Sender<Option<String>>,
         mut ended: oneshot::Receiver<()>,
     ) {
@@ -80,7 +82,7 @@ impl Discovery {
             mesh = self.listen(&receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
-        let card = self.card(&mesh);
+        let card = self.card(&mesh, claim_key.clone());
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
         let annotation =
             Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
@@ -95,16 +97,16 @@ impl Discovery {
             mesh.know(self.others(&known, shown.filter(is_own).unwrap_or(&card)));
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
-                Ok(()) = self.addresses.changed() => annotation.set(self.card(&mesh)),
+                Ok(()) = self.addresses.changed() => annotation.set(self.card(&mesh, claim_key.clone())),
                 _ = &mut ended => break,
             }
         }
         annotation.stop(SHUTDOWN_TIMEOUT).await;
     }
 
-    fn card(&self, mesh: &Mesh) -> String {
+    fn card(&self, mesh: &Mesh, claims: Option<String>) -> String {
         let (port, leases, addresses) = (self.port, self.leases, self.addresses.borrow().clone());
-        serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses })
+        serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses, claims })
             .expect("the annotation serializes to JSON")
     }
 
@@ -234,7 +236,7 @@ mod tests {
         };
         assert_eq!([leases(""), leases(r#","leases":8"#)], [Some(1), Some(8)]);
         assert_eq!(services_leases(&Node::default()), None);
-        let card = PeerAnnotation { port: 1, key, leases: 1, addresses: Vec::new() };
+        let card = PeerAnnotation { claims: None, port: 1, key, leases: 1, addresses: Vec::new() };
         assert!(!serde_json::to_string(&card).unwrap().contains("leases"));
     }
 }

@@ -151,9 +151,18 @@ impl Peers {
 
     /// Starts replication with peers discovered through Node annotations.
     pub fn discover(discovery: Discovery, travels: impl Into<Option<ReplicationMaps>>) -> Self {
+        Self::discover_with_key(discovery, travels.into(), None)
+    }
+
+    /// Like [`Self::discover`], and also publishes the key that signs this agent's claims to Leases.
+    pub(crate) fn discover_with_key(
+        discovery: Discovery,
+        travels: Option<ReplicationMaps>,
+        claim_key: Option<String>,
+    ) -> Self {
         let (post, found) = watch::channel(None);
-        let peers = Self::spawn(found, travels.into());
-        let presence = Some(discovery.start(post, peers.receiver()));
+        let peers = Self::spawn(found, travels);
+        let presence = Some(discovery.start(post, peers.receiver(), claim_key));
         Self { presence, ..peers }
     }
 

@@ -9,6 +9,7 @@ use super::{
 use crate::config::ServiceCondition;
 
 const SHOW_DETAILS: &str = "kube-vip status -o wide";
+const CHECK_API: &str = "kubectl get --raw '/readyz?verbose'";
 /// A conflict that has been silent for longer may have been resolved.
 const RECENT_SECONDS: u64 = 60;
 
@@ -193,11 +194,21 @@ fn announcements(status: &Status, found: &mut Vec<Finding>) {
 }
 
 fn kubernetes(status: &Status, found: &mut Vec<Finding>) {
-    for watch in status.kubernetes.iter().flat_map(|it| &it.watches) {
+    if let Some(outage) = status.kubernetes.as_ref().map(|it| &it.outage) {
+        found.extend(outage.summary().map(|it| Topic::Api.error(it, CHECK_API)));
+        if let Some((effect, reason)) = outage.effect().zip(outage.reason.as_deref()) {
+            let (cause, fix) = split(reason, SHOW_DETAILS);
+            let evidence = format!("without the API server, {effect}: {cause}");
+            found.push(Topic::Lease.warning(evidence, fix));
+        }
+    }
+    // An outage explains all stale views.
+    let reachable = status.kubernetes.iter().filter(|it| it.outage.summary().is_none());
+    for watch in reachable.flat_map(|it| &it.watches) {
         let Some(error) = &watch.error else { continue };
         let evidence =
             format!("the view of {} is {} s old: {error}", watch.resource, watch.stale_seconds);
-        found.push(Topic::Agent.error(evidence, "kubectl get --raw '/readyz?verbose'"));
+        found.push(Topic::Agent.error(evidence, CHECK_API));
     }
     for service in &status.services {
         let (namespace, name) = (&service.namespace, &service.name);

@@ -13,6 +13,58 @@ pub struct KubernetesStatus {
     /// The watched resources.
     #[serde(default)]
     pub watches: Vec<WatchStatus>,
+    #[serde(default)]
+    pub outage: OutageStatus,
+}
+
+/// Whether the API server is unreachable, and what that does to ownership.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OutageStatus {
+    /// For how long the agent has run without the API server; `None` while it answers.
+    pub seconds: Option<u64>,
+    /// The Leases under which this host answers without renewing them.
+    pub kept_leases: usize,
+    /// `None` without Lease election.
+    pub rule: Option<OutageRule>,
+    /// Why a weaker rule applies than the settings allow, as "cause; remedy".
+    pub reason: Option<String>,
+}
+
+/// What decides ownership while Leases cannot be renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum OutageRule {
+    /// The only agent keeps its addresses.
+    Alone,
+    /// Addresses are kept, and taken over within a second.
+    Link,
+    /// Addresses are kept while most agents hear each other, and taken over after the lease duration.
+    Majority,
+    /// Ownership ends with the Lease.
+    Strict,
+}
+
+impl OutageStatus {
+    /// What happens to addresses in an outage.
+    pub(crate) fn effect(&self) -> Option<&'static str> {
+        Some(match self.rule? {
+            OutageRule::Alone => "addresses are kept (no other agent)",
+            OutageRule::Link if self.reason.is_some() => {
+                "addresses are kept, but failover takes 4 s"
+            }
+            OutageRule::Link => "addresses are kept, and fail over within a second",
+            OutageRule::Majority => "addresses are kept while most agents hear each other",
+            OutageRule::Strict => "addresses end with their Lease",
+        })
+    }
+
+    /// Describes a current outage.
+    pub(crate) fn summary(&self) -> Option<String> {
+        let effect = self.effect().map(|effect| format!(": {effect}")).unwrap_or_default();
+        Some(format!("running without the API server for {} s{effect}", self.seconds?))
+    }
 }
 
 /// Whether the agent's view of a resource is current.

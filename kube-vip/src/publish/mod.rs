@@ -34,7 +34,7 @@ pub use dump::dump;
 pub use egress::EgressStatus;
 pub use finding::{Finding, Severity, Topic};
 pub use http::{AgentHealth, HttpQuery, HttpServer};
-pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
+pub use kubernetes::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
 #[cfg(feature = "testing")]
 pub(crate) use lock::holder_of;
 pub use lock::{InstanceLock, LockError, VipLocks};

@@ -12,6 +12,7 @@ pub mod firewall;
 pub mod health;
 pub mod kubernetes;
 pub mod links;
+pub(crate) mod liveness;
 pub mod neighbours;
 pub mod probes;
 pub mod service_proxy;

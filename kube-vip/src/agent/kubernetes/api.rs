@@ -1,8 +1,10 @@
 //! Access to the API server, and its status.
 
 use kube_vip_kubernetes::client::{Access, ClientOptions};
+use kube_vip_kubernetes::lease::Rule;
 
-use crate::publish::{KubernetesStatus, RequestStatus, WatchStatus};
+use super::Cluster;
+use crate::publish::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
 use crate::settings::Manager;
 
 const DEFAULT_API_PORT: u16 = 6443;
@@ -22,7 +24,7 @@ pub(crate) fn access(manager: &Manager) -> Access {
     })
 }
 
-pub(crate) fn status(server: &Access, lease: Option<String>) -> KubernetesStatus {
+pub(crate) fn status(server: &Access, cluster: Option<&Cluster>) -> KubernetesStatus {
     let counts = server.requests().counts().into_iter();
     let requests = counts.map(|(kind, count)| RequestStatus {
         verb: kind.verb.to_owned(),
@@ -38,10 +40,38 @@ pub(crate) fn status(server: &Access, lease: Option<String>) -> KubernetesStatus
     });
     KubernetesStatus {
         server: server.server(),
-        lease,
+        lease: cluster.and_then(|it| it.lease.clone()),
+        outage: outage(server, cluster),
         requests: requests.collect(),
         watches: watches.collect(),
     }
+}
+
+fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
+    // One watch that fails among working ones lacks a permission.
+    let watches = server.freshness().resources().into_values().map(|it| Some(it?.duration));
+    let watches = watches.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
+    let report = cluster.and_then(|it| Some(it.group.as_ref()?.report()));
+    let duration = watches.max(report.as_ref().and_then(|it| it.without_api));
+    let (rule, reason) = match report.as_ref().map(|it| &it.rule) {
+        None => (cluster.and_then(|it| it.lease.as_ref()).map(|_| OutageRule::Strict), None),
+        Some(Rule::Alone) => (Some(OutageRule::Alone), None),
+        Some(Rule::Link) => {
+            let node = report.as_ref().and_then(|it| it.unprobed.as_ref());
+            let reason =
+                |node| format!("{node} does not answer pings; allow ICMP echo between the nodes");
+            (Some(OutageRule::Link), node.map(reason))
+        }
+        Some(Rule::UnverifiedLink) => {
+            let reason = "no other agent's frames arrive on the addresses' link; disable port \
+                          isolation between the nodes, and allow broadcasts of EtherType 0x88b5";
+            (Some(OutageRule::Majority), Some(reason.to_owned()))
+        }
+        Some(Rule::Strict(reason)) => (Some(OutageRule::Strict), Some(reason.clone())),
+        Some(_) => (Some(OutageRule::Majority), None),
+    };
+    let (seconds, kept_leases) = (duration.map(|it| it.as_secs()), report.map_or(0, |it| it.kept));
+    OutageStatus { seconds, kept_leases, rule, reason }
 }
 
 /// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.

@@ -6,13 +6,18 @@ use std::time::Duration;
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease;
+use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::Allocator;
+use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 use super::candidacy::{candidacy, services_leases};
 use super::{api, network, pools, saved};
+use crate::agent::sources::Sources;
 use crate::agent::start::Setup;
+use crate::config::Config;
 use crate::dhcp::Dhcp;
+use crate::election::kubernetes::group::{AgentGroup, GroupTasks, Membership};
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
 use crate::peers::Discovery;
 use crate::report::Reporter;
@@ -32,6 +37,9 @@ pub(crate) struct Cluster {
     pub(crate) server: Access,
     pub(crate) dhcp: Dhcp,
     pub(crate) upnp: Upnp,
+    /// The agents that share Leases with this one, once the election has started.
+    pub(crate) group: Option<AgentGroup>,
+    nodes: Option<watch::Receiver<Option<Nodes>>>,
     allocator: Option<Allocator>,
 }
 
@@ -75,6 +83,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
             settings.annotations.extend([lease::control_plane_annotation(&vips)]);
         }
     }
+    let all_nodes = watches.nodes.clone();
     let discovers = lease.is_some() || source.config.election.vrrp().is_some();
     let discovery = watches.nodes.clone().filter(|_| discovers).map(|nodes| Discovery {
         server: server.clone(),
@@ -92,11 +101,44 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let reporter = Reporter::start(&manager, &server, services);
     let keep_on_exit = manager.keeps_data_plane;
     let api = Some(server.clone());
-    let cluster = Some(Cluster { manager, lease, reporter, server, dhcp, upnp, allocator });
+    let cluster = Some(Cluster {
+        manager,
+        lease,
+        reporter,
+        server,
+        dhcp,
+        upnp,
+        group: None,
+        nodes: all_nodes,
+        allocator,
+    });
     Ok(Setup { source, keep_on_exit, candidacy, discovery, cluster, api })
 }
 
 impl Cluster {
+    /// Joins the agents that share Leases with this one, unless ownership is to end with the Lease.
+    pub(in crate::agent) fn start_group(
+        &mut self,
+        config: &Config,
+        main: &lease::Settings,
+        sources: &mut Sources,
+        contested: mpsc::Sender<Vec<IpAddr>>,
+    ) -> anyhow::Result<Option<GroupTasks>> {
+        let Manager { strict_lease: false, peer_port: port, services, .. } = &self.manager else {
+            return Ok(None);
+        };
+        let (has_services, nodes) = (services.is_some(), self.nodes.clone());
+        let connections = sources.connect_group(*port, contested);
+        let tasks = GroupTasks::start(
+            config,
+            main,
+            Membership { port: *port, has_services, nodes },
+            connections,
+        )?;
+        self.group = Some(tasks.handle.clone());
+        Ok(Some(tasks))
+    }
+
     /// Sends the last reports, and leaves the pools to another node.
     pub(crate) async fn leave(self) {
         let allocator = async {

@@ -76,10 +76,7 @@ fn head(state: &State) -> Status {
         quorum: state.quorum.as_ref().map(quorum::status),
         vrrp: state.vrrp.clone(),
         replication: state.drivers.peers.as_ref().map(|peers| replication(peers.report())),
-        kubernetes: state
-            .api
-            .as_ref()
-            .map(|it| api::status(it, state.cluster.as_ref().and_then(|it| it.lease.clone()))),
+        kubernetes: state.api.as_ref().map(|it| api::status(it, state.cluster.as_ref())),
         process: Some(process(process::usage())),
         routing: routing::routing(state),
         vips: Vec::new(),

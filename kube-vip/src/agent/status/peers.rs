@@ -5,10 +5,13 @@ use std::net::IpAddr;
 use crate::agent::state::State;
 use crate::plan::{self, HopKind};
 use crate::publish::{PeerPath, PeerStatus};
-use crate::view::{PathState, Probe};
+use crate::view::{Hop, PathState, Probe};
 
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
-    let probes = state.probes.borrow();
+    let mut probes = state.probes.borrow().clone();
+    // The plan knows of a dead host before its probes time out.
+    let silent = state.view.probes.iter().filter(|(_, it)| **it == Probe::Silent);
+    probes.extend(silent.map(|(address, _)| (*address, Probe::Silent)));
     let standings = plan::standings(&state.config, state.desired.dataplane.digest, &probes);
     let of = |(id, address, refusal): (&str, IpAddr, Option<String>)| {
         let node = state.desired.dataplane.nodes.get(id);
@@ -37,7 +40,13 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
             degraded: peer.and_then(|peer| plan::degradation(planned, peer, address.is_ipv4())),
             // Only eBPF programs answer probes, and only they need an answer.
             reason: refusal
-                .filter(|_| answer.is_some() || state.drivers.dataplane.unavailable.is_none()),
+                .filter(|_| answer.is_some() || state.drivers.dataplane.unavailable.is_none())
+                .map(|reason| match state.view.hops.get(&address) {
+                    Some(Hop::Unresolved { .. }) if answer.is_none() => {
+                        format!("{id} is down or unreachable: {reason}")
+                    }
+                    _ => reason,
+                }),
             version: answer.map(|answer| version(answer.version)),
             answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_base::CowSet;
-use kube_vip_kubernetes::lease::{self, ShardChecker, ShardCount};
+use kube_vip_kubernetes::lease::{self, ShardChecker, ShardCount, SharedGroup};
 use kube_vip_kubernetes::{Elector, Participation, etcd};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -48,14 +48,15 @@ impl Candidate {
         guard: Option<Guard>,
         (carrier, is_eligible): (Carrier, bool),
         heartbeat: watch::Receiver<Instant>,
+        group: Option<&SharedGroup>,
     ) -> Self {
         let writer = Arc::new(writer);
         let fence = Arc::clone(&writer);
         let (name, elector) = match by {
-            ElectionStore::Lease { client, settings } => (
-                settings.name.clone(),
-                lease::stand_observed(client, *settings, fence, Some(Arc::clone(&writer) as _)),
-            ),
+            ElectionStore::Lease { client, settings } => {
+                let (name, observer) = (settings.name.clone(), Arc::clone(&writer) as _);
+                (name, lease::stand_in_group(client, *settings, fence, Some(observer), group))
+            }
             ElectionStore::Etcd { clients, settings } => {
                 (settings.name.clone(), etcd::stand(clients, settings, fence))
             }
@@ -73,11 +74,12 @@ impl Candidate {
         if let Some(Guard { inspector, under }) = guard {
             tasks.push(tokio::spawn(inspect(Arc::clone(&writer), inspector)));
             if let Some((number, first_shard)) = under {
-                elector.set_barred(true);
+                elector.set_barred(group.is_none());
                 tasks.push(tokio::spawn(enforce_shard_count(
                     Arc::clone(&elector),
                     number,
                     first_shard,
+                    group.is_some(),
                 )));
             }
         }
@@ -204,17 +206,19 @@ async fn unopened(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
     Some(tenure.number)
 }
 
-/// Bars this host from a shard unless the first shard advertises the same shard count.
+/// Bars this host from a shard unless the first shard advertises the same shard count. In a group an unknown count
+/// bars nothing, since the API server may be unreachable; the inspector and the registry still apply.
 async fn enforce_shard_count(
     elector: Arc<Elector>,
     number: u32,
     mut first_shard: watch::Receiver<Option<ShardCount>>,
+    is_in_group: bool,
 ) {
     loop {
         let same = first_shard
             .borrow_and_update()
             .as_ref()
-            .is_some_and(|first_shard| first_shard.number == number);
+            .map_or(is_in_group, |first_shard| first_shard.number == number);
         elector.set_barred(!same);
         if first_shard.changed().await.is_err() {
             return;

@@ -15,6 +15,7 @@ use tracing::warn;
 
 use super::candidacy::Key;
 use super::candidate::{Candidate, Guard};
+use super::group::{AgentGroup, GroupTasks};
 use super::groups::{Groups, LastStandings};
 use super::locality::{OwnLeases, own_leases};
 use super::rebalance::Rebalancer;
@@ -47,6 +48,8 @@ pub struct Candidates {
     groups: Groups,
     standings: Mutex<LastStandings>,
     registry: Option<Registry>,
+    /// `None` with etcd or `vip_strictlease`.
+    group: Option<GroupTasks>,
     verified: Verified,
     /// The Leases that Service addresses are spread over.
     shared: BTreeSet<LeaseName>,
@@ -81,7 +84,21 @@ impl Candidates {
         links: watch::Receiver<Links>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
+        Self::in_group(config, candidacy, fence, unlinked, links, heartbeat, None)
+    }
+
+    /// Like [`Self::new`]. With a `group`, Leases are also kept and taken over without the API server.
+    pub(crate) fn in_group(
+        config: &Config,
+        candidacy: Candidacy,
+        fence: Fence,
+        unlinked: LinkDownPolicy,
+        links: watch::Receiver<Links>,
+        heartbeat: watch::Receiver<Instant>,
+        group: Option<GroupTasks>,
+    ) -> anyhow::Result<Self> {
         fence.end_left()?;
+        let all_links = links.borrow().clone();
         let many = SharedWatch::default();
         let rebalancer = candidacy.services.clone().map(Rebalancer::new);
         let first_shard = match (&candidacy.by, &candidacy.services) {
@@ -94,7 +111,8 @@ impl Candidates {
         };
         let registry = match (&candidacy.by, candidacy.registry.clone()) {
             (ElectionStore::Lease { settings, .. }, Some(registry)) => {
-                Some(Registry::start(registry, settings, config, fence.clone(), links))
+                let group = group.as_ref().map(|it| it.handle.clone());
+                Some(Registry::start(registry, settings, config, fence.clone(), links, group))
             }
             _ => None,
         };
@@ -106,6 +124,7 @@ impl Candidates {
             groups: Groups::default(),
             standings: Mutex::default(),
             registry,
+            group,
             verified: Verified::default(),
             shared,
             own: OwnLeases::new(),
@@ -122,6 +141,7 @@ impl Candidates {
             first_shard,
         };
         all.configure(config, config);
+        all.set_links(config, &all_links);
         Ok(all)
     }
 
@@ -179,16 +199,29 @@ impl Candidates {
             let guard = self.guard(&by);
             let registry = self.registry.as_ref().map(|it| it.handle(lease.as_ref()));
             let verified = lease.is_none().then(|| self.verified.clone());
-            let writer = Writer::new(self.fence.clone(), guard.is_some(), registry, verified);
+            let roster = self.group().filter(|_| lease.is_none()).cloned();
+            let writer =
+                Writer::new(self.fence.clone(), guard.is_some(), registry, verified, roster);
             let fitness =
                 (Carrier::new(self.unlinked), self.able && is_here(config, lease.as_ref()));
-            let candidate = Candidate::start(by, writer, guard, fitness, self.heartbeat.clone());
+            let (heartbeat, group) = (self.heartbeat.clone(), self.group().map(AgentGroup::group));
+            let candidate = Candidate::start(by, writer, guard, fitness, heartbeat, group);
             candidate.set_reserve(self.reserve);
             if lease.as_ref().is_some_and(|lease| !self.shared.contains(lease)) {
                 // Defer to other nodes until `place` knows where the Pods are.
                 candidate.set_part(Participation::Waits);
             }
             self.candidates.insert(lease, candidate);
+        }
+    }
+
+    fn group(&self) -> Option<&AgentGroup> {
+        self.group.as_ref().map(|it| &it.handle)
+    }
+
+    fn set_links(&self, config: &Config, links: &Links) {
+        if let Some(group) = self.group() {
+            group.set_links(self.candidates.keys().map(Option::as_ref), config, links);
         }
     }
 
@@ -262,6 +295,9 @@ impl Candidates {
 impl Election for Candidates {
     /// Moves VIPs between Leases, and starts or stops candidates, without affecting other Leases.
     fn configure(&mut self, _before: &Config, config: &Config) {
+        if let Some(group) = self.group() {
+            group.configure(config);
+        }
         self.groups.configure(&config.vips, self.registry.is_some());
         let (groups, none) = (self.groups.by_lease.clone(), CowSet::new());
         let vips = |lease: &Key| groups.get(lease).unwrap_or(&none);
@@ -326,6 +362,7 @@ impl Election for Candidates {
         let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
         let able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.able = able;
+        self.set_links(config, eligibility.links);
         let mut links: BTreeMap<Option<&LeaseName>, Option<bool>> = BTreeMap::new();
         for vip in elected(config) {
             let link = config.interface_for(vip).map(|name| eligibility.has_carrier(name));
@@ -364,7 +401,10 @@ impl Election for Candidates {
         let Some((check, main)) = check.zip(self.candidates.get(&None)) else {
             return;
         };
-        let part = self.server.part(priority.health.get(&check), main.owns(), Instant::now());
+        self.group().into_iter().for_each(AgentGroup::announce_reserves);
+        // While all API servers are down, a handover helps no client.
+        let may_leave = main.owns() && self.group().is_none_or(AgentGroup::reaches_api);
+        let part = self.server.part(priority.health.get(&check), may_leave, Instant::now());
         main.set_part(part);
         if std::mem::replace(&mut self.server_part, part) != part && part == Participation::Leaves {
             warn!(
@@ -408,6 +448,7 @@ impl Election for Candidates {
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             join_all(self.candidates.into_values().map(Candidate::stop)).await;
+            OptionFuture::from(self.group.map(GroupTasks::stop)).await;
         })
     }
 }

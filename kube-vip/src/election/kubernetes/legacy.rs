@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use kube_vip_base::CowMap;
 use kube_vip_kubernetes::lease::LeaseName;
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::RegistrySettings;
+use super::group::AgentGroup;
 use crate::config::Config;
 use crate::source::duplicates::{self, Incumbents, Segment};
 use crate::source::links::Links;
@@ -25,6 +27,7 @@ pub(super) struct LegacyOwners {
     settings: RegistrySettings,
     config: watch::Receiver<Config>,
     links: watch::Receiver<Links>,
+    group: Option<AgentGroup>,
     incumbents: Incumbents,
     /// The running probe for hosts that have returned.
     check: JoinSet<BTreeMap<IpAddr, Mac>>,
@@ -35,8 +38,16 @@ impl LegacyOwners {
         settings: RegistrySettings,
         config: watch::Receiver<Config>,
         links: watch::Receiver<Links>,
+        group: Option<AgentGroup>,
     ) -> Self {
-        Self { settings, config, links, incumbents: Incumbents::default(), check: JoinSet::new() }
+        Self {
+            settings,
+            config,
+            links,
+            group,
+            incumbents: Incumbents::default(),
+            check: JoinSet::new(),
+        }
     }
 
     /// False where the shared Lease may be in use for other Services indefinitely.
@@ -97,6 +108,10 @@ impl Legacy for LegacyOwners {
             }
         }
         leases
+    }
+
+    fn is_kept(&self, lease: &LeaseName, duration: Duration) -> bool {
+        self.group.as_ref().is_some_and(|group| group.is_kept_elsewhere(lease, duration))
     }
 
     async fn probe(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, String> {

@@ -3,6 +3,7 @@
 mod candidacy;
 mod candidate;
 mod candidates;
+pub(crate) mod group;
 mod groups;
 mod legacy;
 mod locality;

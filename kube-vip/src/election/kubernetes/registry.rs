@@ -7,13 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::lease::{self, LeaseName, Settings, Snapshot};
-use kube_vip_kubernetes::ownership::{Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared};
+use kube_vip_kubernetes::ownership::{
+    ANNOTATION, Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared,
+};
 use kube_vip_kubernetes::services::Services;
+use kube_vip_kubernetes::store::{Entries, Store};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
+use super::group::AgentGroup;
 use super::legacy::LegacyOwners;
 use crate::config::{Config, Owner, Vips};
 use crate::dataplane::{Fence, Term};
@@ -56,6 +60,9 @@ impl RegistrySettings {
     }
 }
 
+/// The registry as last seen, from which a successor inherits without the API server.
+type Recorded = watch::Receiver<Option<Option<Entries>>>;
+
 pub(super) struct Registry {
     pub(super) ownership: Shared<Fence>,
     node: Arc<str>,
@@ -63,6 +70,7 @@ pub(super) struct Registry {
     vips: Vips,
     config: watch::Sender<Config>,
     wake: Arc<Notify>,
+    recorded: Option<Recorded>,
     /// The current warning. The channel also signals changes of the grants.
     notice: watch::Receiver<Option<String>>,
     _task: JoinSet<()>,
@@ -75,13 +83,16 @@ impl Registry {
         config: &Config,
         fence: Fence,
         links: watch::Receiver<Links>,
+        group: Option<AgentGroup>,
     ) -> Self {
+        let store = Store::new(main.server.clone(), settings.name.clone());
+        let recorded = group.as_ref().map(|_| store.follow());
         let ownership = Shared::new(fence, main.timing);
         let api =
             RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
         let claimant = format!("{}/{}", main.name, config.instance);
         let config = watch::Sender::new(config.clone());
-        let legacy = LegacyOwners::new(settings, config.subscribe(), links);
+        let legacy = LegacyOwners::new(settings, config.subscribe(), links, group.clone());
         let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
         let (wake, (notices, notice)) = (Arc::new(Notify::new()), watch::channel(None));
         let mut task = JoinSet::new();
@@ -94,6 +105,7 @@ impl Registry {
             vips: Vips::default(),
             config,
             wake,
+            recorded,
             notice,
             _task: task,
         }
@@ -123,6 +135,7 @@ impl Registry {
             node: Arc::clone(&self.node),
             ownership: self.ownership.clone(),
             wake: Arc::clone(&self.wake),
+            recorded: self.recorded.clone(),
         }
     }
 
@@ -186,9 +199,22 @@ pub(super) struct LeaseHandle {
     node: Arc<str>,
     ownership: Shared<Fence>,
     wake: Arc<Notify>,
+    recorded: Option<Recorded>,
 }
 
 impl LeaseHandle {
+    pub(super) fn keep(&self, uid: &str, term: lease::Term) {
+        let recorded = self.recorded.as_ref().map(watch::Receiver::borrow);
+        let text = match recorded.as_deref() {
+            Some(Some(None)) => None,
+            Some(Some(Some(Entries(all)))) => Some(all.get(ANNOTATION).map_or("", String::as_str)),
+            Some(None) | None => Some(""),
+        };
+        if self.ownership.lock().keep(&self.lease, uid, term, text) {
+            self.wake.notify_one();
+        }
+    }
+
     pub(super) fn offer(&self, uid: &str, term: lease::Term) {
         if self.ownership.lock().offer(&self.lease, uid, term) {
             self.wake.notify_one();

@@ -1,7 +1,7 @@
 //! Forwards one Lease's ownership deadlines: to the fence for control-plane VIPs, and to the registry for Service
 //! VIPs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,6 +12,7 @@ use kube_vip_kubernetes::lease::{Observer, Snapshot, Term};
 use tokio::sync::watch;
 use tracing::error;
 
+use super::group::AgentGroup;
 use super::registry::{LeaseHandle, kernel_term};
 use super::verified::Verified;
 use crate::dataplane::Fence;
@@ -23,14 +24,19 @@ pub(super) struct Writer {
     /// After each acquisition, the VIPs stay disabled until no node with a different `svc_leases` is an owner.
     guarded: bool,
     verified: Option<Verified>,
+    /// Reads the agents that are listed on the main Lease.
+    group: Option<AgentGroup>,
     pub(super) tenure: watch::Sender<Tenure>,
 }
 
+#[derive(Default)]
 struct Held {
     vips: CowSet<IpAddr>,
     registry: Option<LeaseHandle>,
     /// The current ownership term, with the UID of its Lease object.
     term: Option<(Term, String)>,
+    /// The Lease's record does not back the term.
+    is_kept: bool,
     last_uid: String,
 }
 
@@ -49,11 +55,11 @@ impl Writer {
         guarded: bool,
         registry: Option<LeaseHandle>,
         verified: Option<Verified>,
+        group: Option<AgentGroup>,
     ) -> Self {
         let tenure = watch::Sender::new(Tenure { number: 0, begun: false, open: !guarded });
-        let held =
-            Mutex::new(Held { vips: CowSet::new(), registry, term: None, last_uid: String::new() });
-        Self { fence, held, guarded, verified, tenure }
+        let held = Mutex::new(Held { registry, ..Held::default() });
+        Self { fence, held, guarded, verified, group, tenure }
     }
 
     pub(super) fn vips(&self) -> CowSet<IpAddr> {
@@ -94,10 +100,32 @@ impl Writer {
     fn pass_on(&self, held: &Held) -> io::Result<()> {
         let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
         let result = all(held.vips.iter().map(|vip| self.fence.offer(vip, kernel_term(*term))));
-        if let Some(registry) = &held.registry {
-            registry.offer(uid, *term);
+        match &held.registry {
+            Some(registry) if held.is_kept => registry.keep(uid, *term),
+            Some(registry) => registry.offer(uid, *term),
+            None => {}
         }
         result
+    }
+
+    fn accept(&self, term: Term, is_kept: bool) -> io::Result<()> {
+        let mut held = self.lock();
+        let continues = held.term.as_ref().is_some_and(|(last, _)| last.until > now());
+        (held.term, held.is_kept) = (Some((term, held.last_uid.clone())), is_kept);
+        if self.guarded && !continues {
+            self.tenure.send_modify(|tenure| {
+                *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
+            });
+        }
+        if is_kept {
+            // The inspector needs the API server. The registry still gives each address to one Lease only.
+            self.tenure.send_if_modified(|tenure| !std::mem::replace(&mut tenure.open, true));
+        }
+        if let Some(verified) = self.verified.as_ref().filter(|_| held.last_uid.is_empty()) {
+            // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
+            verified.mark(|_| is_kept);
+        }
+        self.pass_on(&held)
     }
 
     fn lock(&self) -> MutexGuard<'_, Held> {
@@ -107,19 +135,15 @@ impl Writer {
 
 impl kube_vip_kubernetes::Fence for Writer {
     fn now(&self) -> Duration {
-        Duration::from_nanos(boot_time())
+        now()
     }
 
     fn offer(&self, term: Term) -> io::Result<()> {
-        let mut held = self.lock();
-        let continues = held.term.as_ref().is_some_and(|(last, _)| last.until > self.now());
-        held.term = Some((term, held.last_uid.clone()));
-        if self.guarded && !continues {
-            self.tenure.send_modify(|tenure| {
-                *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
-            });
-        }
-        self.pass_on(&held)
+        self.accept(term, false)
+    }
+
+    fn keep(&self, term: Term) -> io::Result<()> {
+        self.accept(term, true)
     }
 
     fn withdraw(&self) -> io::Result<()> {
@@ -145,9 +169,19 @@ impl Observer for Writer {
         }
     }
 
+    fn observe_annotations(&self, annotations: &BTreeMap<String, String>) {
+        if let Some(group) = &self.group {
+            group.observe(annotations);
+        }
+    }
+
     fn verified(&self) -> Option<BTreeSet<IpAddr>> {
         self.verified.as_ref()?.addresses()
     }
+}
+
+fn now() -> Duration {
+    Duration::from_nanos(boot_time())
 }
 
 /// Consumes all results and returns the first error.

@@ -141,6 +141,10 @@ metrics! {
     ApiRequests = Counter "kube_vip_api_requests_total" ["verb", "resource", "code"],
     /// Time since a watch failed; 0 while the agent's view is current.
     ApiWatchStale = Gauge "kube_vip_api_watch_stale_seconds" ["resource"],
+    /// Time for which the agent has run without the API server; 0 while it answers.
+    ApiOutage = Gauge "kube_vip_api_outage_seconds" [],
+    /// Leases under which this host answers without renewing them.
+    KeptLeases = Gauge "kube_vip_kept_leases" [],
     /// CPU time that the agent has used, in user space and in the kernel.
     CpuSeconds = Counter "process_cpu_seconds_total" [],
     /// Resident memory of the agent.
@@ -437,6 +441,11 @@ fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
         ([it.verb.clone(), it.resource.clone(), code], it.count as f64)
     });
     page.put(Metric::ApiRequests, series)?;
+    if let Some(outage) = status.kubernetes.as_ref().map(|it| &it.outage) {
+        let seconds = outage.seconds.unwrap_or(0) as f64;
+        page.put::<0, &str>(Metric::ApiOutage, [([], seconds)])?;
+        page.put::<0, &str>(Metric::KeptLeases, [([], outage.kept_leases as f64)])?;
+    }
     let watches = status.kubernetes.iter().flat_map(|it| &it.watches);
     page.put(
         Metric::ApiWatchStale,

@@ -85,10 +85,15 @@ fn head(out: &mut String, status: &Status, style: Style) {
         out,
         &ClientsStatus { reason: reason(&status.clients.reason), ..status.clients.clone() },
     );
-    if let Some(KubernetesStatus { server, lease, .. }) = &status.kubernetes {
+    if let Some(KubernetesStatus { server, lease, outage, .. }) = &status.kubernetes {
         let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
         let server = server.as_deref().unwrap_or("API server address unknown");
         let _ = writeln!(out, "Kubernetes: {server}{lease}");
+        let plan = || Some(format!("without the API server, {}", outage.effect()?));
+        if let Some(line) = outage.summary().or_else(plan) {
+            let reason = outage.reason.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+            let _ = writeln!(out, "{line}{reason}");
+        }
     }
     if let Some(agreed) = &status.quorum {
         out.push_str(&quorum(agreed, style));

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::neighbour::{
-    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
@@ -13,6 +13,18 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::table::{Neighbour, Route};
 use crate::host::netlink::{NetlinkError, Requests};
+
+/// An entry of the kernel's neighbour table.
+pub(crate) struct Entry {
+    pub(crate) interface: u32,
+    pub(crate) address: IpAddr,
+    pub(crate) is_resolved: bool,
+}
+
+/// Lists the hosts that the kernel knows on its links.
+pub(crate) async fn list() -> Result<Vec<Entry>, NetlinkError> {
+    Query::open()?.entries().await
+}
 
 pub(super) struct Query(Requests);
 
@@ -58,6 +70,23 @@ impl Query {
                 _ => Err(error),
             },
         }
+    }
+
+    /// Lists the unicast entries of the neighbour table.
+    async fn entries(&self) -> Result<Vec<Entry>, NetlinkError> {
+        let message = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+        let entries = self.0.dump("list neighbours", message).await?.into_iter().filter_map(|it| {
+            let RouteNetlinkMessage::NewNeighbour(entry) = it else { return None };
+            let address = entry.attributes.iter().find_map(|attribute| match attribute {
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(it)) => Some((*it).into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(it)) => Some((*it).into()),
+                _ => None,
+            })?;
+            let is_resolved = matches!(Neighbour::read(&entry), Neighbour::Known(_));
+            let is_unicast = entry.header.state != NeighbourState::Noarp;
+            is_unicast.then_some(Entry { interface: entry.header.ifindex, address, is_resolved })
+        });
+        Ok(entries.collect())
     }
 
     /// Starts resolution as an outgoing packet would, creating the entry if needed (`NTF_USE`, `neigh_add` in

@@ -17,6 +17,7 @@ mod verifier;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kube_vip_common::hash::HASH_VERSION;
@@ -31,9 +32,20 @@ use crate::view::{PathReport, Probes, Served, Target, Targets};
 
 /// Sends `Hello` and `Goodbye` notices to all peers.
 #[derive(Clone, Debug)]
-pub struct Notifier(mpsc::Sender<(Kind, oneshot::Sender<()>)>);
+pub struct Notifier {
+    notices: mpsc::Sender<(Kind, oneshot::Sender<()>)>,
+    others: Arc<OnceLock<mpsc::Sender<Vec<u8>>>>,
+}
 
 impl Notifier {
+    /// Subscribes to the other datagrams that arrive at the peer port. Only the first subscriber gets them.
+    pub(crate) fn other_datagrams(&self) -> mpsc::Receiver<Vec<u8>> {
+        const QUEUE_LEN: usize = 256;
+        let (sender, receiver) = mpsc::channel(QUEUE_LEN);
+        let _ = self.others.set(sender);
+        receiver
+    }
+
     /// Notifies peers that this host's data plane is up, so that they probe it immediately.
     pub async fn hello(&self) {
         self.notify(Kind::Hello).await;
@@ -46,7 +58,7 @@ impl Notifier {
 
     async fn notify(&self, kind: Kind) {
         let (done, said) = oneshot::channel();
-        if self.0.send((kind, done)).await.is_ok() {
+        if self.notices.send((kind, done)).await.is_ok() {
             let _ = said.await;
         }
     }
@@ -57,6 +69,7 @@ pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, No
     let (known, receiver) = watch::channel(Probes::new());
     let (notifier, notices) = mpsc::channel(1);
     let (peers, sockets) = (BTreeMap::new(), Sockets::default());
+    let notifier = Notifier { notices: notifier, others: Arc::clone(&sockets.others) };
     let prober = Prober {
         known,
         peers,
@@ -67,7 +80,7 @@ pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, No
         path_socket: PathSocket::default(),
     };
     tokio::spawn(prober.run(targets, notices));
-    (receiver, Notifier(notifier))
+    (receiver, notifier)
 }
 
 struct Prober {
@@ -95,29 +108,29 @@ impl Prober {
             // Without peers there are no timers, so any long sleep will do.
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(60));
             tokio::select! {
-                            // Apply target updates first, so that notices reach new peers.
-                            biased;
-                            () = self.known.closed() => return,
-                            Ok(()) = targets.changed() => {
-                                let targets = targets.borrow_and_update().clone();
-                                self.set_targets(&targets);
-                            }
-                            Some((kind, done)) = notices.recv() => {
-                                self.send_notice(kind).await;
-                                let _ = done.send(());
-                            }
-                            (from, message, served) = self.sockets.receive() => {
-            if self.is_path_answer(from, &message) {
-            // Results change only when the round is evaluated.
-            continue;
+                // Apply target updates first, so that notices reach new peers.
+                biased;
+                () = self.known.closed() => return,
+                Ok(()) = targets.changed() => {
+                    let targets = targets.borrow_and_update().clone();
+                    self.set_targets(&targets);
+                }
+                Some((kind, done)) = notices.recv() => {
+                    self.send_notice(kind).await;
+                    let _ = done.send(());
+                }
+                (from, message, served) = self.sockets.receive() => {
+                    if self.is_path_answer(from, &message) {
+                        // Results change only when the round is evaluated.
+                        continue;
+                    }
+                    self.handle_message(from, &message, served).await;
+                }
+                () = sleep_until(due) => {
+                    self.verify_paths();
+                    self.poll_probes().await;
+                }
             }
-             self.handle_message(from, &message, served).await;
-                            }
-                            () = sleep_until(due) => {
-            self.verify_paths();
-            self.poll_probes().await;
-            }
-                        }
             self.publish();
         }
     }

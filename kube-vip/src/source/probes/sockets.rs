@@ -1,20 +1,30 @@
 //! The UDP sockets for peer probes and notices: one per address family, bound to this host's address and peer port.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 
 use kube_vip_common::probe::{Kind, Message, WORDS};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
-use crate::view::served::{self, Served};
+use crate::view::Served;
 
 /// The size of a message in bytes.
 const LENGTH: usize = WORDS * 4;
 
+/// The longest datagram that is passed on.
+const MAX_DATAGRAM: usize = 1232;
+
 #[derive(Default)]
 pub(super) struct Sockets {
+    /// Receives the datagrams that are no probe messages.
+    pub(super) others: Arc<OnceLock<mpsc::Sender<Vec<u8>>>>,
     wanted: Vec<SocketAddr>,
     open: Vec<(SocketAddr, UdpSocket)>,
     /// Addresses that failed to bind, so that each failure is logged only once.
@@ -85,35 +95,39 @@ impl Sockets {
 
     /// Receives the next valid message, with its sender and any served VIPs.
     pub(super) async fn receive(&self) -> (IpAddr, Message, Option<Served>) {
+        let mut buffer = [0; MAX_DATAGRAM];
         loop {
-            let (first, second) = (self.open.first(), self.open.get(1));
-            let (from, message) = tokio::select! {
-                received = receive_on(first) => received,
-                received = receive_on(second) => received,
+            let Some((from, length)) = poll_fn(|context| self.poll(context, &mut buffer)).await
+            else {
+                continue;
             };
-            if let Some((message, served)) = message {
+            if let Some((message, served)) = read(&buffer[..length]) {
                 return (from, message, served);
             }
+            if let Some(others) = self.others.get() {
+                let _ = others.try_send(buffer[..length].to_vec());
+            }
         }
+    }
+
+    /// Receives one datagram from any socket; `None` after an error.
+    fn poll(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<Option<(IpAddr, usize)>> {
+        for (address, socket) in &self.open {
+            let mut buffer = ReadBuf::new(buffer);
+            if let Poll::Ready(result) = socket.poll_recv_from(context, &mut buffer) {
+                // An ICMP error shows up as an unanswered probe.
+                let result = result.inspect_err(|error| {
+                    debug!(%address, %error, "failed to receive on the peer probe socket");
+                });
+                return Poll::Ready(result.ok().map(|from| (from.ip(), buffer.filled().len())));
+            }
+        }
+        Poll::Pending
     }
 }
 
 /// A message and, for `Serves`, the sender's VIPs.
 type Received = (Message, Option<Served>);
-
-/// Receives one datagram. Never returns if `socket` is `None`.
-async fn receive_on(socket: Option<&(SocketAddr, UdpSocket)>) -> (IpAddr, Option<Received>) {
-    let Some((address, socket)) = socket else { return std::future::pending().await };
-    let mut bytes = [0; LENGTH + served::LENGTH];
-    match socket.recv_from(&mut bytes).await {
-        Ok((length, from)) => (from.ip(), read(&bytes[..length])),
-        // An ICMP error shows up as an unanswered probe.
-        Err(error) => {
-            debug!(%address, %error, "failed to receive on the peer probe socket");
-            (address.ip(), None)
-        }
-    }
-}
 
 fn read(bytes: &[u8]) -> Option<Received> {
     let (message, more) = bytes.split_first_chunk::<LENGTH>()?;

@@ -32,6 +32,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The network filters what {{ $labels.instance }} forwards to {{ $labels.host }}."
+      - alert: KubeVipWithoutApi
+        expr: kube_vip_api_outage_seconds > 60
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs without the API server, on the last known endpoints."
       - alert: KubeVipStaleWatch
         expr: kube_vip_api_watch_stale_seconds > 60
         labels: {severity: warning}

@@ -1,0 +1,77 @@
+//! Takes a dead node's backends out of the tables before the peer probes and the neighbour table notice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::config::Peer;
+use crate::source::neighbours::Hops;
+use crate::view::{Hop, Probe, Probes, View, VipRole};
+
+/// By then the slower sources agree, unless the host has merely begun to filter the probes.
+const MAX_AGE: Duration = Duration::from_secs(15);
+
+/// The addresses of the nodes whose kernel has stopped answering.
+#[derive(Default)]
+pub(super) struct DeadHosts(BTreeSet<IpAddr>);
+
+impl DeadHosts {
+    /// Whether clients on other hosts send to this one.
+    pub(super) fn is_entry(view: &View) -> bool {
+        view.config.routing.is_some()
+            || view.standings.values().any(|it| matches!(it, VipRole::Owner { .. }))
+    }
+
+    /// The nodes in this host's tables. With eBPF, a non-owner's tables must agree with the owner's.
+    pub(super) fn targets(view: &View) -> BTreeSet<IpAddr> {
+        let has_tables = view.forwards.is_none() || Self::is_entry(view);
+        let peers = view.config.remote_peers.iter().filter(|_| has_tables);
+        peers
+            .filter_map(|peer| peer.addresses.iter().min_by_key(|it| it.is_ipv6()))
+            .copied()
+            .collect()
+    }
+
+    /// Returns whether the set has changed.
+    pub(super) fn update(
+        &mut self,
+        peers: &[Peer],
+        down: &BTreeMap<IpAddr, Instant>,
+        probes: &Probes,
+        now: Instant,
+    ) -> bool {
+        let is_dead = |peer: &&Peer| {
+            let since = peer.addresses.iter().find_map(|address| down.get(address));
+            since.is_some_and(|since| {
+                let mut answers = peer.addresses.iter().filter_map(|address| probes.get(address));
+                now < *since + MAX_AGE
+                    && !answers.any(|probe| matches!(probe, Probe::Answered(it) if it.at > *since))
+            })
+        };
+        let mut dead = BTreeSet::new();
+        for peer in peers.iter().filter(is_dead) {
+            if peer.addresses.iter().all(|address| !self.0.contains(address)) {
+                warn!(node = %peer.id, "the node has stopped answering; its backends get no connections");
+            }
+            dead.extend(&peer.addresses);
+        }
+        std::mem::replace(&mut self.0, dead) != self.0
+    }
+
+    /// Changes the observations to what they will become.
+    pub(super) fn mark(&self, probes: &mut Probes, hops: &mut Hops) {
+        for address in &self.0 {
+            if let Some(probe @ Probe::Answered(_)) = probes.get_mut(address) {
+                *probe = Probe::Silent;
+            }
+            if let Some(hop) = hops.get_mut(address)
+                && let Hop::Neighbour { interface, .. } | Hop::Routed { interface, .. } = *hop
+            {
+                *hop = Hop::Unresolved { interface };
+            }
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Asks the link whether a node answers for a Lease's addresses, and whether this host receives at all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::{CheckRequest, LeaseId};
+use tracing::warn;
+
+use super::now;
+use crate::host::{AsyncPacketSocket, PacketSocket, frames};
+use crate::source::links::Links;
+use crate::source::neighbours;
+use crate::view::{Link, Mac};
+
+const ROUNDS: u32 = 3;
+const ROUND_TIME: Duration = Duration::from_millis(25);
+
+/// Neighbours that are asked per round, until any host is heard.
+const WITNESSES: usize = 3;
+
+/// The socket stays open this long after a check, so that a quiet link's first frame is noticed.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// The addresses that stand for a Lease, each with its interface's index.
+pub(super) type Samples = BTreeMap<IpAddr, u32>;
+
+/// A finished check.
+pub(super) struct Outcome {
+    pub(super) leases: Vec<LeaseId>,
+    pub(super) started: Duration,
+    /// Who has answered, for which address and on which interface.
+    pub(super) answers: BTreeSet<(Mac, IpAddr, u32)>,
+}
+
+struct Check {
+    outcome: Outcome,
+    holder: Option<String>,
+    samples: Samples,
+    /// The rounds sent so far. Periodic checks only listen after the first.
+    round: u32,
+    is_periodic: bool,
+    due: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct LinkChecker {
+    socket: Option<AsyncPacketSocket>,
+    checks: Vec<Check>,
+    closes: Duration,
+    heard: Duration,
+    /// The last neighbour that was heard, and when neighbours were last asked.
+    witness: Option<IpAddr>,
+    asked: Duration,
+}
+
+impl LinkChecker {
+    /// Starts a check, or adds the Lease to one that starts now for the same holder and interfaces.
+    pub(super) fn start(&mut self, now: Duration, request: CheckRequest, samples: Samples) {
+        let CheckRequest { lease, holder, is_periodic, .. } = request;
+        let interfaces = |samples: &Samples| samples.values().copied().collect::<BTreeSet<_>>();
+        let shared = self.checks.iter_mut().find(|check| {
+            check.outcome.started == now
+                && holder.is_some()
+                && check.holder == holder
+                && interfaces(&check.samples) == interfaces(&samples)
+        });
+        if let Some(check) = shared {
+            return check.outcome.leases.push(lease);
+        }
+        let outcome = Outcome { leases: vec![lease], started: now, answers: BTreeSet::new() };
+        self.checks.push(Check { outcome, holder, samples, round: 0, is_periodic, due: now });
+    }
+
+    pub(super) fn wake(&self) -> Duration {
+        let closes = self.socket.as_ref().map_or(Duration::MAX, |_| self.closes);
+        self.checks.iter().map(|check| check.due).fold(closes, Duration::min)
+    }
+
+    /// Sends the probes that are due on `links`, and returns the finished checks.
+    pub(super) async fn poll(
+        &mut self,
+        links: &[Link],
+        is_vip: impl Fn(&IpAddr) -> bool,
+    ) -> Vec<Outcome> {
+        let now = now();
+        if self.checks.is_empty() {
+            if let Some(socket) = self.socket.take_if(|_| self.closes <= now) {
+                // Closing a packet socket waits for an RCU grace period.
+                tokio::task::spawn_blocking(|| drop(socket));
+            }
+            return Vec::new();
+        }
+        self.closes = now + LINGER;
+        if self.socket.is_none() && !links.is_empty() {
+            let socket = PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new);
+            self.socket =
+                socket.inspect_err(|error| warn!(%error, "failed to listen on the link")).ok();
+        }
+        let is_done = |check: &mut Check| check.round == ROUNDS && check.due <= now;
+        let done = self.checks.extract_if(.., is_done).map(|check| check.outcome).collect();
+        let mut asks_witnesses = false;
+        for check in self.checks.iter_mut().filter(|check| check.due <= now) {
+            let is_silent =
+                check.outcome.answers.is_empty() && (check.round == 0 || !check.is_periodic);
+            for (address, index) in check.samples.iter().filter(|_| is_silent) {
+                let link = links.iter().find(|link| link.index == *index);
+                if let Some((socket, link)) = self.socket.as_ref().zip(link) {
+                    let _ = socket.send(link.index, &frames::probe(link.mac, *address));
+                }
+            }
+            asks_witnesses |= check.round < 2 && self.heard < check.outcome.started;
+            (check.round, check.due) = (check.round + 1, now + ROUND_TIME);
+        }
+        if asks_witnesses && self.asked + ROUND_TIME <= now {
+            self.asked = now;
+            self.ask_witnesses(links, is_vip).await;
+        }
+        done
+    }
+
+    /// Asks for some hosts of the neighbour table: the last one heard, then resolved ones at random.
+    async fn ask_witnesses(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) {
+        let Some(socket) = &self.socket else { return };
+        let link = |index| links.iter().find(|link| link.index == index);
+        let mut known = neighbours::list().await.unwrap_or_default();
+        known.retain(|it| link(it.interface).is_some() && !is_vip(&it.address));
+        let (random, last) = (RandomState::new(), self.witness.take());
+        known.sort_by_key(|it| {
+            (Some(it.address) != last, !it.is_resolved, random.hash_one(it.address))
+        });
+        for neighbour in known.iter().take(WITNESSES) {
+            let Some(link) = link(neighbour.interface) else { continue };
+            let own = link.addresses.iter().filter(|it| it.contains(&neighbour.address));
+            let frame =
+                match (own.map(ipnet::IpNet::addr).find(|it| !is_vip(it)), neighbour.address) {
+                    (Some(IpAddr::V4(own)), IpAddr::V4(address)) => {
+                        frames::who_has(link.mac, own, address).to_vec()
+                    }
+                    (_, address) => frames::probe(link.mac, address),
+                };
+            let _ = socket.send(link.index, &frame);
+        }
+    }
+
+    /// Waits for an ARP or neighbour discovery frame, and returns its interface and length. Cancel safe.
+    pub(super) async fn receive(&self, buffer: &mut [u8]) -> Option<(u32, usize)> {
+        self.socket.as_ref()?.receive(buffer).await.ok()
+    }
+
+    /// Notes a frame. Returns whether it came from another host.
+    pub(super) fn hear(&mut self, interface: u32, frame: &[u8], all: &Links) -> bool {
+        // A switch port in hairpin mode returns this host's own frames.
+        if frames::split(frame).is_none_or(|(source, _)| is_own(all, source)) {
+            return false;
+        }
+        self.heard = now();
+        if let Some((address, mac)) = frames::claim(frame) {
+            self.witness = Some(address).filter(|it| !it.is_unspecified()).or(self.witness);
+            self.answered(address, mac, Some(interface));
+        }
+        true
+    }
+
+    /// Notes a host's claim to an address.
+    pub(super) fn answered(&mut self, address: IpAddr, mac: Mac, interface: Option<u32>) {
+        const MAX_ANSWERS: usize = 64;
+        for Check { outcome, samples, .. } in &mut self.checks {
+            let sample =
+                samples.get(&address).filter(|it| interface.is_none_or(|index| index == **it));
+            if let Some(index) = sample.filter(|_| outcome.answers.len() < MAX_ANSWERS) {
+                outcome.answers.insert((mac, address, *index));
+            }
+        }
+    }
+}
+
+/// The macvlan of a leased address does not count, because another owner would have the same MAC address.
+fn is_own(links: &Links, mac: Mac) -> bool {
+    links.values().any(|link| link.mac == mac && link.kind != "macvlan")
+}

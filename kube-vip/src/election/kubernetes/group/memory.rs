@@ -1,0 +1,93 @@
+//! What an agent needs to rejoin its group when it restarts during an API outage.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::{Group, LeaseId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::directory::{Card, Directory};
+use super::{Shared, now};
+use crate::host::StateFile;
+
+const SAVE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The content of `INSTANCE.election.state`, format 1.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Memory {
+    /// The private key. A new one could not be published without the API server.
+    pub(super) seed: String,
+    is_published: bool,
+    agents: BTreeMap<String, Agent>,
+    /// Each Lease's newest epoch, and whether this host owns it.
+    leases: BTreeMap<u64, (u32, bool)>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Agent {
+    card: Card,
+    is_expected: bool,
+    /// The interfaces on which it was heard.
+    links: Vec<u32>,
+}
+
+impl Memory {
+    pub(super) fn restore(self, directory: &mut Directory, group: &mut Group) {
+        directory.is_published = self.is_published;
+        for (node, agent) in &self.agents {
+            directory.insert(node, agent.card.clone(), agent.is_expected);
+        }
+        directory.update(group);
+        self.agents.into_iter().for_each(|(node, agent)| group.restore_links(&node, agent.links));
+        for (lease, (epoch, was_owner)) in self.leases {
+            group.restore(now(), LeaseId(lease), epoch, was_owner);
+        }
+    }
+
+    fn of(seed: &str, directory: &Directory, group: &Group) -> Self {
+        let agents = directory.agents.iter().map(|(node, it)| {
+            let (card, links) = (it.card.clone(), group.links_of(node));
+            (node.clone(), Agent { card, is_expected: it.is_expected, links })
+        });
+        Self {
+            seed: seed.to_owned(),
+            is_published: directory.is_published,
+            agents: agents.collect(),
+            leases: group.epochs().map(|(lease, epoch, owns)| (lease.0, (epoch, owns))).collect(),
+        }
+    }
+}
+
+/// Saves changes until `end`, and once more then.
+pub(super) async fn save(
+    shared: Arc<Shared>,
+    file: StateFile,
+    seed: String,
+    mut end: oneshot::Receiver<()>,
+) {
+    let (mut saved, mut has_failed) = (Memory::default(), false);
+    loop {
+        let is_last = timeout(SAVE_INTERVAL, &mut end).await.is_ok();
+        let memory = {
+            let directory = shared.directory();
+            shared.group.with(|group| Memory::of(&seed, &directory, group))
+        };
+        if memory != saved {
+            saved = memory.clone();
+            let writer = file.clone();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || writer.write(&memory)).await
+                && !std::mem::replace(&mut has_failed, true)
+            {
+                let path = file.path().display();
+                warn!(%error, "failed to write {path}; a restart during an API outage will own nothing");
+            }
+        }
+        if is_last {
+            return;
+        }
+    }
+}

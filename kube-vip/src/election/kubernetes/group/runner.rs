@@ -1,0 +1,263 @@
+//! The task that does a group's I/O: messages, link checks and liveness.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use kube_vip_kubernetes::lease::{CheckRequest, Group, LeaseId, LeaseName, Message, Responder};
+use kube_vip_kubernetes::nodes::Nodes;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+
+use super::directory::{Card, Rejection};
+use super::link_check::{LinkChecker, Outcome, Samples};
+use super::wire::{ETHERTYPE, Signer};
+use super::{Connections, Shared, now};
+use crate::config::{Config, Owner, Vip};
+use crate::host::{AsyncPacketSocket, frames};
+use crate::view::{Hop, Link, Mac};
+
+/// The pause after a forged signature, which bounds the time that a flood can take.
+const FORGERY_PAUSE: Duration = Duration::from_millis(1);
+
+/// Changes of the monitored nodes are applied at most this often.
+const MONITOR_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) struct Runner {
+    pub(super) shared: Arc<Shared>,
+    pub(super) connections: Connections,
+    pub(super) nodes: Option<watch::Receiver<Option<Nodes>>>,
+    pub(super) signer: Signer,
+    pub(super) frames: AsyncPacketSocket,
+    /// Claims that the eBPF programs have dropped before a packet socket could see them.
+    pub(super) dropped_claims: mpsc::Receiver<(IpAddr, Mac)>,
+}
+
+impl Runner {
+    pub(super) async fn run(mut self) {
+        let senders =
+            [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()].map(|any| {
+                UdpSocket::bind((any, 0)).ok().filter(|socket| socket.set_nonblocking(true).is_ok())
+            });
+        let (mut checker, mut frame, mut claim) = (LinkChecker::default(), [0; 1280], [0; 128]);
+        let mut monitor_due = Some(Duration::ZERO);
+        loop {
+            let wake = self.shared.group.with(|group| group.wake()).min(checker.wake());
+            let wake = wake.min(monitor_due.unwrap_or(Duration::MAX));
+            let nodes = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
+            tokio::select! {
+                Ok((interface, length)) = self.frames.receive(&mut frame) => {
+                    if let Some((source, payload)) = frames::split(&frame[..length]) {
+                        self.receive(payload, Some((interface, source))).await;
+                    }
+                }
+                Some(datagram) = self.connections.datagrams.recv() => {
+                    self.receive(&datagram, None).await;
+                }
+                Some((interface, length)) = checker.receive(&mut claim) => {
+                    let is_relevant = self.shared.interfaces.borrow().contains(&interface);
+                    if is_relevant
+                        && checker.hear(interface, &claim[..length], &self.connections.links.borrow())
+                    {
+                        self.shared.group.with(|group| group.hear_link(now()));
+                    }
+                }
+                Some((address, mac)) = self.dropped_claims.recv() => {
+                    checker.answered(address, mac, None);
+                }
+                Ok(()) = self.connections.liveness.changed() => self.read_liveness(),
+                Some(Ok(())) = nodes => self.shared.read_nodes(self.nodes.as_ref()),
+                () = self.shared.group.rescheduled() => {}
+                () = sleep(wake.saturating_sub(now())) => {}
+            }
+            let now = now();
+            let (message, requests) =
+                self.shared.group.with(|it| (it.poll(now), it.take_checks(now)));
+            if let Some(message) = &message {
+                self.send(message, &senders);
+            }
+            self.check(&mut checker, now, requests).await;
+            if monitor_due.take_if(|due| *due <= now).is_some() {
+                self.monitor();
+                self.report_conflicts();
+            } else {
+                monitor_due.get_or_insert(now + MONITOR_INTERVAL);
+            }
+        }
+    }
+
+    async fn receive(&self, bytes: &[u8], link: Option<(u32, Mac)>) {
+        let (now, (interface, source)) = (now(), link.unzip());
+        let result =
+            self.shared.directory().authenticate(now, bytes, source).map(|(node, message)| {
+                self.shared.group.with(|group| group.receive(now, node, interface, &message));
+            });
+        if result == Err(Rejection::Forged) {
+            sleep(FORGERY_PAUSE).await;
+        }
+    }
+
+    /// Broadcasts on the addresses' links, where no host firewall applies, and sends UDP to each agent.
+    fn send(&mut self, message: &Message, senders: &[Option<UdpSocket>; 2]) {
+        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+        if directory.agents.is_empty() {
+            return;
+        }
+        let to = directory.agents.values().filter_map(|agent| {
+            Some(SocketAddr::new(address(&agent.card, &config)?, agent.card.port))
+        });
+        let (to, links): (Vec<_>, _) = (to.collect(), self.links());
+        drop((directory, config));
+        // Errors show up as silence.
+        for datagram in self.signer.encode(message) {
+            for link in &links {
+                let _ = self
+                    .frames
+                    .send(link.index, &frames::broadcast(link.mac, ETHERTYPE, &datagram));
+            }
+            for address in &to {
+                if let Some(socket) = &senders[usize::from(address.is_ipv4())] {
+                    let _ = socket.send_to(&datagram, address);
+                }
+            }
+        }
+    }
+
+    fn links(&self) -> Vec<Link> {
+        let (all, used) = (self.connections.links.borrow(), self.shared.interfaces.borrow());
+        all.values().filter(|link| used.contains(&link.index)).cloned().collect()
+    }
+
+    async fn check(
+        &mut self,
+        checker: &mut LinkChecker,
+        now: Duration,
+        requests: Vec<CheckRequest>,
+    ) {
+        if requests.is_empty() && now < checker.wake() {
+            return;
+        }
+        let config = self.shared.config.borrow().clone();
+        let mut samples = self.samples(&config, requests.iter().map(|it| it.lease).collect());
+        for request in requests {
+            let samples = samples.remove(&request.lease).unwrap_or_default();
+            checker.start(now, request, samples);
+        }
+        for outcome in checker.poll(&self.links(), |it| config.vips.contains(it)).await {
+            let (directory, Outcome { leases, started, answers }) =
+                (self.shared.directory(), outcome);
+            self.shared.group.with(|group| {
+                let is_agent = |mac| {
+                    let mut agents =
+                        directory.agents.iter().filter(|(_, it)| it.macs.contains(mac));
+                    agents.next().map(|(node, _)| group.hears(now, node))
+                };
+                let responder =
+                    answers.iter().filter_map(|(mac, address, link)| match is_agent(mac) {
+                        Some(true) => Some(Responder::Agent),
+                        Some(false) => Some(Responder::Node),
+                        None => self
+                            .may_be_node(&config, *mac, address, *link)
+                            .then_some(Responder::Node),
+                    });
+                let responder = responder.max();
+                leases.into_iter().for_each(|lease| group.checked(lease, started, responder));
+            });
+        }
+    }
+
+    /// The addresses that are answered on a link, each with its Lease and record.
+    fn on_link<'a>(
+        &self,
+        config: &'a Config,
+    ) -> impl Iterator<Item = (LeaseId, &'a IpAddr, &'a Vip)> {
+        let main = LeaseId::of(&self.shared.main_lease);
+        let mut ids = BTreeMap::<&LeaseName, LeaseId>::new();
+        let vips =
+            config.vips.iter().filter(|(_, it)| !it.is_routed() && it.owner != Owner::Everyone);
+        vips.map(move |(address, vip)| {
+            let id = vip.lease().map(|name| *ids.entry(name).or_insert_with(|| LeaseId::of(name)));
+            (id.unwrap_or(main), address, vip)
+        })
+    }
+
+    /// For each of these Leases, the lowest address on each interface.
+    fn samples(&self, config: &Config, leases: BTreeSet<LeaseId>) -> BTreeMap<LeaseId, Samples> {
+        let mut samples: BTreeMap<_, _> =
+            leases.into_iter().map(|it| (it, Samples::new())).collect();
+        if samples.is_empty() {
+            return samples;
+        }
+        let links = self.connections.links.borrow();
+        for (lease, address, vip) in self.on_link(config) {
+            if let Some(samples) = samples.get_mut(&lease)
+                && let Some(link) = config.interface_for(vip).and_then(|name| links.get(name))
+                && samples.values().all(|index| *index != link.index)
+            {
+                samples.insert(*address, link.index);
+            }
+        }
+        samples
+    }
+
+    /// False only where the MAC addresses of all nodes are known.
+    fn may_be_node(&self, config: &Config, mac: Mac, address: &IpAddr, link: u32) -> bool {
+        let hops = self.connections.hops.borrow();
+        let nodes = config.remote_peers.iter().flat_map(|peer| &peer.addresses);
+        let here = nodes.filter_map(|address| match hops.get(address)? {
+            Hop::Neighbour { mac, interface } => (*interface == link).then_some(Some(*mac)),
+            Hop::Unresolved { interface } => (*interface == link).then_some(None),
+            _ => None,
+        });
+        let here: Vec<Option<Mac>> = here.collect();
+        let is_alone = self.nodes.is_some() && config.remote_peers.is_empty();
+        here.is_empty() && !is_alone
+            || here.contains(&Some(mac))
+            || config.vips.macvlan(address).is_some_and(|it| it.mac == mac.0)
+    }
+
+    fn monitor(&self) {
+        let hosts: BTreeSet<IpAddr> = {
+            let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+            let nodes = self.shared.group.with(|group| group.monitored());
+            nodes
+                .iter()
+                .filter_map(|node| address(&directory.agents.get(node)?.card, &config))
+                .collect()
+        };
+        if *self.connections.monitored.borrow() != hosts {
+            self.connections.monitored.send_replace(hosts);
+            self.read_liveness();
+        }
+    }
+
+    fn read_liveness(&self) {
+        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+        let results = self.connections.liveness.borrow();
+        self.shared.group.with(|group| {
+            for (node, agent) in &directory.agents {
+                let liveness = address(&agent.card, &config).and_then(|it| results.get(&it));
+                group.set_liveness(node, liveness.copied().unwrap_or_default());
+            }
+        });
+    }
+
+    fn report_conflicts(&self) {
+        let leases = self.shared.group.with(Group::take_contested);
+        if !leases.is_empty() {
+            let config = self.shared.config.borrow().clone();
+            let contested = self.on_link(&config).filter(|(lease, ..)| leases.contains(lease));
+            let _ = self.connections.contested.try_send(contested.map(|it| *it.1).collect());
+        }
+    }
+}
+
+/// An agent's address in a family that this host has, preferring IPv4 as the peer probes do.
+fn address(card: &Card, config: &Config) -> Option<IpAddr> {
+    let has_family = |v4| config.local_peer.addresses.iter().any(|own| own.is_ipv4() == v4);
+    let usable =
+        card.addresses.iter().filter(|it| has_family(it.is_ipv4()) && !config.vips.contains(it));
+    usable.min_by_key(|it| it.is_ipv6()).copied()
+}

@@ -1,0 +1,156 @@
+//! The signed wire format of claims. No I/O.
+//!
+//! ```text
+//! message  "kvlc" | version (1) | flags (1) | number of claims (2) | public key (32) | sequence number (8)
+//!          | claims | Ed25519 signature of all that (64)
+//! claim    Lease (8) | epoch (4) | kind (1)
+//! ```
+//!
+//! Integers are in network byte order. One signature serves all receivers, so a message can be broadcast.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Buf as _, BufMut as _};
+use kube_vip_kubernetes::lease::{Claim, ClaimKind, LeaseId, Message};
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+
+use crate::host::boot_time;
+
+/// Local Experimental EtherType 1 (RFC 9542 §3).
+pub(super) const ETHERTYPE: u16 = 0x88b5;
+
+const PREFIX: [u8; 5] = *b"kvlc\x01";
+const HAS_API: u8 = 1;
+const HEADER: usize = 48;
+const CLAIM: usize = 13;
+const SIGNATURE: usize = 64;
+
+/// Keeps a datagram within IPv6's minimum MTU.
+const MAX_CLAIMS: usize = 80;
+
+/// A public key or a private key's seed.
+pub(super) type Key = [u8; 32];
+
+pub(super) fn format_key(key: &Key) -> String {
+    STANDARD.encode(key)
+}
+
+pub(super) fn parse_key(text: &str) -> Option<Key> {
+    STANDARD.decode(text).ok()?.try_into().ok()
+}
+
+pub(super) struct Signer {
+    pair: Ed25519KeyPair,
+    sequence: u64,
+}
+
+impl Signer {
+    pub(super) fn new(seed: &Key) -> Option<Self> {
+        Some(Self { pair: Ed25519KeyPair::from_seed_unchecked(seed).ok()?, sequence: 0 })
+    }
+
+    pub(super) fn public_key(&self) -> String {
+        STANDARD.encode(self.pair.public_key())
+    }
+
+    /// Splits a message into datagrams.
+    pub(super) fn encode(&mut self, message: &Message) -> Vec<Vec<u8>> {
+        let empty = message.claims.is_empty().then_some(&[][..]);
+        let parts = message.claims.chunks(MAX_CLAIMS).chain(empty);
+        parts.map(|claims| self.sign(message.has_api, claims)).collect()
+    }
+
+    fn sign(&mut self, has_api: bool, claims: &[(LeaseId, Claim)]) -> Vec<u8> {
+        // A key outlives its process, but not a reboot.
+        self.sequence = boot_time().max(self.sequence + 1);
+        let mut bytes = PREFIX.to_vec();
+        bytes.put_u8(if has_api { HAS_API } else { 0 });
+        bytes.put_u16(claims.len() as u16);
+        bytes.put_slice(self.pair.public_key().as_ref());
+        bytes.put_u64(self.sequence);
+        for (LeaseId(lease), Claim { kind, epoch }) in claims {
+            bytes.put_u64(*lease);
+            bytes.put_u32(*epoch);
+            bytes.put_u8(*kind as u8);
+        }
+        let signature = self.pair.sign(&bytes);
+        bytes.put_slice(signature.as_ref());
+        bytes
+    }
+}
+
+/// A message whose signature has not been checked.
+pub(super) struct Envelope<'a> {
+    pub(super) key: &'a Key,
+    pub(super) sequence: u64,
+    pub(super) signature: &'a [u8; SIGNATURE],
+    signed: &'a [u8],
+}
+
+impl<'a> Envelope<'a> {
+    pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (&[_, high, low], rest) = bytes.strip_prefix(&PREFIX)?.split_first_chunk()?;
+        let (key, rest) = rest.split_first_chunk()?;
+        let sequence = u64::from_be_bytes(*rest.first_chunk()?);
+        let length = HEADER + CLAIM * usize::from(u16::from_be_bytes([high, low]));
+        let (signed, rest) = bytes.split_at_checked(length)?;
+        Some(Self { key, sequence, signature: rest.first_chunk()?, signed })
+    }
+
+    /// The message, if its key has signed it. Claims of unknown kinds are skipped.
+    pub(super) fn open(&self) -> Option<Message> {
+        UnparsedPublicKey::new(&ED25519, self.key).verify(self.signed, self.signature).ok()?;
+        let claims = self.signed[HEADER..].chunks_exact(CLAIM).filter_map(|mut claim| {
+            let (lease, epoch) = (LeaseId(claim.get_u64()), claim.get_u32());
+            Some((lease, Claim { kind: ClaimKind::of(claim.get_u8())?, epoch }))
+        });
+        Some(Message::new(self.signed[PREFIX.len()] & HAS_API != 0, claims.collect()))
+    }
+}
+
+/// Fuzzing entry: a claim from the network.
+#[cfg(feature = "testing")]
+pub fn claim(bytes: &[u8]) {
+    if let Some(envelope) = Envelope::parse(bytes) {
+        assert!(envelope.open().is_none_or(|it| it.claims.len() * CLAIM < bytes.len()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(claims: u32) -> Message {
+        let claim =
+            |epoch| (LeaseId(u64::from(epoch) << 32), Claim { kind: ClaimKind::Kept, epoch });
+        Message::new(true, (0..claims).map(claim).collect())
+    }
+
+    #[test]
+    fn long_messages_are_split_and_numbered() {
+        let mut signer = Signer::new(&[7; 32]).unwrap();
+        for (claims, parts) in [(0, 1), (80, 1), (300, 4)] {
+            let datagrams = signer.encode(&message(claims));
+            assert_eq!(datagrams.len(), parts);
+            assert!(datagrams.iter().all(|it| it.len() <= 1280 - 48));
+            let envelopes: Vec<_> =
+                datagrams.iter().map(|it| Envelope::parse(it).unwrap()).collect();
+            assert!(envelopes.is_sorted_by(|one, next| one.sequence < next.sequence));
+            assert_eq!(format_key(envelopes[0].key), signer.public_key());
+            let read = envelopes.iter().flat_map(|it| it.open().unwrap().claims).collect();
+            assert_eq!(Message::new(true, read), message(claims));
+        }
+    }
+
+    #[test]
+    fn any_changed_or_missing_byte_is_rejected() {
+        let bytes = Signer::new(&[7; 32]).unwrap().encode(&message(2)).remove(0);
+        let open = |bytes: &[u8]| Envelope::parse(bytes)?.open();
+        assert_eq!(open(&bytes), Some(message(2)));
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert_eq!((open(&changed), open(&bytes[..at])), (None, None), "byte {at}");
+        }
+    }
+}
