@@ -20,8 +20,8 @@ const SERVER: &str = "n4";
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Targets in milliseconds. `LOSS` is added to the lease duration and retry period.
-const LOSS: f64 = 100.0;
+/// Targets in milliseconds.
+const LOSS: f64 = 1000.0;
 const HANDOVER: f64 = 150.0;
 const START: f64 = 500.0;
 /// Size targets: `RESIDENT` in MiB, `BINARY` in MB.
@@ -99,12 +99,11 @@ fn changes(round: &Round) -> Result<Vec<Row>> {
     for _ in 0..round.handovers {
         started.add(cluster.start_alone()?);
     }
-    let most = milliseconds(round.timing.lease + round.timing.retry) + LOSS;
     let row =
         |what: &str, samples: &Samples| Row::of(format!("{named}: {what}, median"), "ms", samples);
     Ok(vec![
         row("owner's host lost", &lost),
-        quantile(&format!("{named}: owner's host lost"), &lost, 0.99, Some(most)),
+        quantile(&format!("{named}: owner's host lost"), &lost, 0.99, Some(LOSS)),
         row("owner ended (SIGTERM)", &ended),
         quantile(&format!("{named}: owner ended (SIGTERM)"), &ended, 0.99, Some(HANDOVER)),
         row("start to first answer, Lease free", &started).at_most(START),

@@ -16,6 +16,7 @@ mod lease;
 mod live;
 mod measure;
 mod memory;
+mod outage;
 mod overflow;
 mod plan;
 mod profile;
@@ -57,7 +58,7 @@ struct Arguments {
     /// Fewer and shorter samples
     #[arg(long)]
     quick: bool,
-    /// Run only this section; slow ones, such as failover (15 minutes), run only when named
+    /// Run only this section; slow ones, such as failover (25 minutes), run only when named
     #[arg(value_name = "SECTION", value_parser = SECTIONS)]
     section: Option<String>,
     /// Run only the cases whose name contains this text
@@ -324,6 +325,14 @@ fn failover(arguments: &Arguments) -> Section {
         let title = format!("VIP downtime, beside {}: {} losses each", peer.display(), plan.losses);
         return Section { key: "failover", title, rows: reason(failover::compare(&plan, peer)) };
     }
+    if arguments.only.as_deref() == Some("Service") {
+        let title = "Service downtime, probed every 10 ms".to_owned();
+        return Section { key: "failover", title, rows: reason(outage::measure(arguments.quick)) };
+    }
+    let rows = failover::measure(&plan).and_then(|mut rows| {
+        rows.extend(outage::measure(arguments.quick)?);
+        Ok(rows)
+    });
     Section {
         key: "failover",
         title: format!(
@@ -331,7 +340,7 @@ fn failover(arguments: &Arguments) -> Section {
             plan.losses,
             2 * plan.handovers
         ),
-        rows: reason(failover::measure(&plan)),
+        rows: reason(rows),
     }
 }
 

@@ -1,4 +1,5 @@
-//! The Kubernetes demo: a three-Pod Service survives a Pod replacement and the loss of its VIP's owner.
+//! The Kubernetes demo: a three-Pod Service survives a Pod replacement, and the loss of the API server and then of
+//! its VIP's owner.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use crate::story::watch;
 const SERVICE: &str = "web";
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// Short Lease timings keep the demo brief: failover takes one lease duration, normally 15 seconds.
+/// Short Lease timings let the Lease expire within the demo. They do not affect the failover.
 const SETTINGS: [(&str, &str); 4] = [
     ("vip_leaseduration", "3"),
     ("vip_renewdeadline", "2"),
@@ -27,7 +28,10 @@ const SETTINGS: [(&str, &str); 4] = [
 const POOL: &str = "10.77.0.110-10.77.0.119";
 
 /// Length of the timeline after the failure.
-const AFTER: Duration = Duration::from_secs(5);
+const AFTER: Duration = Duration::from_millis(1300);
+
+/// How long the API server is stopped before the owner fails: twice the Lease's duration.
+const OUTAGE: Duration = Duration::from_secs(6);
 
 /// Termination grace period of a Pod.
 const GRACE: Duration = Duration::from_secs(1);
@@ -43,6 +47,7 @@ pub(crate) fn run(connections: usize) -> Result<()> {
         let address = serve(&paint, cluster)?;
         spread(&paint, cluster, address, connections)?;
         replace(&paint, cluster, address)?;
+        stop_api_server(&paint, cluster, address)?;
         lose_owner(&paint, cluster, address)?;
         let owner = cluster.lab.owner_of(address)?;
         paint.title(&format!("kube-vip status on {owner}"));
@@ -164,8 +169,30 @@ fn replace(paint: &Paint, cluster: &mut Services, address: IpAddr) -> Result<()>
     Ok(())
 }
 
+/// New clients are served although the Lease expires.
+fn stop_api_server(paint: &Paint, cluster: &mut Services, address: IpAddr) -> Result<()> {
+    cluster.expect_rule(&NODES, "link")?;
+    paint.title("Stopping the API server");
+    cluster.server.process().kill()?;
+    let (stopped, mut clients) = (Instant::now(), 0);
+    while stopped.elapsed() < OUTAGE {
+        cluster.expect_new_client(address, TIMEOUT)?;
+        clients += 1;
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    paint.line(&format!(
+        "the Lease has expired; {} of {clients} clients with an empty ARP cache failed",
+        paint.good("0")
+    ));
+    let owner = cluster.lab.owner_of(address)?;
+    let status = cluster.agent(&owner).cli(&["status"])?;
+    let line = status.lines().find(|line| line.starts_with("running without"));
+    paint.line(&paint.dim(&format!("{owner}: {}", line.context("the status shows no outage")?)));
+    Ok(())
+}
+
 /// The owner's cable is pulled, while a transfer from a Pod on another node goes on.
-fn lose_owner(paint: &Paint, cluster: &Services, address: IpAddr) -> Result<()> {
+fn lose_owner(paint: &Paint, cluster: &mut Services, address: IpAddr) -> Result<()> {
     let lab = &cluster.lab;
     let owner = lab.owner_of(address)?;
     paint.title(&format!("Unplugging {owner}, the owner of {address}"));
@@ -179,12 +206,13 @@ fn lose_owner(paint: &Paint, cluster: &Services, address: IpAddr) -> Result<()> 
         pause.as_secs_f64(),
     ));
     lab.plug_in(&owner)?;
+    cluster.server.restart()?;
     eventually(TIMEOUT, "the Service's status", || {
         let service = cluster.service(SERVICE)?;
         let host: &Value = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
         ensure!(*host == *next, "{host} instead of {next}");
         Ok(())
     })?;
-    paint.line(&format!("{owner} is plugged in again; {next} keeps the address"));
+    paint.line(&format!("{owner} and the API server are back; {next} keeps the address"));
     Ok(())
 }

@@ -6,6 +6,7 @@
 mod clients;
 mod faults;
 mod report;
+mod services;
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -96,7 +96,10 @@ impl ControlPlane {
             &User::Token(plane.token_file()),
         )?;
         for node in plane.lab.nodes() {
-            let launch = managing(node, &kubeconfig, more);
+            let mut launch = managing(node, &kubeconfig, more);
+            if more.contains(&("svc_enable", "false")) {
+                launch = launch.instance("control-plane");
+            }
             plane.agents.push(Agent::start_as(node, "", &launch)?);
         }
         plane.owner()?;

@@ -59,6 +59,7 @@ pub mod machine;
 mod names;
 mod net;
 mod observer;
+mod outage;
 mod overlap;
 mod owner_poll;
 mod page;

@@ -148,6 +148,11 @@ impl Services {
         Ok(())
     }
 
+    /// Stops the kube-proxies that a cluster without BPF has. To be called before any Service is created.
+    pub fn stop_kube_proxy(&mut self) {
+        self._proxies.clear();
+    }
+
     /// Runs a test, attaching the agents' logs and status to any error.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| self.explanation(&error))

@@ -16,6 +16,7 @@ mod lifecycle;
 mod migration;
 mod mirror;
 mod observability;
+mod outage;
 mod routing_table;
 mod services;
 mod upnp;

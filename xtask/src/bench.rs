@@ -25,6 +25,7 @@ use crate::{kernels, kubernetes, launch};
   cargo xtask bench alternatives --kernel 6.12    beside IPVS and HAProxy
   cargo xtask bench memory --peer PROGRAM    container memory, beside Go kube-vip
   cargo xtask bench failover                 failover and handover, compared with keepalived
+  cargo xtask bench failover --only Service  only Services, with and without the API server
   cargo xtask bench failover --kubernetes    the same for a control plane, with a real API server
   cargo xtask bench services                 scaling to 1,000 Services and beyond")]
 pub(crate) struct Args {
@@ -48,6 +49,10 @@ pub(crate) fn run(args: Args) -> Result<()> {
     if arguments.iter().any(|argument| WITH_KUBERNETES.contains(&argument.as_str())) {
         setup::ensure(&[Need::Go], args.toolchain)?;
         kubernetes::Programs::ensure(kubernetes::Release::Newest)?;
+    } else if arguments.iter().any(|argument| argument == "failover") {
+        // These times do not depend on the API server's release.
+        setup::ensure(&[Need::Go], args.toolchain)?;
+        kubernetes::Programs::ensure(kubernetes::Release::Quickest)?;
     }
     let mut variables = Vec::new();
     if arguments.iter().any(|argument| argument == "routers") {

@@ -6,16 +6,18 @@ use crate::build::{self, Profile};
 use crate::progress::Step;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
-use crate::{build_ebpf, mutation, privilege};
+use crate::{build_ebpf, kubernetes, mutation, privilege};
 
 /// Directory of the patches for `--sabotage`.
 pub(crate) const SABOTAGE: &str = "tests/chaos/sabotage";
 
-/// Inject random faults into a three-host quorum and check for split brain
+/// Inject random faults into a quorum and a Kubernetes cluster, and check for split brain
 ///
 /// Kills, freezes and stops agents, takes links down, partitions hosts (also one-way), and fills and wipes disks.
 /// Meanwhile, a host resolves each VIP every 10 ms, the leases in all hosts' maps are recorded, and clients verify
 /// every byte that they transfer. The seed determines the sequence of faults.
+///
+/// A second lab runs a Service on three nodes, whose API server is stopped and started among the other faults.
 ///
 /// With --sabotage, the agents are built with a deliberate bug from tests/chaos/sabotage, and the exit code is 0 only
 /// if two owners were detected.
@@ -65,9 +67,15 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     };
     let drawn = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
     let seed = args.seed.unwrap_or(drawn % 100_000);
+    // The sabotages concern the quorum.
+    let tests = if args.sabotage.is_some() { "never_two_owners_and" } else { "never_two_owners" };
+    if args.sabotage.is_none() {
+        setup::ensure(&[Need::Go], args.toolchain)?;
+        kubernetes::Programs::ensure(kubernetes::Release::Quickest)?;
+    }
     let mut cargo = build::cargo("test");
     cargo
-        .args(["--workspace", "--test", "chaos", "never_two_owners", "--", "--nocapture"])
+        .args(["--workspace", "--test", "chaos", tests, "--", "--nocapture", "--include-ignored"])
         .env("KUBE_VIP_BIN", agent)
         .env("KUBE_VIP_BPF_DIR", objects.dir)
         .env("KUBE_VIP_CHAOS_MINUTES", args.minutes.to_string())

@@ -9,5 +9,6 @@ mod leftovers;
 mod making;
 mod migration;
 mod nodes;
+mod outage;
 mod services;
 mod shared;

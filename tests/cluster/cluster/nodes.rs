@@ -6,8 +6,8 @@ use anyhow::Result;
 
 use super::shared::{NODES, on_cluster};
 
-/// The 15 s lease duration, plus the time for other nodes to notice the expiry.
-const MAX_OUTAGE: Duration = Duration::from_secs(20);
+/// Less than the Lease's duration. It includes etcd's election and the health check of the lost API server.
+const MAX_OUTAGE: Duration = Duration::from_secs(12);
 
 #[test]
 fn another_one_takes_over_when_the_owner_is_switched_off_and_on() -> Result<()> {

@@ -181,7 +181,14 @@ impl Site {
         self.let_pods_in()
     }
 
-    /// Removes the control plane taint, since there are no worker nodes.
+    /// Joins a node that runs no API server.
+    pub(crate) fn join_worker(&mut self, name: &str) -> Result<()> {
+        self.install(name)?;
+        let command = self.node("n1").shell("kubeadm token create --print-join-command")?;
+        self.node(name).shell(&command).map(drop)
+    }
+
+    /// Removes the control plane taint, since most clusters here have no worker nodes.
     fn let_pods_in(&self) -> Result<()> {
         let taint = "node-role.kubernetes.io/control-plane:NoSchedule-";
         self.kubectl("n1", &format!("taint nodes --all --overwrite {taint} || true")).map(drop)

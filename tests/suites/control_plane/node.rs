@@ -264,7 +264,7 @@ fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
 
 #[test]
 fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
-    let keeps = [("vip_preserve_on_leadership_loss", "true")];
+    let keeps = [("vip_preserve_on_leadership_loss", "true"), ("vip_strictlease", "true")];
     Cluster::start(2, &keeps)?.explain(|cluster| {
         let owner = cluster.owner()?;
         let node = cluster.lab.host(&owner).clone();

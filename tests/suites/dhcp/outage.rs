@@ -6,14 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use lab::{Daemon, eventually};
 
 use super::{IPV4, TIMEOUT, annotated, annotation, cluster, lab, leased, owner};
-use crate::services::restart::{LONG_LEASE, expect_saved, restart_from_saved_state};
+use crate::services::restart::{expect_saved, restart_from_saved_state};
 
 /// T1, T2 and the lease time.
 const TIMERS: [u32; 3] = [3, 8, 15];
 
 #[test]
 fn a_lease_outlasts_its_record_during_an_api_outage() -> Result<()> {
-    cluster(lab(2)?, &LONG_LEASE)?.explain(|cluster| {
+    cluster(lab(2)?, &[])?.explain(|cluster| {
         let range = "10.77.0.110-10.77.0.119";
         let _server = Daemon::kea(cluster.lab.host("x2"), "10.77.0.0/24", range, TIMERS)?;
         for node in ["n1", "n2"] {
@@ -21,8 +21,9 @@ fn a_lease_outlasts_its_record_during_an_api_outage() -> Result<()> {
         }
         cluster.serve("web", "web", &annotated(&[IPV4]))?;
         let [vip] = leased(cluster, "web")?;
-        let owner = owner(&cluster.lab, &[vip], &annotation(cluster, "web", "hwaddr")?, "")?;
-        let other = if owner == "n1" { "n2" } else { "n1" };
+        let mac = annotation(cluster, "web", "hwaddr")?;
+        let first = owner(&cluster.lab, &[vip], &mac, "")?;
+        let other = if first == "n1" { "n2" } else { "n1" };
         cluster.expect_all_pods(vip)?;
         for part in ["dhcp", "services"] {
             expect_saved(cluster.lab.host(other), part, &vip.to_string())?;
@@ -48,6 +49,13 @@ fn a_lease_outlasts_its_record_during_an_api_outage() -> Result<()> {
             status["ready"] == true && status["dhcp"][0]["expires_seconds"].is_u64()
         })?;
         ensure!(leased(cluster, "web")? == [vip]);
-        cluster.expect_all_pods(vip)
+        cluster.expect_all_pods(vip)?;
+        ensure!(owner(&cluster.lab, &[vip], &mac, "")? == first, "the address has moved");
+
+        // The lease follows the owner, and is renewed there.
+        ["x1", &first].into_iter().try_for_each(|host| cluster.power_off(host))?;
+        cluster.agent(other).wait_until("ownership", |it| it["vips"][0]["owned"] == true)?;
+        std::thread::sleep(Duration::from_secs((TIMERS[2] + 3).into()));
+        cluster.expect_new_client(vip, TIMEOUT)
     })
 }

@@ -1,19 +1,19 @@
-//! Egress of an agent that starts during an API outage.
+//! Egress during an API outage, in which an agent restarts and the owner fails.
 
 use anyhow::{Result, ensure};
 use lab::{Connection, Lab, Server, Services, Topology, eventually};
 
 use super::{PORT, TIMEOUT, by_role, run_pod, serve, server, vips};
-use crate::services::restart::{LONG_LEASE, expect_saved, restart_from_saved_state};
+use crate::services::restart::{LONG_OUTAGE, expect_saved, restart_from_saved_state};
 
 #[test]
 fn egress_continues_after_a_restart_in_an_api_outage() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(3, 2)?.and("x1")?.untouched())?;
     let _server = Server::on_port(lab.host("c1"), PORT)?;
-    Services::start_in(lab, &LONG_LEASE)?.explain(|cluster| {
+    Services::start_in(lab, &[])?.explain(|cluster| {
         let [vip, _] = vips(110);
         serve(cluster, "app", vips(110), "Cluster")?;
-        let [_, node, _] = by_role(cluster, vip)?;
+        let [owner, node, _] = by_role(cluster, vip)?;
         let pod = run_pod(cluster, node, "app")?;
         let target = server(cluster, vip);
         let expect_egress = || {
@@ -34,6 +34,9 @@ fn egress_continues_after_a_restart_in_an_api_outage() -> Result<()> {
         // Otherwise the previous agent's rules would do the work.
         host.shell("nft flush ruleset")?;
         restart_from_saved_state(cluster, node)?;
+        std::thread::sleep(LONG_OUTAGE);
+        expect_egress()?;
+        cluster.power_off(owner)?;
         expect_egress()
     })
 }

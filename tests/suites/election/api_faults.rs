@@ -83,21 +83,12 @@ fn for_the_owner(plane: &mut ControlPlane, answers: ApiProxyMode) -> Result<()> 
 fn no_answers_for_long(plane: &mut ControlPlane) -> Result<()> {
     let away = std::env::var("KUBE_VIP_API_AWAY").ok().and_then(|text| text.parse().ok());
     let away = away.map_or(4 * LEASE_DURATION, Duration::from_secs);
-    plane.owner()?;
+    let owner = plane.owner()?;
     plane.set_gates(ApiProxyMode::None);
-    let begun = Instant::now();
-    eventually(TIMEOUT, "the end of the lease", || {
-        ensure!(who_has(plane.lab.host("c1"), VIPS[0])?.is_empty(), "there is an answer");
-        Ok(())
-    })?;
-    let kept = begun.elapsed();
-    ensure!(kept > LEASE_DURATION / 2, "given up after {kept:?}");
     std::thread::sleep(away);
-    ensure!(who_has(plane.lab.host("c1"), VIPS[0])?.is_empty(), "owned without a Lease");
+    ensure!(plane.lab.owner_of(VIPS[0])? == owner, "{owner} has not kept the address");
     plane.set_gates(ApiProxyMode::True);
-    let back = Instant::now();
-    plane.owner()?;
-    println!("kept for {kept:?}, and back {:?} after the API", back.elapsed());
+    ensure!(plane.owner()? == owner, "the address has moved from {owner}");
     Ok(())
 }
 
@@ -200,6 +191,8 @@ fn too_few_rights(plane: &mut ControlPlane) -> Result<()> {
 
     // Without permission to list Nodes, an agent still holds the VIP and uses its local API server.
     plane.grant(&without("nodes"))?;
+    // A killed agent would leave saved Nodes, which make a stale view.
+    ensure!(plane.agent(&owner).stop()?.success(), "{owner} exited with an error");
     plane.agent(&owner).restart()?;
     plane.agent(&owner).wait_ready()?;
     let other = plane.owner()?;

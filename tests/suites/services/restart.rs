@@ -1,6 +1,7 @@
 //! An agent that restarts during an API outage continues from its saved state.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Host, Services, eventually};
@@ -9,13 +10,12 @@ use serde_json::{Value, json};
 
 use super::{NODES, TIMEOUT, WEB, addresses, annotated};
 
-/// Keeps the owner through the outage.
-pub(crate) const LONG_LEASE: [(&str, &str); 2] =
-    [("vip_leaseduration", "600"), ("vip_renewdeadline", "10")];
+/// Longer than the lab's Lease.
+pub(crate) const LONG_OUTAGE: Duration = Duration::from_secs(8);
 
 #[test]
 fn an_agent_restarts_during_an_api_outage() -> Result<()> {
-    Services::start(&LONG_LEASE)?.cases(&[
+    Services::start(&[])?.cases(&[
         ("a non-owner serves its Pod", non_owner_serves_its_pod),
         ("damaged state", damaged_state_is_ignored),
         ("removal", state_is_removed_with_the_data_plane),

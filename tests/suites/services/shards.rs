@@ -85,6 +85,29 @@ fn set_cordoned(cluster: &Services, node: &str, cordoned: bool) -> Result<()> {
 }
 
 #[test]
+fn a_cordoned_owner_of_the_only_lease_hands_over_without_bpf_or_kube_proxy() -> Result<()> {
+    lab::without_bpf(|| {
+        let lab = lab::Lab::new(&lab::Topology::bridge(2, 1)?.and("x1")?)?;
+        lab.pod_network()?;
+        let mut cluster = Services::without_agents(lab)?;
+        cluster.stop_kube_proxy();
+        cluster.start_agent("n2", &[])?;
+        cluster.explain(|cluster| {
+            cluster.run_pod("n1", "web")?;
+            let annotation =
+                format!("annotations: {{kube-vip.io/loadbalancerIPs: {}}}", address(0));
+            cluster.serve("web", "web", &annotation)?;
+            ensure!(cluster.owner_other_than(address(0), "n1")? == "n2", "n2 is not the owner");
+            cluster.start_agent("n1", &[])?;
+            cluster.agent("n1").wait_ready()?;
+            set_cordoned(cluster, "n2", true)?;
+            cluster.owner_other_than(address(0), "n2")?;
+            cluster.expect_all_pods(address(0))
+        })
+    })
+}
+
+#[test]
 fn addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others() -> Result<()> {
     Services::start(&[("svc_leases", "6")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;

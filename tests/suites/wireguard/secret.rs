@@ -96,7 +96,7 @@ fn expect_no_keys(site: &mut Site) -> Result<()> {
 
 /// An agent that starts without the API server knows its tunnels, and so admits the Service.
 pub(super) fn restart_without_api(site: &mut Site) -> Result<()> {
-    let [_, node] = site.expect_served()?;
+    let [owner, node] = site.expect_served()?;
     let cluster = &mut site.cluster;
     restart::expect_saved(cluster.lab.host(node), "wireguard", "wg1")?;
     restart::expect_saved(cluster.lab.host(node), "services", "default/web")?;
@@ -106,6 +106,8 @@ pub(super) fn restart_without_api(site: &mut Site) -> Result<()> {
     cluster.agent(node).wait_until("both tunnels and the Service", |status| {
         status["wireguard"][1].is_object() && status["frontends"][0].is_object()
     })?;
-    cluster.server.restart()?;
+    std::thread::sleep(restart::LONG_OUTAGE);
+    site.check_serves(owner)?;
+    site.cluster.server.restart()?;
     site.expect_served().map(drop)
 }

@@ -1,0 +1,184 @@
+//! Where the link cannot decide, or an agent does not take part, a weaker rule applies and is reported.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use lab::{Services, eventually, who_has};
+
+use super::{
+    API, LIMIT, TIMEOUT, api_is_stopped, briefly, expect_recorded, expect_survivors,
+    hold_connections, lab, owner_loses_power, power_returns, settle, start, web,
+};
+
+fn expect_reason(cluster: &mut Services, node: &str, reason: &str) -> Result<()> {
+    let agent = cluster.agent(node);
+    agent.wait_until(reason, |it| {
+        it["kubernetes"]["outage"]["reason"].to_string().contains(reason)
+    })?;
+    for command in ["status", "doctor"] {
+        let text = agent.cli(&[command]).unwrap_or_else(|error| format!("{error:#}"));
+        ensure!(text.contains(reason), "{command} does not name the cause: {text}");
+    }
+    Ok(())
+}
+
+/// Stops the API server until the address is withdrawn, and starts it again.
+fn expect_strict_rule(cluster: &mut Services) -> Result<()> {
+    cluster.server.process().kill()?;
+    eventually(TIMEOUT, "the end of the Lease", || {
+        ensure!(who_has(cluster.lab.host("c1"), web()[0])?.is_empty(), "there is an answer");
+        Ok(())
+    })?;
+    cluster.server.restart()?;
+    cluster.expect_all_pods(web()[0])
+}
+
+/// Drops what matches `rule` between all ports of the switch.
+fn filter(cluster: &Services, rule: &str) -> Result<()> {
+    let rules = format!(
+        "add table bridge filter\nadd chain bridge filter forward {{ type filter hook forward priority 0; }}\n\
+         add rule bridge filter forward {rule} drop\n"
+    );
+    cluster.lab.wire().feed(&["nft", "-f", "-"], &rules)
+}
+
+#[test]
+fn one_strict_agent_restores_the_strict_rule() -> Result<()> {
+    start(lab(2)?, &[])?.explain(|cluster| {
+        settle(cluster, "link")?;
+        cluster.admin.apply(
+            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: plndr-svcs-lock, \
+             namespace: kube-system}, spec: {holderIdentity: stranger}}",
+        )?;
+        expect_reason(cluster, "n1", "a Lease is held by Go kube-vip")?;
+        let owner = settle(cluster, "link")?;
+        let other = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != owner)
+            .context("no other node")?;
+        cluster.agent(&other).restart_with("vip_strictlease", "true")?;
+        ensure!(settle(cluster, "strict")? == owner, "the address has moved");
+        expect_reason(cluster, &owner, &format!("the agent on {other} is an older release"))?;
+        expect_strict_rule(cluster)?;
+        cluster.agent(&owner).restart_with("vip_strictlease", "true")?;
+        settle(cluster, "strict")?;
+        expect_strict_rule(cluster)
+    })
+}
+
+#[test]
+fn filtered_messages_weaken_the_rule() -> Result<()> {
+    let cluster = start(lab(3)?, &[])?;
+    filter(&cluster, "ether type 0x88b5")?;
+    cluster.explain(|cluster| {
+        let owner = settle(cluster, "majority")?;
+        expect_reason(cluster, &owner, "no other agent's frames arrive")?;
+        api_is_stopped(cluster, &owner)?;
+        // A majority takes over once the Lease's duration has passed.
+        let gap = cluster.unanswered(web()[0], |cluster| {
+            cluster.power_off(&owner)?;
+            cluster.owner_other_than(web()[0], &owner).map(drop)
+        })?;
+        ensure!(gap > LIMIT, "taken over after {gap:?}, although the link proves nothing");
+        [API, &owner].into_iter().try_for_each(|host| cluster.power_on(host))?;
+        let owner = settle(cluster, "majority")?;
+
+        // Only the claims are dropped, which begin with "kvlc".
+        filter(cluster, "udp dport 10001 @th,64,32 0x6b766c63")?;
+        cluster.expect_rule(&["n1", "n2", "n3"], "strict")?;
+        expect_reason(cluster, &owner, "no messages from the agent on")?;
+        expect_strict_rule(cluster)
+    })
+}
+
+#[test]
+fn a_closed_peer_port_does_not_matter_on_the_link() -> Result<()> {
+    lab::without_bpf(|| {
+        let cluster = start(lab(2)?, &[])?;
+        filter(&cluster, "meta l4proto { tcp, udp } th dport 10001")?;
+        cluster.explain(|cluster| {
+            settle(cluster, "link")?;
+            let (old, owner) = owner_loses_power(cluster, &[API])?;
+            power_returns(cluster, &[API, &old], &owner)?;
+            filter(cluster, "icmp type echo-request")?;
+            expect_reason(cluster, &owner, "does not answer pings")
+        })
+    })
+}
+
+#[test]
+fn an_owner_that_alone_loses_the_api_server_hands_over() -> Result<()> {
+    start(lab(3)?, &[])?.explain(|cluster| {
+        let (owner, mut open) = (settle(cluster, "link")?, hold_connections(cluster)?);
+        briefly(cluster, "the owner loses the API server", |cluster| {
+            cluster.lab.partition(&[&owner], &[API])?;
+            let new = cluster.owner_other_than(web()[0], &owner)?;
+            cluster.lab.heal()?;
+            expect_recorded(cluster, &new)
+        })?;
+        expect_survivors(cluster, &mut open, "")?;
+
+        // Clients reach both ends of a link that fails in one direction.
+        cluster.server.process().kill()?;
+        let owner = cluster.lab.owner_of(web()[0])?;
+        let others: Vec<_> =
+            cluster.node_names().into_iter().filter(|node| *node != owner).collect();
+        for is_outgoing in [false, true] {
+            briefly(cluster, "a one-way link", |cluster| {
+                for other in &others {
+                    if is_outgoing {
+                        cluster.lab.cut(&owner, other)
+                    } else {
+                        cluster.lab.cut(other, &owner)
+                    }?;
+                }
+                std::thread::sleep(LIMIT);
+                cluster.lab.heal()?;
+                std::thread::sleep(LIMIT);
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs an earlier release's agent in KUBE_VIP_RELEASED"]
+fn an_upgrade_and_the_way_back_keep_connections() -> Result<()> {
+    let released =
+        PathBuf::from(std::env::var_os("KUBE_VIP_RELEASED").context("set KUBE_VIP_RELEASED")?);
+    start(lab(3)?, &[])?.explain(|cluster| {
+        settle(cluster, "link")?;
+        let mut open = hold_connections(cluster)?;
+        for program in [&released, &lab::program()?, &released] {
+            // The owner goes last, so that it hands over to the other release.
+            let (mut nodes, owner) = (cluster.node_names(), cluster.lab.owner_of(web()[0])?);
+            nodes.sort_by_key(|node| *node == owner);
+            for (step, node) in nodes.iter().enumerate() {
+                briefly(cluster, &format!("{} on {node}", program.display()), |cluster| {
+                    let agent = cluster.agent(node);
+                    ensure!(agent.stop()?.success(), "the agent exited with an error");
+                    agent.replace_program(program);
+                    agent.restart()?;
+                    agent.wait_ready()?;
+                    web().into_iter().try_for_each(|address| cluster.expect_all_pods(address))
+                })?;
+                expect_survivors(cluster, &mut open, "")?;
+                if step == 0 && *program == released {
+                    // The older standby takes an expired Lease without asking.
+                    cluster.expect_rule(&[&owner], "strict")?;
+                    cluster.unanswered(web()[0], |cluster| {
+                        cluster.lab.partition(&[&owner], &[API])?;
+                        cluster.owner_other_than(web()[0], &owner)?;
+                        std::thread::sleep(LIMIT);
+                        cluster.lab.heal()
+                    })?;
+                    cluster.agent(&owner).wait_ready()?;
+                    open = hold_connections(cluster)?;
+                }
+            }
+        }
+        Ok(())
+    })
+}
