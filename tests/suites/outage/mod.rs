@@ -235,7 +235,7 @@ fn other_node_loses_power(cluster: &mut Services, owner: &str) -> Result<()> {
 fn link_is_partitioned(cluster: &mut Services) -> Result<()> {
     let old = cluster.lab.owner_of(web()[0])?;
     let others: Vec<_> =
-        cluster.lab.hosts().iter().map(|it| it.name()).filter(|it| *it != old).collect();
+        cluster.lab.hosts().iter().map(lab::Host::name).filter(|it| *it != old).collect();
     cluster.lab.partition(&[&old], &others)?;
     let new = cluster.owner_other_than(web()[0], &old)?;
     cluster.lab.heal()?;

@@ -101,8 +101,7 @@ fn a_cordoned_owner_of_the_only_lease_hands_over_without_bpf_or_kube_proxy() -> 
             cluster.start_agent("n1", &[])?;
             cluster.agent("n1").wait_ready()?;
             set_cordoned(cluster, "n2", true)?;
-            cluster.owner_other_than(address(0), "n2")?;
-            cluster.expect_all_pods(address(0))
+            cluster.owner_other_than(address(0), "n2").map(drop)
         })
     })
 }

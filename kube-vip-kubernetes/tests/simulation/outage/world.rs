@@ -128,7 +128,7 @@ impl World {
                 .queue
                 .first_entry()
                 .filter(|entry| entry.key().0 <= end)
-                .map(|it| it.remove())
+                .map(std::collections::btree_map::OccupiedEntry::remove)
             {
                 None => return,
                 Some(SimEvent::Tick) => self.tick(),

@@ -92,7 +92,7 @@ impl Registry {
             RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
         let claimant = format!("{}/{}", main.name, config.instance);
         let config = watch::Sender::new(config.clone());
-        let legacy = LegacyOwners::new(settings, config.subscribe(), links, group.clone());
+        let legacy = LegacyOwners::new(settings, config.subscribe(), links, group);
         let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
         let (wake, (notices, notice)) = (Arc::new(Notify::new()), watch::channel(None));
         let mut task = JoinSet::new();
