@@ -33,7 +33,8 @@ pub(in crate::publish) const EXAMPLE: &str = r#"{
         "kubernetes": {"server": "https://10.77.0.11:6443/", "lease": null, "requests": [
             {"verb": "get", "resource": "leases", "code": null, "count": 1},
             {"verb": "update", "resource": "leases", "code": 200, "count": 30}],
-            "watches": [{"resource": "leases", "stale_seconds": 0, "error": null}]},
+            "watches": [{"resource": "leases", "stale_seconds": 0, "error": null}],
+            "outage": {"seconds": null, "kept_leases": 0, "rule": null, "reason": null}},
         "process": {"cpu_seconds": 1.5, "resident_bytes": 14336000, "virtual_bytes": 480000000,
             "open_files": 40, "most_files": 1024, "started": 1700000000.5},
         "vips": [
