@@ -33,6 +33,7 @@ fn services_are_guarded_labelled_and_fail_over() -> Result<()> {
     without_bpf(|| {
         Services::start(&settings.map(|name| (name, "true")))?.cases(&[
             ("only Service ports are open", service_security),
+            ("a leftover address stays fenced", leftover_address),
             ("labels follow the owner", labels_and_failover),
         ])
     })
@@ -62,6 +63,27 @@ fn service_security(cluster: &mut Services) -> Result<()> {
     cluster.serve("web", "web", &exempt)?;
     let target = (WEB[0].parse::<IpAddr>()?, 22).into();
     eventually(TIMEOUT, "an exempt address", || Connection::open(client, target).map(drop))
+}
+
+/// A killed owner's agent restarts and no longer knows the address, which is still on its interface.
+fn leftover_address(cluster: &mut Services) -> Result<()> {
+    let vip: IpAddr = "10.77.0.114".parse()?;
+    cluster.run_pod("n1", "web")?;
+    cluster.serve("gone", "web", &at(&vip.to_string()))?;
+    cluster.expect_all_pods(vip)?;
+    let owner = cluster.lab.owner_of(vip)?;
+    cluster.agent(&owner).process().kill()?;
+    cluster.admin.delete("/api/v1/namespaces/default/services/gone")?;
+    eventually(TIMEOUT, "the fence's deadline", || {
+        ensure!(lab::who_has(cluster.lab.host("c1"), vip)?.is_empty(), "there is an answer");
+        Ok(())
+    })?;
+    let poller = OwnerPoller::start(cluster.lab.host("c1"), vip)?;
+    cluster.agent(&owner).restart()?;
+    cluster.agent(&owner).wait_ready()?;
+    let answers = poller.finish()?.iter().filter(|probe| !probe.answered.is_empty()).count();
+    ensure!(answers == 0, "{owner} answered {answers} requests without a Lease");
+    Ok(())
 }
 
 /// Waits until the Service labels of all nodes are exactly these, as `NODE NAME.NAMESPACE=VALUE`.

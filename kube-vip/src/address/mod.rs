@@ -148,8 +148,13 @@ impl Addresses {
 
     /// Removes our addresses that are no longer desired, from all interfaces.
     pub async fn retire(&mut self, desired: &CowSet<HeldAddress>) -> Report {
+        self.retain(|held| desired.contains(held)).await
+    }
+
+    /// Removes our addresses that `is_kept` rejects, including those of an earlier agent.
+    pub(crate) async fn retain(&mut self, is_kept: impl Fn(&HeldAddress) -> bool) -> Report {
         let mut report = Report::default();
-        if let Err(error) = self.try_retire(desired, &mut report).await {
+        if let Err(error) = self.try_retain(is_kept, &mut report).await {
             report.errors.push(error.into());
         }
         report
@@ -257,9 +262,9 @@ impl Addresses {
         }
     }
 
-    async fn try_retire(
+    async fn try_retain(
         &mut self,
-        desired: &CowSet<HeldAddress>,
+        is_kept: impl Fn(&HeldAddress) -> bool,
         report: &mut Report,
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;
@@ -275,7 +280,7 @@ impl Addresses {
             let name = name.to_string_lossy();
             let is_orphaned_vip = self.is_orphaned_vip(&name, entry);
             let held = HeldAddress { interface: (&*name).into(), address: entry.address() };
-            if desired.contains(&held) || !is_orphaned_vip && !self.owns(entry) {
+            if is_kept(&held) || !is_orphaned_vip && !self.owns(entry) {
                 continue;
             }
             if is_orphaned_vip {

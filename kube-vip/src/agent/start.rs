@@ -42,6 +42,7 @@ use crate::host::{capabilities, descriptors, memory, run_dir};
 use crate::mirror::MirrorFilters;
 use crate::observe::conflicts::Claim;
 use crate::peers::{Discovery, Peers};
+use crate::plan::HeldAddress;
 use crate::preflight::{check_host, check_host_ports, mirror_error, use_primary_names};
 use crate::proxy::Proxies;
 use crate::publish::{AgentSocket, HttpQuery, HttpServer, VipLocks};
@@ -103,6 +104,8 @@ pub(super) async fn run(
     let uplinks: BTreeMap<String, u32> = uplinks.collect();
     let hook = likely_hook(config.xdp_mode, config.interfaces(), &links);
     let preloaded = preload.programs().await;
+    let mut addresses = Addresses::new(&config.instance);
+    remove_unfenced(&mut addresses, &config).await;
     let dataplane = match hidden_pins::find(&config.instance, uplinks.values().copied()).await {
         Some(reason) => {
             drop(preloaded);
@@ -162,7 +165,6 @@ pub(super) async fn run(
     if let Some(peers) = &peers {
         sources.said = peers.said();
     }
-    let mut addresses = Addresses::new(&config.instance);
     addresses.set_progress(heartbeat.clone());
     addresses.end_with(signals.received());
     let (sessions, announcers) = (
@@ -229,6 +231,21 @@ pub(super) async fn run(
     agent.end(ending).await;
     saved::close(&saved_state, &instance, ending).await;
     Ok(())
+}
+
+/// Removes the addresses of a killed agent that the new fence will not cover, while its own fence still does.
+async fn remove_unfenced(addresses: &mut Addresses, config: &Config) {
+    if config.routing.is_some() || !config.election.fails_over() {
+        return;
+    }
+    let is_fenced = |HeldAddress { interface, address }: &HeldAddress| {
+        let own_device = config.vips.macvlan(address).is_some() || config.tunnel(address).is_some();
+        config.vips.contains(address)
+            && (own_device || config.interfaces().any(|name| name == interface.as_str()))
+    };
+    for error in addresses.retain(is_fenced).await.errors {
+        warn!("{error}");
+    }
 }
 
 fn check(config: &Config, links: &Links) -> anyhow::Result<()> {

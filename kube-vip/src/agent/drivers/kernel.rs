@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use kube_vip_base::CowSet;
 use tracing::warn;
 
 use super::{Outcome, Transition};
@@ -13,7 +14,7 @@ use crate::dataplane::{self, Changes};
 use crate::egress::Egress;
 use crate::host::netlink;
 use crate::netfilter;
-use crate::plan;
+use crate::plan::{self, HeldAddress};
 use crate::proxy::Proxies;
 use crate::sublinks::Sublinks;
 
@@ -73,6 +74,12 @@ impl KernelDriver for Addresses {
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
             record_added(report, transition, outcome);
+            // The switch lifts the fence of a removed VIP, and the kernel would answer for its address.
+            let report = match transition.may_have_leftovers() {
+                true => self.retain(|held| !transition.unfences(held)).await,
+                false => self.retire_from(&from.addresses, &transition.fenced_addresses()).await,
+            };
+            outcome.failures.extend(report.errors.into_iter().map(describe));
         })
     }
 
@@ -88,7 +95,7 @@ impl KernelDriver for Addresses {
             }
             let report = match transition.is_audit {
                 true => Addresses::retire(self, wanted).await,
-                false => self.retire_from(&transition.from.addresses, wanted).await,
+                false => self.retire_from(&transition.fenced_addresses(), wanted).await,
             };
             outcome.failures.extend(report.errors.into_iter().map(describe));
         })
@@ -98,6 +105,29 @@ impl KernelDriver for Addresses {
         Box::pin(async {
             self.clear().await.errors.into_iter().for_each(|error| warn!("{}", describe(error)));
         })
+    }
+}
+
+impl Transition<'_> {
+    /// Whether the host may have addresses that the last plan does not list, as after a killed agent.
+    fn may_have_leftovers(&self) -> bool {
+        self.is_retry || self.is_audit && self.from.dataplane.vips.is_empty()
+    }
+
+    /// Whether the switch would leave this address without a fence. Routed addresses never have one.
+    fn unfences(&self, held: &HeldAddress) -> bool {
+        self.config.routing.is_none() && !self.to.dataplane.vips.contains_key(&held.address)
+    }
+
+    /// The addresses that are assigned during the switch.
+    fn fenced_addresses(&self) -> CowSet<HeldAddress> {
+        let mut addresses = self.to.addresses.clone();
+        for held in self.from.addresses.difference(&self.to.addresses) {
+            if !self.unfences(held) {
+                addresses.insert(held.clone());
+            }
+        }
+        addresses
     }
 }
 
