@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::preload::Preload;
 use super::signals::Signals;
 use super::start::{self, Setup};
-use super::{kubernetes, requests, witness};
+use super::{kubernetes, waiting, witness};
 use crate::config::{Config, Limits};
 use crate::host::run_dir;
 use crate::instance;
@@ -38,7 +38,8 @@ pub async fn run_keepalived_vip(
     let mut signals = Signals::listen()?;
     let (api, keep_on_exit) = (kubernetes::api::access(&manager), manager.keeps_data_plane);
     let source = tokio::select! {
-        source = keepalived_vip::follow(manager, options, &api) => source?,
+        source = keepalived_vip::follow(manager.clone(), options, &api) => source?,
+        () = waiting::serve(None, &manager) => return Ok(()),
         _ = signals.end() => return Ok(()),
     };
     let setup = Setup {
@@ -62,18 +63,12 @@ pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
         preload = Preload::begin(&instance, &limits) => preload,
         _ = signals.end() => return Ok(()),
     };
-    // Answer `kube-vip status` while waiting for the API server. A bind error is reported later, by `start::run`.
+    // A bind error is reported later, by `start::run`.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
-    let answer = async {
-        match &socket {
-            Some(socket) => socket.serve(requests::reply_early).await,
-            None => std::future::pending().await,
-        }
-    };
     let setup = tokio::select! {
-        setup = kubernetes::join(manager) => setup.map(Some),
+        setup = kubernetes::join(manager.clone()) => setup.map(Some),
         _ = signals.end() => Ok(None),
-        () = answer => Ok(None),
+        () = waiting::serve(socket.as_ref(), &manager) => Ok(None),
     };
     drop(socket);
     let result = match setup {

@@ -34,6 +34,7 @@ mod start;
 mod state;
 mod status;
 mod takeover;
+mod waiting;
 mod witness;
 
 pub use launch::{run_file, run_keepalived_vip, run_manager};

@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kube_vip_quorum::node::{AdminClient, AdminCommand};
 use tokio::signal::unix::Signal;
@@ -84,19 +83,6 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
     state.drain_ordered = drained;
     state.ordered.notify_one();
     Some(Answer::Ordered(Ok(())))
-}
-
-/// Handles requests while startup waits for the API server.
-pub(super) async fn reply_early(request: Request) -> Reply {
-    Reply::Now(match request {
-        Request::Silence => Answer::Silence(Duration::ZERO),
-        Request::Status | Request::Service(_) | Request::Order(_) | Request::Diagnose => {
-            Answer::Refused(
-                "the agent is starting and waiting for the API server; see its log for details"
-                    .to_owned(),
-            )
-        }
-    })
 }
 
 /// Handles queries from the HTTP endpoints in order, skipping those that have timed out.

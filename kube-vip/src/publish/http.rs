@@ -97,13 +97,22 @@ impl HttpServer {
     /// Opens and closes listeners to match the configuration. Returns the bind errors; the next call retries those
     /// addresses.
     pub fn apply(&mut self, config: &Config) -> Vec<String> {
-        let endpoints = if config.prometheus_details { Endpoints::All } else { Endpoints::Public };
-        let health = config.health_check_port;
+        self.listen(config.health_check_port, config.prometheus_server, config.prometheus_details)
+    }
+
+    /// Like [`Self::apply`]. With `details`, remote clients get all metrics and the status page.
+    pub(crate) fn listen(
+        &mut self,
+        health: Option<u16>,
+        metrics: Option<SocketAddr>,
+        details: bool,
+    ) -> Vec<String> {
+        let endpoints = if details { Endpoints::All } else { Endpoints::Public };
         let health = health.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
         let wanted: BTreeMap<_, _> = health
             .map(|address| (address, (Endpoints::Health, "healthCheckPort")))
             .into_iter()
-            .chain(config.prometheus_server.map(|it| (it, (endpoints, "prometheusServer"))))
+            .chain(metrics.map(|it| (it, (endpoints, "prometheusServer"))))
             .collect();
         let stays = |address: &SocketAddr, endpoints: Endpoints| {
             wanted.get(address).is_some_and(|(wanted, _)| *wanted == endpoints)
@@ -206,6 +215,8 @@ fn is_one_host(ends: [IpAddr; 2]) -> bool {
 
 type Page = Response<Full<Bytes>>;
 
+const UNAVAILABLE: &str = "the agent is starting or busy; see /readyz\n";
+
 const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>\
     <li><a href=\"/ui/\">/ui/</a> status page\
     <li><a href=\"/metrics\">/metrics</a> for Prometheus\
@@ -263,7 +274,7 @@ impl Source {
         {
             Some(Ok(json)) => page(StatusCode::OK, "application/json", json),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, "timed out waiting for the agent\n"),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
         }
     }
 
@@ -272,7 +283,7 @@ impl Source {
         match status.map(|it| metrics::page(&it, details)) {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, "timed out waiting for the agent\n"),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
         }
     }
 

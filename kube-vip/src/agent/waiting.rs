@@ -1,0 +1,43 @@
+//! Answers `kube-vip status` and the kubelet's probes while startup waits for the API server.
+
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::publish::{AgentHealth, AgentSocket, Answer, HttpQuery, HttpServer, Reply, Request};
+use crate::settings::Manager;
+
+const REASON: &str =
+    "the agent is starting and waiting for the API server; see its log for details";
+
+/// An ordinary start is over by then, and opens its HTTP ports only once.
+const HTTP_DELAY: Duration = Duration::from_secs(2);
+
+/// Serves until it is cancelled.
+pub(super) async fn serve(socket: Option<&AgentSocket>, manager: &Manager) {
+    tokio::join!(OptionFuture::from(socket.map(|it| it.serve(reply))), serve_http(manager));
+}
+
+async fn reply(request: Request) -> Reply {
+    Reply::Now(match request {
+        Request::Silence => Answer::Silence(Duration::ZERO),
+        Request::Status | Request::Service(_) | Request::Order(_) | Request::Diagnose => {
+            Answer::Refused(REASON.to_owned())
+        }
+    })
+}
+
+/// The agent is alive, since a restart would not help, but not ready.
+async fn serve_http(manager: &Manager) {
+    sleep(HTTP_DELAY).await;
+    let (sender, mut queries) = mpsc::channel(1);
+    let mut server = HttpServer::new(sender, watch::channel(Instant::now()).1, Duration::MAX);
+    server.listen(manager.health_check_port, manager.prometheus_server, manager.prometheus_details);
+    while let Some(query) = queries.recv().await {
+        if let HttpQuery::Verdict(answer) = query {
+            let _ = answer.send(AgentHealth { broken: None, unready: Some(REASON.to_owned()) });
+        }
+    }
+}
