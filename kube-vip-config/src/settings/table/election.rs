@@ -102,7 +102,7 @@ pub(super) const RAFT: Group = Group {
         setting("vip_peerport", Kind::Number(1, 65535), "10000")
             .flag("peerPort")
             .key("peerPort")
-            .does("TCP port for traffic between agents; defaults to 10001 with svc_enable"),
+            .does("TCP and UDP port for traffic between agents; defaults to 10001 with svc_enable"),
         text("vip_statedir")
             .default("/var/lib/kube-vip")
             .flag("stateDir")

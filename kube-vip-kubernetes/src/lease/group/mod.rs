@@ -56,6 +56,8 @@ pub struct Group {
     last_kept_check: LeaseId,
     last_active: Duration,
     pause: Range<Duration>,
+    /// When an earlier process lost the API server, until this one reaches it.
+    inherited_outage: Option<Duration>,
 }
 
 impl Group {
@@ -75,6 +77,7 @@ impl Group {
             last_kept_check: LeaseId(0),
             last_active: Duration::ZERO,
             pause: Range::default(),
+            inherited_outage: None,
         }
     }
 
@@ -124,6 +127,11 @@ impl Group {
         let seat = self.seat(lease);
         (seat.restored, seat.highest) = (Some((now, was_owner)), Some(epoch));
         seat.expires = Some(now + UNUSED_LIFETIME);
+    }
+
+    /// Continues from an earlier process on this host, whose [`Self::api_failed`] was `since`.
+    pub fn restore_outage(&mut self, since: Option<Duration>) {
+        self.inherited_outage = since;
     }
 
     /// The arguments for [`Self::restore`].
@@ -283,6 +291,13 @@ impl Group {
         self.seats.values().any(Seat::is_owner)
     }
 
+    /// Whether `node` was the last to claim some Lease, and has not been succeeded by this host.
+    pub fn is_holder(&self, node: &str) -> bool {
+        let followed = self.seats.values().filter(|seat| !seat.is_owner());
+        let mut rivals = followed.filter_map(|seat| seat.rival.as_ref());
+        rivals.any(|it| it.node == node && it.claim.kind.is_active())
+    }
+
     /// The number of Leases that this host owns without a current record.
     pub fn kept(&self) -> usize {
         self.seats.values().filter(|seat| seat.is(ClaimKind::Kept)).count()
@@ -297,7 +312,8 @@ impl Group {
     /// Since when the requests for all Leases have failed.
     pub fn api_failed(&self) -> Option<Duration> {
         let failures = self.seats.values().filter(|it| !it.has_api).filter_map(|it| it.api_failed);
-        failures.min().filter(|_| !self.has_api())
+        let since = failures.min().filter(|_| !self.has_api())?;
+        Some(self.inherited_outage.unwrap_or(since))
     }
 
     /// Whether another agent that is heard reaches the API server.
@@ -363,6 +379,7 @@ impl Group {
         let seat = self.seats.entry(lease).or_default();
         seat.expires = None;
         let result = step(seat, &self.members);
+        self.inherited_outage.take_if(|_| seat.has_api);
         self.news.extend(seat.has_news().then_some(lease));
         self.requested_checks.extend(std::mem::take(&mut seat.wants_check).then_some(lease));
         result

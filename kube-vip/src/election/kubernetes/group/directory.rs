@@ -83,11 +83,12 @@ impl Directory {
     }
 
     /// A stopping agent removes its annotation. Its key is retained, since it may start again during an API outage.
-    pub(super) fn read_nodes(&mut self, nodes: &Nodes) {
+    /// So is that of a deleted Node while it holds a Lease, since its host is usually switched off next.
+    pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
         let name = if self.has_services { SERVICES_PEER } else { PEER };
         self.strict_node = None;
         if self.has_services {
-            self.agents.retain(|node, _| nodes.contains_key(node));
+            self.agents.retain(|node, _| nodes.contains_key(node) || is_holder(node));
             self.agents.values_mut().for_each(|agent| agent.is_expected = false);
         }
         for (node, object) in nodes {

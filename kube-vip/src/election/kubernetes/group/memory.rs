@@ -25,6 +25,9 @@ pub(super) struct Memory {
     agents: BTreeMap<String, Agent>,
     /// Each Lease's newest epoch, and whether this host owns it.
     leases: BTreeMap<u64, (u32, bool)>,
+    /// When the current API outage began, since boot.
+    #[serde(default)]
+    outage: Option<Duration>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,7 @@ impl Memory {
             directory.insert(node, agent.card.clone(), agent.is_expected);
         }
         directory.update(group);
+        group.restore_outage(self.outage);
         self.agents.into_iter().for_each(|(node, agent)| group.restore_links(&node, agent.links));
         for (lease, (epoch, was_owner)) in self.leases {
             group.restore(now(), LeaseId(lease), epoch, was_owner);
@@ -58,6 +62,7 @@ impl Memory {
             is_published: directory.is_published,
             agents: agents.collect(),
             leases: group.epochs().map(|(lease, epoch, owns)| (lease.0, (epoch, owns))).collect(),
+            outage: group.api_failed(),
         }
     }
 }

@@ -270,7 +270,7 @@ impl Shared {
     fn read_nodes(&self, nodes: Option<&watch::Receiver<Option<Nodes>>>) {
         if let Some(Some(nodes)) = nodes.map(watch::Receiver::borrow).as_deref() {
             let mut directory = self.directory();
-            directory.read_nodes(nodes);
+            directory.read_nodes(nodes, |node| self.group.with(|group| group.is_holder(node)));
             self.group.with(|group| directory.update(group));
         }
     }
