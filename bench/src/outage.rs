@@ -52,6 +52,14 @@ pub(crate) fn measure(quick: bool) -> Result<Vec<Row>> {
             lose_owner(it, &[API])
         })
     })?;
+    lab::without_bpf(|| {
+        start(3)?.explain(|cluster| {
+            sample(cluster, "without eBPF, owner's and API server's host lost", |it| {
+                lose_owner(it, &[API])
+            })?;
+            sample(cluster, "without eBPF, another Pod's host lost", lose_other_node)
+        })
+    })?;
     rows.extend(without_api);
     Ok(rows)
 }

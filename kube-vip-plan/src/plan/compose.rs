@@ -109,10 +109,13 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
 }
 
 fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    if frontends::by_nftables(view) {
-        return true;
-    }
     let dataplane = &desired.dataplane;
+    if frontends::by_nftables(view) {
+        let offline = frontends::OfflineNodes::of(view);
+        return changed.iter().all(|(port, balancer)| {
+            !dataplane.frontends.contains_key(port) && !offline.affect(balancer, port.0)
+        });
+    }
     let places = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
     let mut frontends = Vec::with_capacity(changed.len());
     let is_here = |place: &TransportAddr| dataplane.vips.contains_key(&place.0);

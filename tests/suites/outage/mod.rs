@@ -164,10 +164,7 @@ fn owner_loses_power(cluster: &mut Services, others: &[&str]) -> Result<(String,
     let new = cluster.lab.owner_of(web()[0])?;
     cluster.owner_other_than(web()[1], &old)?;
     expect_survivors(cluster, &mut open, &old)?;
-    // kube-proxy keeps a dead node's Pods until Kubernetes notices.
-    if has_bpf() {
-        web().into_iter().try_for_each(|address| cluster.expect_new_client(address, LIMIT))?;
-    }
+    web().into_iter().try_for_each(|address| cluster.expect_new_client(address, LIMIT))?;
     Ok((old, new))
 }
 
@@ -188,6 +185,8 @@ fn agents_restart(cluster: &mut Services, owner: &str) -> Result<()> {
         cluster.agent(owner).wait_until("ownership", |it| it["vips"][0]["owned"] == true).map(drop)
     })?;
     ensure!(gap < LEASE, "unanswered for {gap:?} after the owner's agent was killed");
+    let seconds = cluster.status_of(owner)?["kubernetes"]["outage"]["seconds"].as_u64();
+    ensure!(seconds >= Some(LEASE.as_secs()), "the outage has lasted longer than {seconds:?} s");
     // Each agent hands over in turn, until one that has restarted takes the address again.
     let mut restarted = vec![owner.to_owned()];
     loop {
@@ -231,6 +230,33 @@ fn other_node_loses_power(cluster: &mut Services, owner: &str) -> Result<()> {
     power_returns(cluster, &[&node], owner)
 }
 
+/// A node that boots during the outage must not be killed by the kubelet.
+fn node_boots_without_the_api(cluster: &mut Services, node: &str) -> Result<()> {
+    cluster.power_on(node)?;
+    let page = |path| cluster.lab.host(node).page(([127, 0, 0, 1], 2112).into(), path);
+    let health = eventually(TIMEOUT, "an answer to /healthz", || page("/healthz"))?;
+    let (code, text) = page("/readyz")?;
+    ensure!(health.0 == 200, "{health:?}");
+    ensure!(code == 503 && text.contains("waiting for the API server"), "{code} {text}");
+    Ok(())
+}
+
+/// The owner's Node is deleted before its host is switched off, as when a machine is replaced.
+fn owner_is_decommissioned(cluster: &mut Services) -> Result<()> {
+    let owner = cluster.lab.owner_of(web()[0])?;
+    cluster.end_pods(&owner)?;
+    cluster.admin.delete(&format!("/api/v1/nodes/{owner}"))?;
+    for node in cluster.node_names().iter().filter(|node| **node != owner) {
+        cluster.agent(node).wait_until("a deleted Node", |status| {
+            status["peers"].as_array().into_iter().flatten().all(|peer| peer["id"] != *owner)
+        })?;
+    }
+    briefly(cluster, "a deleted Node loses power", |cluster| {
+        cluster.power_off(&owner)?;
+        cluster.owner_other_than(web()[0], &owner).map(drop)
+    })
+}
+
 /// The owner is cut off with its carrier up, and keeps the address. The newer epoch wins when the link heals.
 fn link_is_partitioned(cluster: &mut Services) -> Result<()> {
     let old = cluster.lab.owner_of(web()[0])?;
@@ -261,8 +287,10 @@ fn addresses_outlast_the_api_server_and_their_owner() -> Result<()> {
         neighbour_claims_the_address(cluster, &owner)?;
         agents_restart(cluster, &owner)?;
         let (old, owner) = owner_loses_power(cluster, &[])?;
-        power_returns(cluster, &[API, &old], &owner)?;
-        link_is_partitioned(cluster)
+        node_boots_without_the_api(cluster, &old)?;
+        power_returns(cluster, &[API], &owner)?;
+        link_is_partitioned(cluster)?;
+        owner_is_decommissioned(cluster)
     })
 }
 
@@ -276,6 +304,7 @@ fn control_plane_reboots(lab: Lab, more: &[(&str, &str)]) -> Result<()> {
             Ok(())
         })?;
         ensure!(cluster.lab.owner_of(web()[0])? == owner, "the address has moved from {owner}");
+        web().into_iter().try_for_each(|address| cluster.expect_new_client(address, LIMIT))?;
         cluster.power_on(API)?;
         expect_recorded(cluster, &owner)?;
         // Shards are spread again when a node returns.
@@ -305,4 +334,24 @@ fn service_leases_survive_the_control_plane() -> Result<()> {
 #[test]
 fn lease_shards_survive_the_control_plane() -> Result<()> {
     control_plane_reboots(lab(3)?, &[("svc_leases", "4")])
+}
+
+#[test]
+fn a_dead_nodes_pods_are_avoided_without_bpf() -> Result<()> {
+    let test = |cluster: &mut Services| {
+        let owner = settle(cluster, "link")?;
+        let node = if owner == "n1" { "n2" } else { "n1" };
+        let mut before = hold_connections(cluster)?;
+        before.held.retain(|(who, _)| !who.host.starts_with(node));
+        let since = Instant::now();
+        [API, node].into_iter().try_for_each(|host| cluster.power_off(host))?;
+        let time = cluster.recovery(web()[0], since)?;
+        ensure!(time < LIMIT, "connections failed for {time:?}");
+        cluster.expect_new_client(web()[1], LIMIT)?;
+        expect_survivors(cluster, &mut before, "")?;
+        let mut during = hold_connections(cluster)?;
+        power_returns(cluster, &[API, node], &owner)?;
+        expect_survivors(cluster, &mut during, "")
+    };
+    lab::without_bpf(|| start(lab(3)?, &[])?.explain(test))
 }

@@ -1,6 +1,7 @@
 //! Plans frontends and their backends.
 
 mod delegation;
+mod offline_nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,15 +11,14 @@ use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
 pub(super) use self::delegation::{needs_frontend, stopped};
+pub(super) use self::offline_nodes::OfflineNodes;
 use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::vips::{Vips, host_addresses, is_owned};
 use super::{
     Backend, DataPlane, ForwardingPath, Frontend, NextHop, Pods, PreviousPlan, checks, nat,
 };
-use crate::config::{
-    self, AllDown, Config, Forwarding, LoadBalancer, NoBackend, ServicePorts, TransportAddr,
-};
+use crate::config::{self, AllDown, Config, Forwarding, LoadBalancer, NoBackend, TransportAddr};
 use crate::view::View;
 
 pub(super) type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
@@ -57,17 +57,20 @@ pub(super) fn plan(
     };
     // Like Go kube-vip, WireGuard mode needs no service proxy.
     let is_left_to_proxy = by_nftables(view) && view.config.wireguard.is_none();
-    let services = if is_left_to_proxy { &ServicePorts::default() } else { &view.ports };
-    if let (Some(last), Some(changes)) = (same, changes)
+    if !is_left_to_proxy
+        && let (Some(last), Some(changes)) = (same, changes)
         && let Some(changed) = changes.places(&last, view)
     {
-        let ports = changed.iter().filter_map(|place| Some((place, services.get(place)?)));
+        let ports = changed.iter().filter_map(|place| Some((place, view.ports.get(place)?)));
         let mut now: Part = ports.filter_map(of_service).collect();
         now.extend(of_config(places));
         return replan(places, &last, changed, &now);
     }
-    // Building the map in bulk from sorted input is faster than inserting.
-    let mut frontends: Frontends = services.iter().filter_map(of_service).collect();
+    let mut frontends = match is_left_to_proxy {
+        true => offline_nodes::plan(places),
+        // Building the map in bulk from sorted input is faster than inserting.
+        false => view.ports.iter().filter_map(of_service).collect(),
+    };
     frontends.extend(of_config(places));
     let hops = nat::hops(&frontends, view, places.seed);
     (frontends, hops)

@@ -346,9 +346,14 @@ impl<'n> Version<'n> {
             return;
         }
         let names: Vec<_> = entries.iter().map(to).collect();
-        let slots = spread.recipe.table().slots;
-        let verdicts: Vec<_> =
-            slots.iter().map(|slot| Verdict::Goto(&names[slot.backend() as usize])).collect();
+        // Each slot costs a set element, and only weights and affinity need more than one per backend.
+        let is_even = entries.iter().all(|it| it.weight == entries[0].weight);
+        let verdicts: Vec<_> = if is_even && spread.affinity == Affinity::None {
+            names.iter().map(|name| Verdict::Goto(name)).collect()
+        } else {
+            let slots = spread.recipe.table().slots;
+            slots.iter().map(|slot| Verdict::Goto(&names[slot.backend() as usize])).collect()
+        };
         let slots = batch.add_unnamed(self.table, &verdicts);
         let (offset, length) = if self.v4 { (12, 4) } else { (8, 16) };
         // The seed is well mixed, so its low 32 bits suffice.

@@ -99,3 +99,34 @@ fn a_bypassed_port_has_a_frontend_only_where_packets_would_be_refused() {
         assert_eq!(desired, plan(&view));
     }
 }
+
+#[test]
+fn nftables_balances_a_port_only_while_the_proxy_would_use_a_dead_node() {
+    let (mut view, port) = beside_proxy(&[1, 2, 3]);
+    view.forwards = Some(crate::view::IpForwarding::default());
+    let usable = |view: &View| {
+        let frontends = plan(view).dataplane.frontends;
+        frontends.get(&port).map(|it| it.backends.values().filter(|it| it.is_usable()).count())
+    };
+    assert_eq!(usable(&view), None);
+    view.hops.insert(address(3), Hop::Unresolved { interface: 2 });
+    assert_eq!(usable(&view), Some(2));
+
+    let exceptions: [fn(&mut LoadBalancer); 3] = [
+        |it| it.nat_source = NatSource::Nobody,
+        |it| it.affinity = config::Affinity::ClientIp,
+        |it| it.forwarding = Forwarding::Bypass,
+    ];
+    for change in exceptions {
+        let mut view = view.clone();
+        change(balancer(&mut view, port));
+        assert_eq!(usable(&view), None);
+    }
+    for (nodes, expected) in [(&[1, 2][..], None), (&[3], None), (&[2, 3], Some(1))] {
+        let (before, mut desired) = (view.clone(), plan(&view));
+        serve(&mut view, port, nodes);
+        assert_eq!(usable(&view), expected, "{nodes:?}");
+        let has_followed = follow(&before, &mut desired, &[(port, Arc::clone(&view.ports[&port]))]);
+        assert_eq!(has_followed, desired.dataplane == plan(&view).dataplane, "{nodes:?}");
+    }
+}
