@@ -6,7 +6,7 @@ use crate::assert_size;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// The index of the bond that this is a port of, or 0. Native XDP runs on the ports.
+    /// The index of the bond or bridge that this is a port of, or 0. Native XDP runs on a bond's ports.
     pub bond: u32,
     /// [`NO_ETHERNET`] and [`HAS_UPPER_UPLINK`].
     pub flags: u32,

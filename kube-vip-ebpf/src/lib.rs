@@ -9,6 +9,7 @@
 )]
 
 mod abandoned;
+pub mod bridge_port;
 mod budget;
 pub mod cgroup;
 pub mod count;

@@ -4,6 +4,7 @@
 #![expect(clippy::needless_pass_by_value, reason = "aya's macros hand the context over by value")]
 #![expect(unreachable_pub, reason = "aya's macros make the entry points public")]
 
+use aya_ebpf::bindings::TC_ACT_UNSPEC;
 use aya_ebpf::macros::{cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, TcContext, XdpContext};
 use kube_vip_ebpf as programs;
@@ -22,6 +23,14 @@ pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
 #[inline(always)]
 pub fn kube_vip_tc(mut ctx: TcContext) -> i32 {
     programs::tc::handle(&mut ctx)
+}
+
+/// At TC ingress of the ports of a bridge that is an uplink.
+#[classifier]
+#[inline(always)]
+pub fn kube_vip_port(ctx: TcContext) -> i32 {
+    programs::bridge_port::handle(&ctx);
+    TC_ACT_UNSPEC
 }
 
 /// Never attached. Loading it shows whether the kernel takes several buffers, and a tail call beside a function,

@@ -31,9 +31,7 @@ pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
         _ => return None,
     };
     let vip = maps::vip(&address).filter(|vip| vip.flags & VIRTUAL_MAC != 0)?;
-    if number(maps::vip_mac(&address, tc.ifindex())?)
-        != ctx.load::<u64>(0).ok()? & number([0xff; 6])
-    {
+    if !is_destination(ctx, maps::vip_mac(&address, tc.ifindex())?) {
         return None;
     }
     if !ownership::owned(vip) {
@@ -42,6 +40,12 @@ pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
     let head = ctx.load::<u64>(0).ok()? & !number([0xff; 6]) | number(maps::own_mac(tc.ifindex())?);
     ctx.store(0, &head, 0).ok()?;
     Some(tc.set_for_host())
+}
+
+#[inline(always)]
+pub(crate) fn is_destination(ctx: &TcContext, mac: [u8; 6]) -> bool {
+    let mac = number(mac);
+    ctx.load::<u64>(0).is_ok_and(|head| head & number([0xff; 6]) == mac)
 }
 
 /// The first six bytes of a word. The verifier refuses misaligned access to six bytes on the stack.

@@ -98,10 +98,12 @@ fn resetting_card(agent: &mut Agent, config: &Config, client: &Host) -> Result<(
     use_card(&node, "eth2")?;
     eventually(TIMEOUT, "the new card", || node.shell(&format!("ping -c2 {}", client.v4())))?;
     let resets = || node.shell("cat /sys/class/net/eth2/carrier_down_count");
+    node.shell("ethtool -K eth2 lro on")?;
     let before = resets()?;
     let config = Config { interface: "eth2", ..config.clone() };
     agent.rewrite(&config)?;
     wait_for_hook(agent, "eth2", "tc")?;
+    ensure!(node.shell("ethtool -k eth2")?.contains("large-receive-offload: off"), "LRO is on");
     connect(client, VMXNET)?;
     ensure!(resets()? == before, "the default hook reset the link");
 

@@ -51,6 +51,13 @@ impl Lab {
     /// Creates the Pod bridge, routes and masquerade rules on every node.
     pub fn pod_network(&self) -> Result<()> {
         for node in self.nodes() {
+            // As on kubeadm and k3s nodes. The virtual machines lack the module.
+            if std::fs::exists("/proc/sys/net/bridge")? {
+                node.sysctl(&[
+                    ("net.bridge.bridge-nf-call-iptables", "1"),
+                    ("net.bridge.bridge-nf-call-ip6tables", "1"),
+                ])?;
+            }
             let Addresses { v4, v6, mac } = addresses(node, GATEWAY);
             let mut batch = format!(
                 "link add {BRIDGE} address {mac} type bridge mcast_snooping 0 stp_state 0 forward_delay 0\n\

@@ -54,7 +54,7 @@ pub enum MssClamp {
 /// Devices through which replies leave instead of an uplink, an overlay's for example.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplyDevices {
-    /// Include overlay devices, such as VXLAN, by link type.
+    /// Include overlays, and the other devices that can lead to a client.
     pub by_kind: bool,
     /// Interface name patterns; `*` is a wildcard.
     pub names: Vec<String>,

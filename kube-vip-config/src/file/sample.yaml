@@ -24,8 +24,8 @@ vip: 192.168.0.100
 
 # The VIP's interface. To use more uplinks for clients and peers: `interface: eth0,eth1`.
 interface: eth0
-# Overlay devices that carry replies to remote Pods are detected by type (such as vxlan).
-# To add others: `replyDevices: [auto, "tun*"]`.
+# Replies may also leave through other cards, tunnels and overlays, which are detected.
+# To add a device that leads to containers: `replyDevices: [auto, "docker*"]`.
 
 # Send gratuitous ARP and unsolicited NA on failover, then every announceInterval.
 gratuitousARP: true

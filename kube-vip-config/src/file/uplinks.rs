@@ -4,7 +4,7 @@ use super::reader::{Located, Section};
 use crate::config::{ReplyDevices, XdpMode};
 use crate::text::quote;
 
-/// The `replyDevices` entry that selects overlay devices by link type.
+/// The `replyDevices` entry that selects devices by link type.
 const BY_KIND: &str = "auto";
 const MAX_PATTERN_LEN: usize = 64;
 

@@ -145,6 +145,12 @@ impl Tc {
         field!(self.0, protocol) as u16
     }
 
+    /// Whether the frame has a tag with neither a VLAN nor a priority.
+    #[inline(always)]
+    pub(crate) fn has_empty_tag(self) -> bool {
+        self.has_tag() && field!(self.0, vlan_tci) == 0
+    }
+
     /// Whether the frame may be meant for a VLAN or macvlan device above this one.
     #[inline(always)]
     pub(crate) fn may_be_for_upper_device(self) -> bool {
@@ -166,7 +172,18 @@ impl Tc {
     /// VLAN 0 only carries a priority (IEEE 802.1Q §9.6).
     #[inline(always)]
     fn is_tagged(self) -> bool {
-        field!(self.0, vlan_present) != 0 && field!(self.0, vlan_tci) & 0xfff != 0
+        self.has_tag() && field!(self.0, vlan_tci) & 0xfff != 0
+    }
+
+    #[inline(always)]
+    pub(crate) fn has_tag(self) -> bool {
+        field!(self.0, vlan_present) != 0
+    }
+
+    /// Whether the frame has any tag, or is for another MAC address.
+    #[inline(always)]
+    pub(crate) fn is_unusual(self) -> bool {
+        self.has_tag() || field!(self.0, pkt_type) == PACKET_OTHERHOST
     }
 
     /// Clears what earlier layers left in the control block.

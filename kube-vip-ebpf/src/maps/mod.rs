@@ -326,7 +326,7 @@ pub fn device_flags(ifindex: u32) -> u32 {
     unsafe { DEVICES.get(ifindex).map_or(0, |device| device.flags) }
 }
 
-/// The bond that an interface is a port of, or else the interface itself.
+/// The bond or bridge that an interface is a port of, or else the interface itself.
 #[inline(always)]
 pub fn bond_or_self(ifindex: u32) -> u32 {
     // SAFETY: one word, copied.

@@ -7,7 +7,7 @@ use super::changes::Changes;
 use super::ownership::Ownership;
 use super::{
     BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, egress, frontends,
-    mss, network, nodes, ownership, proxies, routes, seed, uplinks, wireguard,
+    mss, network, nodes, ownership, proxies, reply_devices, routes, seed, uplinks, wireguard,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -58,7 +58,7 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
         networks,
         dataplane: DataPlane {
             uplinks: uplinks::plan(view),
-            reply_devices: uplinks::reply_devices(view),
+            reply_devices: reply_devices::plan(view),
             egress_tunnels: egress::tunnels(view, &nodes),
             mirror: uplinks::mirror(view),
             senders: nodes::senders(view),

@@ -188,7 +188,7 @@ pub struct Uplink {
     pub reason: Option<String>,
     /// A native program of an earlier agent stays native, because detaching it might reset the link.
     pub keeps_native: bool,
-    /// The indexes of a bond's ports, where native XDP runs.
+    /// The indexes of a bond's ports, where native XDP runs, or of a bridge's.
     pub ports: Vec<u32>,
     /// Another uplink, such as a VLAN, is stacked on this one.
     pub has_upper_uplink: bool,

@@ -126,7 +126,7 @@ fn bond_ports<'a>(link: &'a Link, links: &'a Links) -> impl Iterator<Item = &'a 
     links.values().filter(|port| link.kind == "bond" && port.controller == Some(link.index))
 }
 
-fn is_above(upper: &Link, lower: &Link, links: &Links) -> bool {
+pub(super) fn is_above(upper: &Link, lower: &Link, links: &Links) -> bool {
     // The parent of a veth is its other end.
     let parent = |link: &&Link| {
         links.values().find(|it| link.kind != "veth" && link.parent == Some(it.index))

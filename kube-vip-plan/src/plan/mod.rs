@@ -25,6 +25,7 @@ mod paths;
 mod peers;
 mod previous;
 mod proxies;
+mod reply_devices;
 mod reporter;
 mod routes;
 mod seed;

@@ -1,18 +1,15 @@
-//! Plans the interfaces that eBPF programs attach to: uplinks and reply devices.
-//!
-//! A bridge's program is on the bridge, not on its ports: the bridge has the addresses and knows each host's port.
-//! Reply devices are chosen by kind or name, because choosing by routes would select every interface of a router.
+//! Plans the uplinks, which get the balancer and the egress program.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kube_vip_common::device::Mirror;
 
 use super::{Uplink, choose_hooks, network, wireguard};
-use crate::config::{Config, LinkGroups, XdpMode};
+use crate::config::{Config, XdpMode};
 use crate::view::{Link, Mac, View};
 
-/// Link types used by overlay networks.
-const OVERLAYS: [&str; 4] = ["vxlan", "geneve", "ipip", "wireguard"];
+/// Bridge ports that get a program. With the reply devices they must fit into `DEVICES`.
+const MAX_BRIDGE_PORTS: usize = 128;
 
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
@@ -31,7 +28,31 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     if config.mirror.is_some() {
         require_tc(&mut uplinks, "XDP cannot copy packets for mirror_dest_interface");
     }
+    if is_balancing(view) {
+        add_bridge_ports(view, &mut uplinks);
+    }
     uplinks
+}
+
+pub(super) fn is_balancing(view: &View) -> bool {
+    !view.ports.is_empty() || !view.config.load_balancers.is_empty()
+}
+
+/// The balancer is on the bridge, which has the addresses and knows each host's port. A program on its ports keeps
+/// `br_netfilter` from translating packets before they get there.
+fn add_bridge_ports(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
+    let is_bridge = |name: &String| view.links[name].kind == "bridge";
+    let bridges = uplinks.iter_mut().filter(|(name, it)| it.xdp == XdpMode::Tc && is_bridge(name));
+    let mut bridges: BTreeMap<_, _> = bridges.map(|(_, it)| (it.index, it)).collect();
+    let ports = view.links.values().filter(|link| !is_uplink_index(view, link.index));
+    let ports = ports.filter_map(|link| {
+        let bridge = link.controller.filter(|index| bridges.contains_key(index))?;
+        let is_guest = ["veth", "tun"].contains(&link.kind.as_str());
+        Some((is_guest, link.index, bridge))
+    });
+    for (_, port, bridge) in ports.collect::<BTreeSet<_>>().into_iter().take(MAX_BRIDGE_PORTS) {
+        bridges.entry(bridge).and_modify(|uplink| uplink.ports.push(port));
+    }
 }
 
 /// Only TC handles virtual MACs. All nodes use it from the first request, so no failover changes the hook.
@@ -69,27 +90,4 @@ pub(super) fn mirror(view: &View) -> Option<Mirror> {
 pub(super) fn is_uplink_index(view: &View, interface: u32) -> bool {
     let links = view.config.interfaces().filter_map(|name| view.links.get(name));
     links.into_iter().any(|link| link.index == interface)
-}
-
-/// The devices that carry replies to other hosts' Pods instead of the uplinks.
-pub(super) fn reply_devices(view: &View) -> BTreeMap<String, Uplink> {
-    let config = &view.config;
-    let tunnels = LinkGroups::of(&config.instance).wireguard();
-    let wanted = |(name, link): &(&String, &Link)| {
-        let readable = link.mac != Mac::default() || link.lacks_ethernet;
-        let by_kind = config.reply_devices.by_kind && OVERLAYS.contains(&link.kind.as_str());
-        let named = config.reply_devices.name(name) || by_kind;
-        let is_tunnel = link.group == tunnels;
-        readable && named && !is_tunnel && config.interfaces().all(|uplink| uplink != *name)
-    };
-    let devices = view.links.iter().filter(wanted);
-    devices
-        .map(|(name, link)| {
-            let Link { index, mac, lacks_ethernet, .. } = *link;
-            (
-                name.clone(),
-                Uplink { index, mac, xdp: XdpMode::None, lacks_ethernet, ..Uplink::default() },
-            )
-        })
-        .collect()
 }

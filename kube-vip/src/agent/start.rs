@@ -29,6 +29,7 @@ use super::state::{Agent, Phase, State};
 use super::{affinity, clock, nat_next_hops, requests};
 use crate::address::Addresses;
 use crate::config::{self, Config};
+use crate::dataplane::ebpf::attach::egress_obstacle;
 use crate::dataplane::ebpf::hidden_pins;
 use crate::dataplane::{Driver, Ipv6Upgrade, Sysctls};
 use crate::egress::Egress;
@@ -106,10 +107,14 @@ pub(super) async fn run(
     let preloaded = preload.programs().await;
     let mut addresses = Addresses::new(&config.instance);
     remove_unfenced(&mut addresses, &config).await;
-    let dataplane = match hidden_pins::find(&config.instance, uplinks.values().copied()).await {
+    let obstacle = match hidden_pins::find(&config.instance, uplinks.values().copied()).await {
+        Some(reason) => Some(reason.to_owned()),
+        None => uplinks.iter().find_map(|(name, index)| egress_obstacle(name, *index)),
+    };
+    let dataplane = match obstacle {
         Some(reason) => {
             drop(preloaded);
-            Driver::without_programs(&config.instance, reason.to_owned())
+            Driver::without_programs(&config.instance, reason)
         }
         None => Driver::open_for(hook, &config.instance, &config.limits, preloaded),
     };

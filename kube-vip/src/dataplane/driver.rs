@@ -11,7 +11,7 @@ use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use tracing::{debug, info, warn};
 
 use super::ebpf::affinity::Sessions;
-use super::ebpf::attach::{Attachment, Egress, Ingress, Target, chain};
+use super::ebpf::attach::{Attachment, Egress, Ingress, Role, Target, chain};
 use super::ebpf::cgroup::Sockets;
 use super::ebpf::clock::ClockWriter;
 use super::ebpf::closed_port::ClosedPort;
@@ -363,10 +363,11 @@ impl Driver {
         self.interfaces.iter()
     }
 
-    /// Queries the kernel, and describes the first interface with a missing or detached program.
+    /// Queries the kernel, and describes the first uplink with a missing or detached program.
     pub fn trouble(&self) -> Option<String> {
         let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
-        self.attachments().find_map(|(name, at)| {
+        // A restart would not help a reply device, which may carry no reply at all.
+        self.attachments().filter(|(_, at)| at.role == Role::Uplink).find_map(|(name, at)| {
             let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex: at.uplink.index };
             if let Some(lost) = at.lost(&target) {
                 return Some(format!("{name}: another process has detached the {lost}"));
@@ -374,6 +375,11 @@ impl Driver {
             let reason = || at.reason.as_deref().unwrap_or("programs are missing");
             (!at.is_whole()).then(|| format!("{name}: {}", reason()))
         })
+    }
+
+    /// Why bridge ports lack their program.
+    pub(crate) fn port_errors(&self) -> impl Iterator<Item = &String> {
+        self.interfaces.bridge_ports.errors()
     }
 
     /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.

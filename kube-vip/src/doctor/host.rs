@@ -7,7 +7,7 @@ use crate::dataplane::ebpf::cgroup::root;
 use crate::dataplane::ebpf::pins::{Pins, TCX_INGRESS};
 use crate::dataplane::ebpf::sys::tcx_programs;
 use crate::host::capabilities::missing_for_programs;
-use crate::host::{netlink, tc_filters};
+use crate::host::{netlink, offloads, tc_filters};
 use crate::observe::reverse_path;
 use crate::publish::{Finding, Topic, XdpMode};
 use crate::view::Link;
@@ -36,7 +36,7 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
     for name in reverse_path::strict(config.interfaces()) {
         found.push(Topic::ReversePath.warning(
             format!(
-                "{name} has a strict rp_filter, which drops clients whose route uses another uplink"
+                "{name} has a strict rp_filter, which drops clients whose route uses another device"
             ),
             format!("sysctl -w net/ipv4/conf/{name}/rp_filter=2"),
         ));
@@ -58,7 +58,39 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
         }
     }
     found.extend(strict_arp(subject));
+    if missing_for_programs().is_none() {
+        found.extend(merged_datagrams(subject));
+        found.extend(filtered_tags(subject));
+    }
     found
+}
+
+/// With fraglist GRO each datagram keeps its own headers, and the balancer sees only the first.
+fn merged_datagrams(subject: &Subject) -> Vec<Finding> {
+    let devices = subject.config.interfaces().flat_map(|name| offloads::with_lower_devices(name));
+    let merging = devices.filter(|name| offloads::is_on(name, "rx-gro-list").unwrap_or(false));
+    let finding = |name| {
+        Topic::Link.warning(
+            format!("{name} has rx-gro-list on, so bursts of UDP for another host lose datagrams"),
+            format!("ethtool -K {name} rx-gro-list off"),
+        )
+    };
+    merging.map(finding).collect()
+}
+
+/// The program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
+fn filtered_tags(subject: &Subject) -> Option<Finding> {
+    let (name, ..) = uplinks(subject).find(|(_, link, _)| link.kind == "bridge")?;
+    let value =
+        std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-filter-vlan-tagged").ok()?;
+    (value.trim() != "0").then(|| {
+        Topic::Firewall.warning(
+            format!(
+                "netfilter can translate packets on the bridge {name} before they are balanced"
+            ),
+            "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0",
+        )
+    })
 }
 
 fn strict_arp(subject: &Subject) -> Option<Finding> {

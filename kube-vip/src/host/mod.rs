@@ -7,6 +7,7 @@ pub(crate) mod frames;
 pub(crate) mod memory;
 pub mod netlink;
 mod netlink_message;
+pub(crate) mod offloads;
 mod packet_socket;
 pub(crate) mod poll;
 pub(crate) mod privileges;

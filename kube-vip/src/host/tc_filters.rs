@@ -25,8 +25,25 @@ pub(crate) fn list(ifindex: u32, ingress: bool) -> io::Result<Vec<Filter>> {
     let mut query = TcMessage::with_index(ifindex.cast_signed());
     let minor = if ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
     query.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
-    let socket = send_now(RouteNetlinkMessage::GetTrafficFilter(query), NLM_F_DUMP)?;
-    let mut filters = Vec::new();
+    dump(RouteNetlinkMessage::GetTrafficFilter(query), parse)
+}
+
+/// Whether an `ingress` qdisc has clsact's place. It runs the filters of both directions at ingress
+/// (`net/sched/sch_ingress.c`, `ingress_tcf_block`).
+pub(crate) fn has_ingress_qdisc(ifindex: u32) -> bool {
+    // `TCA_KIND` is the first attribute.
+    let is_ingress = |payload: &[u8]| {
+        let ([_, index, _, _, _, _], kind) = payload.as_chunks().0.split_first_chunk()?;
+        let is_ours = u32::from_ne_bytes(*index) == ifindex;
+        (is_ours && kind.as_flattened().starts_with(b"ingress\0")).then_some(())
+    };
+    let query = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    dump(query, is_ingress).is_ok_and(|found| !found.is_empty())
+}
+
+fn dump<T>(query: RouteNetlinkMessage, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let socket = send_now(query, NLM_F_DUMP)?;
+    let mut found = Vec::new();
     loop {
         let (datagram, _) = socket.recv_from_full()?;
         let mut rest = &datagram[..];
@@ -34,8 +51,8 @@ pub(crate) fn list(ifindex: u32, ingress: bool) -> io::Result<Vec<Filter>> {
             let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
             match message.message_type() {
                 // A kernel without traffic control answers with an error.
-                NLMSG_DONE | NLMSG_ERROR => return Ok(filters),
-                _ => filters.extend(parse(message.payload())),
+                NLMSG_DONE | NLMSG_ERROR => return Ok(found),
+                _ => found.extend(parse(message.payload())),
             }
             rest = rest.get(message.length().next_multiple_of(4) as usize..).unwrap_or_default();
         }

@@ -1,23 +1,38 @@
-//! Detects strict reverse path filtering, which drops asymmetric traffic on hosts with several uplinks.
+//! Detects strict reverse path filtering, which drops asymmetric traffic on hosts with several cards.
 
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 
 /// The `rp_filter` value for strict mode (RFC 3704 §2.2).
 const STRICT: u8 = 1;
 
-/// The uplinks in strict mode, if there are several uplinks.
+/// The uplinks in strict mode, if there are several uplinks or the default route uses another device.
 pub(crate) fn strict<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<&'a String> {
     let mut interfaces: Vec<_> = interfaces.collect();
     let has_several = interfaces.len() > 1;
-    interfaces.retain(|name| has_several && read("all").max(read(name)) == STRICT);
+    interfaces.retain(|name| {
+        read("all").max(read(name)) == STRICT
+            && (has_several || default_device().is_some_and(|device| device != **name))
+    });
     interfaces
+}
+
+/// The device of the preferred IPv4 default route. Routes are listed by address, so a full table is not read.
+fn default_device() -> Option<String> {
+    const ANY: &str = "00000000";
+    let routes = BufReader::new(File::open("/proc/net/route").ok()?);
+    let line = routes.lines().nth(1)?.ok()?;
+    let mut fields = line.split_whitespace();
+    let device = fields.next()?;
+    (fields.next()? == ANY && device != "*").then(|| device.to_owned())
 }
 
 pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<String> {
     let notice = |name: &String| {
         format!(
             "net.ipv4.conf.{name}.rp_filter is 1 (strict): packets for local backends are \
-             dropped if the route to the client uses another uplink; set it to 2 (loose)"
+             dropped if the route to the client uses another device; set it to 2 (loose)"
         )
     };
     strict(interfaces).into_iter().map(notice).collect()

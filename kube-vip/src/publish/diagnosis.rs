@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use super::{
-    BackendState, DataPlaneKind, FenceStrength, Finding, FrontendStatus, ProxyStatus, SessionState,
-    Status, Topic, VrrpStatus, XdpMode,
+    BackendState, DataPlaneKind, EgressMode, FenceStrength, Finding, FrontendStatus, ProxyStatus,
+    SessionState, Status, Topic, VrrpStatus, XdpMode,
 };
 use crate::config::ServiceCondition;
 
@@ -73,6 +73,15 @@ fn data_plane(status: &Status, found: &mut Vec<Finding>) {
                     Topic::Kernel
                         .error(evidence, "set xdpMode to auto; `bpftool net` lists other programs"),
                 );
+            }
+            let uplinks = status.uplinks.iter().map(|it| (&it.name, it.egress, &it.reason, true));
+            let others =
+                status.reply_devices.iter().map(|it| (&it.name, it.egress, &it.reason, false));
+            for (name, egress, reason, is_uplink) in uplinks.chain(others) {
+                let (EgressMode::None, Some(reason)) = (egress, reason) else { continue };
+                let report = if is_uplink { Topic::error } else { Topic::warning };
+                let evidence = format!("replies through {name} are not translated: {reason}");
+                found.push(report(Topic::Kernel, evidence, format!("tc qdisc show dev {name}")));
             }
         }
     }

@@ -218,3 +218,21 @@ fn maps_of_other_sizes_are_taken_over_with_one_filter() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn an_ingress_qdisc_selects_nftables() -> Result<()> {
+    let lab = Lab::bridge(1, 1)?;
+    let node = lab.host("n1");
+    node.shell("tc qdisc add dev eth0 ingress")?;
+    let _server = lab::Server::on_port(node, BACKEND_PORT)?;
+    let config = Config::of(&lab, node, &web(&lab));
+    let mut agent = Agent::start_as(node, &config.to_string(), &launch())?;
+    let status = agent.wait_until("the VIPs", |status| status["vips"][1]["held"] == true)?;
+    for vip in VIPS {
+        lab::Connection::open(lab.host("c1"), (vip, 80).into())?.who()?;
+    }
+    let plane = &status["data_plane"];
+    let has_cause = plane["reason"].to_string().contains("eth0 has an ingress qdisc");
+    ensure!(plane["kind"] == "nftables" && has_cause, "{plane}");
+    Ok(())
+}

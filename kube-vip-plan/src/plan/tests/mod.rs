@@ -603,25 +603,37 @@ fn a_peer_is_reached_through_any_uplink_but_nothing_else() {
 }
 
 #[test]
-fn replies_are_looked_for_on_overlays_and_where_the_file_says() {
+fn reply_devices_are_those_that_can_lead_to_a_client() {
     let links = [
         ("eth1", 3, ""),
         ("flannel.1", 4, "vxlan"),
-        ("genev_sys", 5, "geneve"),
         ("cni0", 6, "bridge"),
-        ("tunl7", 7, "ipip"),
+        ("veth1", 7, "veth"),
+        ("cali1", 8, "veth"),
+        ("vmbr1", 9, "bridge"),
+        ("eth2", 10, ""),
+        ("eth0.5", 11, "vlan"),
+        ("kube-ipvs0", 12, "dummy"),
     ];
     let devices = |more: &str| {
         let mut view = host_with(&links, more);
-        // An IPIP device has no MAC address.
-        view.links.get_mut("tunl7").expect("it").mac = Mac::default();
+        let uplink = view.links["eth0"].index;
+        for (name, link) in view.links.iter_mut().filter(|(name, _)| *name != "eth0") {
+            link.addresses.clear();
+            match name.as_str() {
+                "veth1" => link.controller = Some(6),
+                "eth2" => link.controller = Some(9),
+                "eth0.5" => link.parent = Some(uplink),
+                _ => {}
+            }
+        }
         plan(&view).dataplane.reply_devices.into_keys().collect::<Vec<_>>()
     };
-    assert_eq!(devices(""), ["flannel.1", "genev_sys"]);
+    assert_eq!(devices(""), ["eth1", "flannel.1", "vmbr1"]);
     assert_eq!(devices("replyDevices: []"), [""; 0]);
-    assert_eq!(devices("replyDevices: [cni*, tunl7, eth0]"), ["cni0"]);
-    assert_eq!(devices("replyDevices: auto,cni0"), ["cni0", "flannel.1", "genev_sys"]);
-    assert_eq!(devices("uplinks: [flannel.1]"), ["genev_sys"]);
+    assert_eq!(devices("replyDevices: [cni*, eth0]"), ["cni0"]);
+    assert_eq!(devices("replyDevices: auto,cni0"), ["cni0", "eth1", "flannel.1", "vmbr1"]);
+    assert_eq!(devices("uplinks: [flannel.1, eth1]"), ["vmbr1"]);
 }
 
 #[test]

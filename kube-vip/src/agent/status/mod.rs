@@ -99,6 +99,7 @@ fn head(state: &State) -> Status {
             .firewall_warnings
             .iter()
             .chain(wireguard::warnings(state))
+            .chain(state.drivers.dataplane.port_errors())
             .cloned()
             .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
             .collect(),

@@ -11,6 +11,7 @@ use kube_vip_common::node::Uplink;
 
 use super::maps::Maps;
 use super::sync::SyncError;
+use crate::config::XdpMode;
 use crate::plan::DataPlane;
 
 /// The size of `UPLINKS`.
@@ -43,7 +44,10 @@ impl Devices {
                     .insert(Address::from(*vip), Uplink { mac: MacAddress::new(mac.0), ..own });
             }
             for port in &uplink.ports {
-                all.uplinks.insert(*port, own);
+                // At TC the balancer never runs on a port.
+                if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
+                    all.uplinks.insert(*port, own);
+                }
                 all.devices.insert(*port, Device { bond: uplink.index, flags: 0 });
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
-use super::attach::{Attachment, Egress, Ingress, Role, Target};
+use super::attach::{Attachment, BridgePorts, Egress, Ingress, Role, Target};
 use super::cleanup::remove_filters;
 use super::devices::Devices;
 use super::object::Object;
@@ -27,6 +27,9 @@ const CALICO_PINS: &str = "/sys/fs/bpf/calico/xdp";
 #[derive(Default)]
 pub(crate) struct Interfaces {
     attachments: BTreeMap<String, Attachment>,
+    pub(crate) bridge_ports: BridgePorts,
+    /// The uplinks on which LRO has been switched off, by index.
+    without_lro: BTreeSet<u32>,
     /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
     /// not follow a reason that comes and goes.
     fallback: Option<(String, String)>,
@@ -64,7 +67,8 @@ impl Interfaces {
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
         let wanted = wanted(desired);
-        self.release(&context, &wanted);
+        let ports = BridgePorts::wanted(desired);
+        self.release(&context, &wanted, &ports);
         let devices = Devices::of(desired);
         if self.devices.as_ref() != Some(&devices) {
             devices.write(&mut context.object.maps)?;
@@ -78,6 +82,7 @@ impl Interfaces {
             self.fallback =
                 Some((name.clone(), "Calico manages the XDP hook on this host".to_owned()));
         }
+        self.bridge_ports.attach(&mut context, &ports, !self.is_trusted);
         // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
         let local = desired.nodes.values().find(|node| node.local);
         let first = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
@@ -99,6 +104,12 @@ impl Interfaces {
         if let Some(pins) = context.pins.filter(|_| !self.is_trusted && !self.uses_xdp()) {
             xdp_chain::unpin_program(pins.maps());
         }
+        for (name, attachment) in &mut self.attachments {
+            let forwards = attachment.ingress != Ingress::None && !desired.frontends.is_empty();
+            if forwards && self.without_lro.insert(attachment.uplink.index) {
+                attachment.disable_lro(name);
+            }
+        }
         self.is_trusted = true;
         Ok(())
     }
@@ -115,7 +126,8 @@ impl Interfaces {
 
     /// Detaches from all interfaces. Returns those to which this instance added a clsact qdisc.
     pub(crate) fn clear(&mut self) -> BTreeSet<u32> {
-        let mut qdiscs = BTreeSet::new();
+        let mut qdiscs = self.bridge_ports.qdiscs();
+        self.bridge_ports.retain(&BTreeSet::new());
         for (name, attachment) in std::mem::take(&mut self.attachments) {
             qdiscs.extend(attachment.added_clsact.then_some(attachment.uplink.index));
             detach(&name, attachment);
@@ -128,7 +140,9 @@ impl Interfaces {
         &mut self,
         context: &AttachContext<'_>,
         wanted: &BTreeMap<&String, (&Uplink, Role)>,
+        ports: &BTreeSet<u32>,
     ) {
+        self.bridge_ports.retain(ports);
         let stays = |name: &String, at: &Attachment| {
             wanted
                 .get(name)
@@ -147,7 +161,7 @@ impl Interfaces {
                     wanted.values().filter(|(_, role)| only.is_none_or(|only| only == *role));
                 some.map(|(uplink, _)| uplink.index).collect()
             };
-            let arriving = of(Some(Role::Uplink));
+            let arriving = &of(Some(Role::Uplink)) | ports;
             pins.keep_links(&arriving, &of(None));
             remove_filters(pins, context.tag, &arriving, &of(None));
             self.swept = true;

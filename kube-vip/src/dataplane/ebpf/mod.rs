@@ -1,7 +1,7 @@
 //! The eBPF data plane: loads and attaches the programs, and keeps their maps in sync with the plan.
 
 pub(super) mod affinity;
-pub(super) mod attach;
+pub(crate) mod attach;
 pub(crate) mod capture;
 pub(crate) mod cgroup;
 pub(super) mod cleanup;

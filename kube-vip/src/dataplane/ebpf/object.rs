@@ -33,6 +33,7 @@ pub(crate) const XDP: &str = "kube_vip_xdp";
 const CHECK: &str = "kube_vip_check";
 const TC: &str = "kube_vip_tc";
 const EGRESS: &str = "kube_vip_egress";
+const BRIDGE_PORT: &str = "kube_vip_port";
 
 /// The hook whose balancer is verified at once. The other one is loaded when it is first used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,7 +219,14 @@ impl Object {
         &mut self,
         direction: Direction,
     ) -> Result<&mut SchedClassifier, LoadError> {
-        let name = if direction == Direction::Ingress { TC } else { EGRESS };
+        self.load_classifier(if direction == Direction::Ingress { TC } else { EGRESS })
+    }
+
+    pub(crate) fn bridge_port(&mut self) -> Result<&mut SchedClassifier, LoadError> {
+        self.load_classifier(BRIDGE_PORT)
+    }
+
+    fn load_classifier(&mut self, name: &'static str) -> Result<&mut SchedClassifier, LoadError> {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut SchedClassifier =
             program.try_into().map_err(|error| refused(name, &error))?;

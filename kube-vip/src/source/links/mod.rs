@@ -28,8 +28,16 @@ const GROUPS: [MulticastGroup; 3] =
     [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
 
 /// Devices whose packets begin with the IP header (`include/linux/if_arp.h`, `dev_is_mac_header_xmit`).
-const WITHOUT_ETHERNET: [LinkLayerType; 4] =
-    [LinkLayerType::None, LinkLayerType::Tunnel, LinkLayerType::Tunnel6, LinkLayerType::Rawip];
+const WITHOUT_ETHERNET: [LinkLayerType; 8] = [
+    LinkLayerType::None,
+    LinkLayerType::Ppp,
+    LinkLayerType::Sit,
+    LinkLayerType::Ipgre,
+    LinkLayerType::Ip6gre,
+    LinkLayerType::Tunnel,
+    LinkLayerType::Tunnel6,
+    LinkLayerType::Rawip,
+];
 
 /// Interval between full dumps in the absence of events.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);

@@ -1,5 +1,6 @@
 //! Attaches the programs to one interface, and reports the hooks in use.
 
+mod bridge_ports;
 mod clsact;
 mod tc;
 mod xdp;
@@ -11,16 +12,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use aya::programs::links::{FdLink, PinnedLink};
-use tracing::info;
+use tracing::{info, warn};
 
+pub(crate) use self::bridge_ports::{BridgePorts, is_bridge_port};
 pub(crate) use self::clsact::Filters;
 use self::tc::TcLink;
-pub(crate) use self::tc::{Order, attach_first};
+pub(crate) use self::tc::{Order, attach_first, egress_obstacle};
 use self::xdp::XdpLink;
 use super::object::{Direction, Object};
 use super::pins::{Pins, entries};
 use super::sys::update_link;
 use crate::config::XdpMode;
+use crate::host::offloads;
 use crate::plan::Uplink;
 
 /// The time that a link gets to renegotiate after its driver has reset it.
@@ -161,6 +164,25 @@ impl Attachment {
             }
         }
         self.restore_order(object, target);
+    }
+
+    /// LRO merges segments irreversibly, so the result could not be forwarded. The kernel switches it off for its own
+    /// forwarding too, and never on again (net/core/dev.c, `dev_disable_lro`).
+    pub(crate) fn disable_lro(&mut self, name: &str) {
+        const LRO: &str = "rx-lro";
+        for interface in offloads::with_lower_devices(name) {
+            if !offloads::is_on(&interface, LRO).unwrap_or(false) {
+                continue;
+            }
+            // Some drivers reset the link for this.
+            self.reset = Some(Instant::now());
+            match offloads::switch_off(&interface, LRO) {
+                Ok(()) => info!(interface, "switched off LRO, which breaks forwarding"),
+                Err(error) => {
+                    warn!(interface, %error, "failed to switch off LRO; uploads to other hosts may stall");
+                }
+            }
+        }
     }
 
     /// Returns why the hook is not native XDP. The new hook is attached before the old one is detached: a packet of an

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use aya::programs::links::FdLink;
 use aya::programs::tc::{SchedClassifierLink, TcAttachOptions, qdisc_add_clsact};
 use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
@@ -14,6 +14,7 @@ use super::{Target, adopt};
 use crate::dataplane::ebpf::object::{Direction, Object};
 use crate::dataplane::ebpf::pins::{Pins, TCX_EGRESS, TCX_INGRESS};
 use crate::dataplane::ebpf::sys;
+use crate::host::tc_filters::has_ingress_qdisc;
 
 impl From<Direction> for TcAttachType {
     fn from(direction: Direction) -> Self {
@@ -54,7 +55,15 @@ impl TcLink {
         target: &Target<'_>,
         direction: Direction,
     ) -> Result<Self> {
-        let (program, pin) = (object.classifier(direction)?, pin(target, direction));
+        Self::attach_program(object.classifier(direction)?, target, direction)
+    }
+
+    pub(super) fn attach_program(
+        program: &mut SchedClassifier,
+        target: &Target<'_>,
+        direction: Direction,
+    ) -> Result<Self> {
+        let pin = pin(target, direction);
         if !is_clsact_forced() {
             let fd = program.fd()?.as_fd();
             let link = match pin.as_deref().and_then(|pin| adopt(pin, fd)) {
@@ -69,6 +78,9 @@ impl TcLink {
                 let handle = Handle::Tcx { _link: link, program: id(program)?, pin };
                 return Ok(Self { direction, handle, added_qdisc: false });
             }
+        }
+        if direction == Direction::Egress && has_ingress_qdisc(target.ifindex) {
+            bail!(ingress_qdisc_error(target.name));
         }
         let added_qdisc = qdisc_add_clsact(target.name).is_ok();
         if let Some(pins) = target.pins {
@@ -140,6 +152,19 @@ impl TcLink {
             std::mem::forget(filter);
         }
     }
+}
+
+/// Why the egress program cannot be attached to an interface, if that is known in advance.
+pub(crate) fn egress_obstacle(name: &str, ifindex: u32) -> Option<String> {
+    let has_tcx = !is_clsact_forced() && sys::tcx_programs(ifindex, false).is_ok();
+    (!has_tcx && has_ingress_qdisc(ifindex)).then(|| ingress_qdisc_error(name))
+}
+
+fn ingress_qdisc_error(name: &str) -> String {
+    format!(
+        "{name} has an ingress qdisc, which leaves no egress hook before Linux 6.6 (move its \
+         filters to a clsact qdisc)"
+    )
 }
 
 /// Detaches the program that an earlier agent left, if there is one.

@@ -27,12 +27,12 @@ use tracing::{info, warn};
 
 use self::copy::{Transfer, reuse_tables};
 use self::second_egress::{SecondEgress, filters};
-use super::attach::chain;
+use super::attach::{chain, is_bridge_port};
 use super::flow_tables::{FlowTables, sizes};
 use super::kernel::publish_xdp_program;
 use super::layout::{ConversionError, Layout};
 use super::object::{Direction, Hook, LoadError, Object, layout_of};
-use super::pins::{Leftover, Pins, TCX_INGRESS, XDP_HOOKS};
+use super::pins::{Leftover, Pins, TCX_INGRESS, XDP_HOOKS, interface_name};
 use super::sys::{self, RawMap, SysError, update_link};
 use super::xdp_chain::PROGRAM;
 use crate::config::Limits;
@@ -225,7 +225,11 @@ fn log_failure<E: Into<anyhow::Error>>(result: Result<(), E>) {
 
 /// The pinned links at a hook.
 fn links(left: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
-    left.iter().flat_map(|left| left.links(hook)).collect()
+    // A bridge port's program has no state. The first plan replaces it.
+    let is_port = |index: u64| {
+        hook == TCX_INGRESS && interface_name(index as u32).is_some_and(|it| is_bridge_port(&it))
+    };
+    left.iter().flat_map(|left| left.links(hook)).filter(|(index, _)| !is_port(*index)).collect()
 }
 
 /// Switches the links at a hook to `program`. A link that fails is removed, and attached again later.

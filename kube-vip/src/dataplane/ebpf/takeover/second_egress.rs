@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use aya::programs::SchedClassifier;
 use aya::programs::tc::SchedClassifierLink;
 
-use crate::dataplane::ebpf::attach::{Filters, Order, attach_first};
+use crate::dataplane::ebpf::attach::{Filters, Order, attach_first, is_bridge_port};
 use crate::dataplane::ebpf::object::Direction;
 use crate::dataplane::ebpf::pins::{Leftover, Pins, TCX_EGRESS, interface_name};
 
@@ -62,6 +62,7 @@ impl SecondEgress {
 pub(super) fn filters(left: &[Leftover], direction: Direction, tag: u32) -> Vec<Filters> {
     let names: BTreeSet<_> =
         left.iter().flat_map(Leftover::filters).filter_map(interface_name).collect();
-    let chains = names.iter().filter_map(|name| Filters::read(name, direction, tag).ok());
+    let names = names.iter().filter(|name| direction == Direction::Egress || !is_bridge_port(name));
+    let chains = names.filter_map(|name| Filters::read(name, direction, tag).ok());
     chains.filter(|it| it.order() != Order::Detached).collect()
 }

@@ -1,0 +1,63 @@
+//! Keeps `br_netfilter` from translating our packets before they reach the balancer on the bridge.
+//!
+//! It runs PREROUTING at the port, but skips tagged frames (`net/bridge/br_netfilter_hooks.c`, `IS_IP`). So these
+//! frames get a priority tag, which belongs to no VLAN. Unlike a redirect, that leaves learning, STP and VLAN
+//! filtering to the bridge. The balancer removes the tag, and the IP stack then runs PREROUTING as for any other card.
+
+use core::mem::offset_of;
+
+use aya_ebpf::helpers::generated::{bpf_skb_vlan_pop, bpf_skb_vlan_push};
+use aya_ebpf::programs::TcContext;
+use kube_vip_common::filter::ADDRESSES;
+use network_types::eth::EthHdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+
+use crate::family::{Family, Halves, V4, V6};
+use crate::hook::{Hook as _, Tc};
+use crate::maps::{self, FILTER};
+use crate::{ethertype, virtual_mac};
+
+/// `ETH_P_8021Q`.
+const TAG: u16 = 0x8100_u16.to_be();
+
+/// Tags a frame that is for the bridge itself and may be for one of our addresses.
+#[inline(always)]
+pub fn handle(ctx: &TcContext) -> Option<()> {
+    const IP: usize = size_of::<EthHdr>();
+    let tc = Tc(ctx.skb.skb);
+    match tc.protocol() {
+        _ if tc.has_tag() => None,
+        ethertype::IPV4 => {
+            tag::<V4>(ctx, ctx.load::<u32>(IP + offset_of!(Ipv4Hdr, dst_addr)).ok()?.to_ne_bytes())
+        }
+        ethertype::IPV6 => {
+            let octets = ctx.load::<u128>(IP + offset_of!(Ipv6Hdr, dst_addr)).ok()?.to_ne_bytes();
+            tag::<V6>(ctx, Halves::of(&octets))
+        }
+        _ => None,
+    }
+}
+
+#[inline(always)]
+fn tag<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
+    if !F::bit(destination).is_set(FILTER.get(ADDRESSES)?) {
+        return None;
+    }
+    let bridge = maps::bond_or_self(Tc(ctx.skb.skb).ifindex());
+    if virtual_mac::is_destination(ctx, maps::own_mac(bridge)?)
+        || virtual_mac::is_destination(ctx, maps::vip_mac(&F::address(destination), bridge)?)
+    {
+        // SAFETY: the context is the program's own, and no reference into the frame is held.
+        unsafe { bpf_skb_vlan_push(ctx.skb.skb, TAG, 0) };
+    }
+    Some(())
+}
+
+/// Removes the tag of [`handle`]. The helper invalidates packet pointers.
+#[inline(always)]
+pub(crate) fn untag(ctx: &mut TcContext) {
+    if Tc(ctx.skb.skb).has_empty_tag() {
+        // SAFETY: the context is the program's own; `&mut` ends every borrow of the frame.
+        unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
+    }
+}

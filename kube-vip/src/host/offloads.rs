@@ -1,0 +1,92 @@
+//! Reads and switches off a device's offloads, by their names in `ethtool -k` (include/uapi/linux/ethtool.h).
+
+use std::os::fd::AsRawFd as _;
+use std::path::Path;
+use std::{fs, io};
+
+use socket2::{Domain, Socket, Type};
+
+const ETHTOOL_GSTRINGS: u32 = 0x1b;
+const ETHTOOL_GSSET_INFO: u32 = 0x37;
+const ETHTOOL_GFEATURES: u32 = 0x3a;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
+const ETH_SS_FEATURES: u32 = 4;
+
+/// `ETH_GSTRING_LEN`, in words.
+const NAME_WORDS: usize = 8;
+
+/// A device and all below it, such as a bond's ports.
+pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
+    let entries = fs::read_dir(Path::new("/sys/class/net").join(device)).into_iter().flatten();
+    let lower = entries.flatten().filter_map(|entry| {
+        Some(with_lower_devices(entry.file_name().to_str()?.strip_prefix("lower_")?))
+    });
+    std::iter::once(device.to_owned()).chain(lower.flatten()).collect()
+}
+
+pub(crate) fn is_on(device: &str, feature: &str) -> io::Result<bool> {
+    let (bit, blocks) = locate(device, feature)?;
+    // A block has the words `available`, `requested`, `active` and `never_changed`.
+    let words = ethtool(device, &[ETHTOOL_GFEATURES, blocks as u32], 4 * blocks)?;
+    Ok(words[4 * (bit / 32) + 2] & 1 << (bit % 32) != 0)
+}
+
+pub(crate) fn switch_off(device: &str, feature: &str) -> io::Result<()> {
+    let (bit, blocks) = locate(device, feature)?;
+    // A block has the words `valid` and `requested`.
+    let changes = (0..blocks).flat_map(|block| [u32::from(block == bit / 32) << (bit % 32), 0]);
+    let request: Vec<_> = [ETHTOOL_SFEATURES, blocks as u32].into_iter().chain(changes).collect();
+    ethtool(device, &request, 0)?;
+    if is_on(device, feature)? { Err(io::Error::other("the driver keeps it on")) } else { Ok(()) }
+}
+
+/// A feature's bit, which differs between kernels, and the number of 32-bit blocks.
+fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
+    let set = 1 << ETH_SS_FEATURES;
+    let [first, second] = if cfg!(target_endian = "little") { [set, 0] } else { [0, set] };
+    let count = ethtool(device, &[ETHTOOL_GSSET_INFO, 0, first, second], 1)?[0];
+    let request = [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
+    let names = ethtool(device, &request, NAME_WORDS * count as usize)?;
+    let bit = names.chunks(NAME_WORDS).position(|words| {
+        let bytes = words.iter().flat_map(|word| word.to_ne_bytes());
+        bytes.take_while(|byte| *byte != 0).eq(feature.bytes())
+    });
+    Ok((bit.ok_or(io::ErrorKind::Unsupported)?, count.div_ceil(32) as usize))
+}
+
+/// Sends a command, and returns the `results` words that the kernel writes after it.
+fn ethtool(device: &str, command: &[u32], results: usize) -> io::Result<Vec<u32>> {
+    let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+    let mut words = [command, &vec![0; results]].concat();
+    let ifr_ifru = libc::__c_anonymous_ifr_ifru { ifru_data: words.as_mut_ptr().cast() };
+    let mut request = libc::ifreq { ifr_name: [0; libc::IFNAMSIZ], ifr_ifru };
+    for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
+        *to = libc::c_char::from_ne_bytes([byte]);
+    }
+    // SAFETY: the request and its words outlive the call. Each command above leaves room for its whole result, since
+    // the number of features is a constant of the kernel.
+    if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(words.split_off(command.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::namespace::{Peer, in_namespace};
+
+    #[test]
+    #[ignore = "needs root"]
+    fn one_feature_is_switched_off() {
+        in_namespace(|| async {
+            let _peer = Peer::new("up0", "far0");
+            let states = || ["rx-checksum", "highdma"].map(|name| is_on("up0", name).unwrap());
+            assert_eq!(states(), [true, true]);
+            switch_off("up0", "rx-checksum").unwrap();
+            assert_eq!(states(), [false, true]);
+            assert!(!is_on("up0", "rx-lro").unwrap());
+            assert!(switch_off("lo", "loopback").is_err(), "a fixed feature");
+        });
+    }
+}
