@@ -114,3 +114,31 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: "n1"}
             exp_annotations: {summary: "Set prometheus_details on n1; the other alerts depend on it."}
+  - interval: 1m
+    input_series:
+      - {series: 'kube_vip_service_trouble{namespace="a",name="web",reason="NoEndpoints",instance="n1"}', values: _x10 1+0x10}
+    alert_rule_test:
+      - {alertname: KubeVipServiceWithoutPods, eval_time: 9m}
+      - alertname: KubeVipServiceWithoutPods
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, name: web, reason: NoEndpoints}
+            exp_annotations: {summary: "The Service web has no ready Pod, so its address is not announced."}
+  - interval: 1m
+    input_series:
+      - {series: 'kube_vip_build_info{job="j",instance="n1"}', values: 1+0x10 stale}
+      - {series: 'up{job="j",instance="n1"}', values: 1+0x10 0+0x10}
+      - {series: 'up{job="other",instance="n1"}', values: 0+0x21}
+    alert_rule_test:
+      - {alertname: KubeVipAgentDown, eval_time: 9m}
+      - {alertname: KubeVipNoAgents, eval_time: 9m}
+      - alertname: KubeVipAgentDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: j, instance: n1}
+            exp_annotations: {summary: "The agent on n1 does not answer."}
+      - alertname: KubeVipNoAgents
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: j}
+            exp_annotations: {summary: "No agent of the job j answers."}

@@ -71,7 +71,7 @@ impl Credentials {
         Ok(Self { directory: directory.to_owned(), authority, servers: Arc::new(servers), admin })
     }
 
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
+    pub fn file(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 

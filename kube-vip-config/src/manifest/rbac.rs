@@ -35,6 +35,14 @@ pub enum Feature {
 
 /// Builds the service account, its role and binding, and additional Roles for Leases and Secrets.
 pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
+    let mut features = rbac.features.clone();
+    let reads_secret = super::is_raft(settings) && !settings.text("vip_secretname").is_empty();
+    for (feature, is_implied) in
+        [(Feature::Pools, settings.is_on("pools_enable")), (Feature::Raft, reads_secret)]
+    {
+        features.extend(Some(feature).filter(|it| is_implied && !rbac.features.contains(it)));
+    }
+    let rbac = &Rbac { features, ..*rbac };
     let namespace = namespace(settings);
     let account = json!({
         "apiVersion": "v1",

@@ -32,6 +32,14 @@ impl clap::Args for Flags {
     }
 }
 
+impl Flags {
+    /// For [`Command::mut_args`]: leaves the settings out of the help of a command that only examines them.
+    pub fn hide(argument: Arg) -> Arg {
+        let is_setting = GROUPS.iter().any(|it| argument.get_help_heading() == Some(it.title));
+        if is_setting { argument.hide(true) } else { argument }
+    }
+}
+
 impl clap::FromArgMatches for Flags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let old = OLD.iter().filter(|old| matches!(old.place, NameKind::Flag | NameKind::Switch));

@@ -1,5 +1,6 @@
 //! Creates API clients from the current server address and credentials.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub struct Access {
     freshness: Freshness,
     saved: SavedState,
     found: Arc<Mutex<Option<String>>>,
+    /// By `NAMESPACE/NAME`.
+    lease_errors: Arc<Mutex<BTreeMap<String, String>>>,
     /// Whether the use of fallback credentials has been logged.
     fallback_logged: Arc<AtomicBool>,
 }
@@ -46,6 +49,19 @@ impl Access {
     /// The last known cluster state.
     pub fn saved(&self) -> &SavedState {
         &self.saved
+    }
+
+    /// Why this host cannot take part in the election for the Lease `NAMESPACE/NAME`, as "cause; remedy".
+    pub fn lease_error(&self, lease: &str) -> Option<String> {
+        self.lease_errors.lock().unwrap_or_else(PoisonError::into_inner).get(lease).cloned()
+    }
+
+    pub(crate) fn set_lease_error(&self, lease: String, error: Option<String>) {
+        let mut errors = self.lease_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        match error {
+            Some(error) => errors.insert(lease, error),
+            None => errors.remove(&lease),
+        };
     }
 
     /// Loads the client configuration with [`connect`]. Sends no API request.

@@ -87,6 +87,7 @@ struct LeaseProtocol {
     last_error: LastError,
     /// When the current run of RBAC denials began.
     forbidden: Option<Duration>,
+    obstacle: Option<String>,
     /// The last logged error from reloading credentials.
     last_reload_error: Option<String>,
 }
@@ -134,7 +135,7 @@ impl Protocol for LeaseProtocol {
     fn step(&mut self, boot: Duration, event: Event) -> Vec<Action> {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let wall = i64::try_from(wall.as_micros()).unwrap_or(i64::MAX);
-        let (now, had_namesake) = (Now { boot, wall }, self.machine.candidate().has_namesake());
+        let now = Now { boot, wall };
         let actions = match &mut self.machine {
             Machine::Strict(candidate) => candidate.step(now, event),
             Machine::InGroup(succession, group) => group.with(|it| succession.step(now, event, it)),
@@ -144,10 +145,7 @@ impl Protocol for LeaseProtocol {
         {
             info!(lease = %self.settings.lease, "{decision}");
         }
-        if !had_namesake && self.machine.candidate().has_namesake() {
-            let Settings { lease, name, .. } = &self.settings;
-            error!(%lease, %name, "Lease held by another host with the same name; names must differ");
-        }
+        self.report_obstacle(boot);
         actions
     }
 
@@ -233,7 +231,43 @@ impl Protocol for LeaseProtocol {
     }
 }
 
+impl Drop for LeaseProtocol {
+    fn drop(&mut self) {
+        if self.obstacle.is_some() {
+            self.settings.server.set_lease_error(self.settings.lease.to_string(), None);
+        }
+    }
+}
+
 impl LeaseProtocol {
+    /// Logs and publishes what keeps this host out of the election until an operator acts.
+    fn report_obstacle(&mut self, now: Duration) {
+        let Settings { lease, name, server, .. } = &self.settings;
+        let has_namesake = self.machine.candidate().has_namesake();
+        let obstacle = if has_namesake {
+            Some(format!(
+                "the Lease {lease} is held by another host with the same name, {name}; set \
+                 vip_nodename to each host's own Node"
+            ))
+        } else {
+            let is_forbidden = self.forbidden.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
+            is_forbidden.then(|| {
+                format!(
+                    "the API server forbids access to the Lease {lease}; apply `kube-vip manifest \
+                     rbac` with this agent's flags"
+                )
+            })
+        };
+        if obstacle != self.obstacle {
+            // A failed request has been logged already.
+            if let Some(obstacle) = obstacle.as_ref().filter(|_| has_namesake) {
+                error!("{obstacle}");
+            }
+            server.set_lease_error(lease.to_string(), obstacle.clone());
+            self.obstacle = obstacle;
+        }
+    }
+
     fn new(client: Client, settings: Settings, group: Option<Membership>, now: Duration) -> Self {
         let Settings { lease, name, annotations, timing, fenced, number, service, .. } =
             settings.clone();
@@ -265,6 +299,7 @@ impl LeaseProtocol {
             waits: false,
             last_error: LastError::default(),
             forbidden: None,
+            obstacle: None,
             last_reload_error: None,
         }
     }

@@ -29,6 +29,7 @@ pub(super) async fn running(state: &Mutex<State>) -> Vec<Finding> {
             running: Some(Running {
                 owned: owned.map(|(address, _)| *address).collect(),
                 uplinks: status::uplinks(&state),
+                ports: state.view.ports.clone(),
             }),
         }
     };

@@ -16,14 +16,16 @@ use crate::{agent, source};
 /// Validate the settings of `kube-vip manager`, or the file of `kube-vip start`
 ///
 /// Prints each non-default setting with its source, then ignored settings, then errors. Starts nothing. Exits with 0
-/// if the agent would start.
+/// if the settings are valid; `kube-vip doctor` checks them against a node.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = settings::help("\
+#[command(mut_args = Flags::hide, after_help = "\
+Also takes the settings of `kube-vip manager`; its --help lists them.
+
 Examples:
   kube-vip check -c /etc/kube-vip/config.yaml
   kube-vip check --arp --controlplane --address 192.168.0.40
   kube-vip check --config-file kube-vip.yaml --all          Include defaults
-  kube-vip check -o json | jq .settings.vip_leaseduration   For scripts"))]
+  kube-vip check -o json | jq .settings.vip_leaseduration   For scripts")]
 pub(super) struct Check {
     /// Check this plain host's file, also against its interfaces, secret and commands
     #[arg(short = 'c', long = "config", value_name = "FILE")]
@@ -72,6 +74,7 @@ impl Check {
             );
         }
         notices.extend(settings.notices.iter().cloned().chain(settings.without_effect()));
+        notices.extend(missing_interfaces(&settings));
         let problems = settings.manager().err().unwrap_or_default();
         output::print(match self.output {
             Format::Table => {
@@ -97,6 +100,21 @@ impl Check {
         }
         Err(output::all(problems.iter().map(|problem| anyhow!("{problem}"))))
     }
+}
+
+/// No error, because manifests are usually checked on another machine.
+fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
+    ["vip_interface", "vip_servicesinterface"].into_iter().filter_map(|setting| {
+        let name = settings.text(setting);
+        let is_missing =
+            !["", "auto"].contains(&name) && nix::net::if_::if_nametoindex(name).is_err();
+        is_missing.then(|| {
+            format!(
+                "{setting}: this machine has no interface {name}, and the nodes were not checked; \
+                 run `kube-vip doctor` with these settings on one"
+            )
+        })
+    })
 }
 
 fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
@@ -160,4 +178,18 @@ fn values(settings: &Settings) -> Map<String, Value> {
         (value.setting.name.to_owned(), json!({ "value": typed, "from": value.source() }))
     };
     settings.values().iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_interface_is_mentioned() {
+        for (name, notices) in [("lo", 0), ("missing0", 1)] {
+            let flags = vec![("interface".to_owned(), name.to_owned())];
+            let settings = settings::resolve(&flags, &Vec::new(), None);
+            assert_eq!(missing_interfaces(&settings).count(), notices);
+        }
+    }
 }

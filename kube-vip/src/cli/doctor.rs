@@ -17,15 +17,17 @@ use crate::source::file::Origin;
 /// Find out what is wrong with this host, its network or its cluster
 ///
 /// Lists problems by severity, causes first, each with evidence and a fix. Without arguments it examines the running
-/// agents. Before installation, pass the agent's file or flags. Changes nothing, ends within 10 s, and exits with 1 if
-/// it finds an error.
+/// agents. Before installation, pass the agent's file or flags; it then honours `KUBECONFIG`. Changes nothing, ends
+/// within 10 s, and exits with 1 if it finds an error.
 #[derive(Debug, clap::Args)]
-#[command(after_long_help = settings::help("\
+#[command(mut_args = Flags::hide, after_help = "\
+Also takes the settings of `kube-vip manager`; its --help lists them.
+
 Examples:
   kube-vip doctor
   kube-vip doctor -c /etc/kube-vip/config.yaml
   kube-vip doctor --arp --controlplane --address 192.168.0.40
-  kube-vip doctor -o json | jq .findings"))]
+  kube-vip doctor -o json | jq .findings")]
 pub(super) struct Doctor {
     /// A plain host's file
     #[arg(short = 'c', long = "config", value_name = "FILE")]
@@ -95,13 +97,25 @@ impl Doctor {
             given.add_variables(|name| std::env::var(name).ok());
             diagnose::file(Origin { file: self.file.clone(), given }.load()?).await
         } else {
-            let manager = settings::load(&self.flags).manager().map_err(|problems| {
+            let settings = settings::load(&self.flags);
+            let mut manager = settings.manager().map_err(|problems| {
                 anyhow!(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
             })?;
+            let is_named = settings.values().iter().any(|value| {
+                value.setting.name == "k8s_config_file" && value.origin != settings::Origin::Default
+            });
+            if let Some(path) = kubeconfig().filter(|_| !is_named) {
+                manager.kubernetes.config = path;
+            }
             diagnose::manager(manager).await
         };
         found.map(Finding::rank)
     }
+}
+
+/// The first file in `KUBECONFIG` that exists.
+fn kubeconfig() -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("KUBECONFIG")?).find(|path| path.exists())
 }
 
 fn ask_all(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Finding>, RequestError>> {

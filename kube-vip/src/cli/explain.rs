@@ -8,7 +8,8 @@ use super::instance::Instance;
 use super::output::{self, Format};
 use crate::dataplane::{DryRun, DryRunError};
 use crate::explain::{Packet, Protocol, explain};
-use crate::publish::{self, DataPlaneKind, Status};
+use crate::publish::{self, DataPlaneKind, ServiceStatus, Status};
+use crate::text::words::printable;
 
 /// Show how this host would handle a client's packet, and why
 ///
@@ -18,6 +19,7 @@ use crate::publish::{self, DataPlaneKind, Status};
 #[command(after_help = "\
 Examples:
   kube-vip explain tcp 192.168.0.7:40000 192.168.0.75:80
+  kube-vip explain tcp 192.168.0.7:40000 shop/web            A Service
   kube-vip explain udp [fd00::7]:5353 [fd00::75]:53
   kube-vip explain icmp 192.168.0.7 192.168.0.75             A ping
   kube-vip explain tcp 192.168.0.7:40000 192.168.0.75:80 -o json | jq .way
@@ -31,7 +33,7 @@ pub(super) struct Explain {
     /// Client address as IP:PORT, with IPv6 in brackets; only the IP for icmp
     client: String,
 
-    /// Destination VIP and port, in the same format as CLIENT
+    /// Destination VIP and port, in the same format as CLIENT, or a Service as NAMESPACE/NAME[:PORT]
     #[arg(value_name = "VIP")]
     vip: String,
 
@@ -46,10 +48,26 @@ pub(super) struct Explain {
 impl Explain {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { protocol, client, vip, instance, output } = self;
-        let packet = packet(protocol, &client, &vip)?;
+        let by_address =
+            (!vip.contains('/')).then(|| packet(protocol, &client, &vip)).transpose()?;
         let dir = crate::host::run_dir();
         let instance = instance.name(&dir);
         let status = publish::fetch(&dir, &instance)?;
+        let packet = match by_address {
+            Some(packet) => packet,
+            None => {
+                let v4 = endpoint(protocol, &client)?.is_ipv4();
+                packet(protocol, &client, &of_service(&status.services, &vip, protocol, v4)?)?
+            }
+        };
+        if status.vips.iter().all(|it| it.address != packet.destination.ip()) {
+            let address = packet.destination.ip().to_string();
+            status
+                .services
+                .iter()
+                .filter(|it| mentions(it, &address))
+                .try_for_each(expect_served)?;
+        }
         has_programs(&status)?;
         let mut dry_run = DryRun::beside(&instance, packet.client.is_ipv6())
             .map_err(|error| of_another_build(error, &status))?;
@@ -58,6 +76,49 @@ impl Explain {
             Format::Text => explanation.to_string(),
             Format::Json => serde_json::to_string_pretty(&explanation)? + "\n",
         })
+    }
+}
+
+/// Translates `NAMESPACE/NAME[:PORT]` into a destination. The port defaults to the protocol's first one.
+fn of_service(
+    services: &[ServiceStatus],
+    text: &str,
+    protocol: Protocol,
+    v4: bool,
+) -> anyhow::Result<String> {
+    let (name, port) = text.split_once(':').map_or((text, None), |(name, port)| (name, Some(port)));
+    let service =
+        services.iter().find(|it| name.split_once('/') == Some((&it.namespace, &it.name)));
+    let service = service.with_context(|| {
+        format!("this agent has no Service {name}; `kube-vip status` lists them")
+    })?;
+    expect_served(service)?;
+    let address = service.addresses.iter().find(|address| address.is_ipv4() == v4);
+    let address =
+        address.with_context(|| format!("{name} has no address of the client's IP version"))?;
+    if protocol == Protocol::Icmp {
+        return Ok(address.to_string());
+    }
+    let suffix = format!("/{protocol:?}").to_lowercase();
+    let port = port.or_else(|| service.ports.iter().find_map(|it| it.strip_suffix(&suffix)));
+    let port = port.and_then(|port| port.parse().ok());
+    let port = port
+        .with_context(|| format!("invalid port for {text}: it has {}", service.ports.join(", ")))?;
+    Ok(SocketAddr::new(*address, port).to_string())
+}
+
+/// A Service that is not served has its address only in its conditions.
+fn mentions(service: &ServiceStatus, address: &str) -> bool {
+    let mut words = service.troubles.iter().flat_map(|it| it.text.split([' ', ',', ';']));
+    words.any(|word| word == address || word.strip_suffix(':') == Some(address))
+}
+
+fn expect_served(service: &ServiceStatus) -> anyhow::Result<()> {
+    match service.troubles.last().filter(|_| service.addresses.is_empty()) {
+        Some(it) => {
+            bail!("{}/{} is not served: {}", service.namespace, service.name, printable(&it.text))
+        }
+        None => Ok(()),
     }
 }
 

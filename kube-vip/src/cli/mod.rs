@@ -138,6 +138,15 @@ mod tests {
     }
 
     #[test]
+    fn commands_that_only_examine_settings_have_a_short_help() {
+        for command in ["doctor", "check", "manifest rbac"] {
+            let line = format!("kube-vip {command} --help");
+            let help = Cli::try_parse_from(line.split(' ')).unwrap_err().to_string();
+            assert!(help.lines().count() < 70 && help.contains("kube-vip manager"), "{help}");
+        }
+    }
+
+    #[test]
     fn arguments_are_understood() {
         for line in [
             "start -c f",

@@ -53,9 +53,10 @@ pub(super) async fn check(
         needed.iter().zip(granted).filter(|it| !it.1).map(|it| it.0.to_string()).collect();
     if !missing.is_empty() {
         let evidence = format!("these credentials may not {}", missing.join(", "));
-        return Ok(vec![
-            Topic::Rbac.error(evidence, "kube-vip manifest rbac | kubectl apply -f -"),
-        ]);
+        let has_pools = manager.services.as_ref().is_some_and(|it| it.pools.is_some());
+        let flag = if has_pools { " --pools" } else { "" };
+        let fix = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
+        return Ok(vec![Topic::Rbac.error(evidence, fix)]);
     }
     let mut found = Vec::new();
     for (namespace, name) in &leases {
@@ -134,6 +135,11 @@ fn permissions(manager: &Manager, leases: &[(String, String)]) -> Vec<Permission
         need(&["list", "watch"], "discovery.k8s.io", "endpointslices", namespace, None);
         if services.writes {
             need(&["update"], "", "services/status", namespace, None);
+        }
+        if let Some(pools) = &services.pools {
+            let [place, name] = [&pools.namespace, &pools.name].map(ToString::to_string);
+            need(&["list", "watch"], "", "configmaps", Some(&place), Some(&name));
+            need(&["patch"], "", "services", namespace, None);
         }
         if services.elect_each {
             need(&["get", "create", "update"], "coordination.k8s.io", "leases", namespace, None);

@@ -7,6 +7,7 @@ mod host;
 mod installation;
 mod mtu;
 mod network;
+mod pods;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ use kube_vip_kubernetes::client::Access;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::config::Config;
+use crate::config::{Config, ServicePorts};
 use crate::publish::{Finding, Topic, UplinkStatus};
 use crate::settings::Manager;
 use crate::source::links::Links;
@@ -40,6 +41,7 @@ pub(crate) struct Subject {
 pub(crate) struct Running {
     pub(crate) owned: BTreeSet<IpAddr>,
     pub(crate) uplinks: Vec<UplinkStatus>,
+    pub(crate) ports: ServicePorts,
 }
 
 /// Returns the findings, unranked.
@@ -55,6 +57,8 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
         (Topic::DuplicateAddress, network::duplicates(subject).boxed()),
         (Topic::PeerPort, network::peer_ports(subject).map(Ok).boxed()),
         (Topic::Backend, network::backends(subject).map(Ok).boxed()),
+        (Topic::Backend, pods::listeners(subject).map(Ok).boxed()),
+        (Topic::Kernel, blocking(|it| Ok(pods::forwarding(it)))),
         (Topic::Mtu, mtu::check(subject).map(Ok).boxed()),
     ];
     if subject.running.is_none() {

@@ -83,7 +83,7 @@ async fn peer_port(peer: &Peer) -> Option<Finding> {
     ))
 }
 
-/// Connects to the TCP backends that no agent is checking. Pods are left to their readiness probes.
+/// Connects to the TCP backends that no agent is checking.
 pub(super) async fn backends(subject: &Subject) -> Vec<Finding> {
     let mut targets = Vec::new();
     for balancer in &subject.config.load_balancers {

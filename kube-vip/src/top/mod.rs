@@ -34,7 +34,7 @@ pub(crate) struct Sample {
     pub(crate) problem: Option<String>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(crate) struct Rate {
     name: String,
     /// The table's second column.

@@ -17,6 +17,9 @@ use super::{COLUMNS, Rate};
 const INPUT_TIMEOUT: Duration = Duration::from_millis(200);
 const PAGE_ROWS: usize = 10;
 
+/// A table's borders and header.
+const FRAME_LINES: u16 = 3;
+
 /// New rates, which are empty if the agent did not answer, and the most severe problem.
 pub(crate) type Update = ([Vec<Rate>; 3], Option<String>);
 
@@ -79,16 +82,19 @@ impl Screen {
 
     fn draw(&self, frame: &mut Frame<'_>, title: &str) {
         let [heading, problem, tables @ .., help] =
-            Layout::vertical([Length(1), Length(1), Fill(2), Fill(3), Fill(3), Length(1)])
+            Layout::vertical([Length(1), Length(1), Fill(1), Fill(1), Fill(1), Length(1)])
                 .areas::<6>(frame.area());
         frame.render_widget(title.bold(), heading);
         frame.render_widget(self.problem.as_deref().unwrap_or_default().red(), problem);
         for (index, area) in tables.into_iter().enumerate() {
             let has_focus = index == self.focus;
-            let rows = self
-                .rows(index)
-                .skip(if has_focus { self.offset } else { 0 })
-                .take(area.height.into());
+            let first = if has_focus { self.offset } else { 0 };
+            let room = usize::from(area.height.saturating_sub(FRAME_LINES));
+            let rows = self.rows(index).skip(first).take(room);
+            let more = match self.rows(index).count().saturating_sub(first + room) {
+                0 => String::new(),
+                count => format!(" {count} more "),
+            };
             let border = if has_focus {
                 ratatui::style::Style::new().cyan()
             } else {
@@ -99,7 +105,7 @@ impl Screen {
                 [Fill(2), Fill(1), Length(10), Length(8)],
             )
             .header(row(COLUMNS[index].map(str::to_owned)).bold())
-            .block(Block::bordered().border_style(border));
+            .block(Block::bordered().border_style(border).title_bottom(more));
             frame.render_widget(table, area);
         }
         let cursor = if self.is_typing { "_" } else { "" };
@@ -113,4 +119,22 @@ impl Screen {
 fn row(cells: [String; 4]) -> Row<'static> {
     let [name, detail, packets, bits] = cells.map(Line::from);
     Row::new([name, detail, packets.right_aligned(), bits.right_aligned()])
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+
+    use super::*;
+
+    #[test]
+    fn a_small_terminal_counts_the_rows_that_it_hides() {
+        let rate = |number| Rate { name: format!("vip{number}"), ..Rate::default() };
+        let tables = [(1..=6).map(rate).collect(), Vec::new(), Vec::new()];
+        let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
+        terminal.draw(|frame| Screen { tables, ..Screen::default() }.draw(frame, "")).unwrap();
+        let text = terminal.backend().to_string();
+        assert!(text.contains("vip4") && text.contains(" 2 more "), "{text}");
+    }
 }

@@ -60,7 +60,10 @@ fn every_panel_has_data_and_faults_raise_alerts() -> Result<()> {
         cluster.servers.clear();
         expect_series(host, "ALERTS{alertname='KubeVipNoReadyBackend'}")?;
         ["n1", "n2"].into_iter().try_for_each(|name| cluster.agents.on(name).process().kill())?;
-        expect_series(host, "ALERTS{alertname='KubeVipNoOwner'}")
+        expect_series(host, "ALERTS{alertname='KubeVipNoOwner'}")?;
+        expect_series(host, "count(ALERTS{alertname='KubeVipAgentDown'}) == 2")?;
+        cluster.agents.all().iter_mut().try_for_each(|agent| agent.process().kill())?;
+        expect_series(host, "ALERTS{alertname='KubeVipNoAgents'}")
     })
 }
 

@@ -62,6 +62,7 @@ fn head(state: &State) -> Status {
         ready: state.ready
             && announce_error.is_none()
             && stale.is_none()
+            && lease_error(state).is_none()
             && wireguard::unready(state).is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
@@ -115,6 +116,7 @@ fn head(state: &State) -> Status {
             .chain(&state.election_notice)
             .cloned()
             .chain(state.drivers.announcers.iter().filter_map(|announcer| announcer.trouble()))
+            .chain(lease_error(state))
             .chain(stale)
             .chain(crate::preflight::mirror_error(config, &state.view.links))
             .chain(unfenced(state))
@@ -141,11 +143,18 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
             .first()
             .cloned()
             .or(trouble)
+            .or_else(|| lease_error(state))
             .or_else(beginning)
             .or_else(|| wireguard::unready(state))
             .or_else(|| state.drivers.announce_error())
             .or_else(|| api::staleness(state.api.as_ref()?)),
     }
+}
+
+/// Only the main Lease counts, so that no Service can make the agent unready.
+fn lease_error(state: &State) -> Option<String> {
+    let cluster = state.cluster.as_ref()?;
+    cluster.server.lease_error(cluster.lease.as_ref()?)
 }
 
 /// The active data plane and, unless it is eBPF, the reason.

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::services::services;
-use super::{frontends, head, vips};
+use super::{frontends, head, lease_error, vips};
 use crate::agent::state::State;
 use crate::config::Protocol;
 use crate::plan::{ForwardingPath, Frontend};
 use crate::publish::diagnosis::diagnose;
 use crate::publish::{Finding, Overview, Status, Topic};
+use crate::source::kubernetes::UNKNOWN_NODE;
 
 const MAX_ROWS: usize = 50;
 
@@ -75,6 +76,11 @@ pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
             .iter()
             .map(|it| Topic::Agent.error(it, "the agent retries; its log has details")),
     );
+    let unknown_node = state.config.notices.iter().find(|it| it.starts_with(UNKNOWN_NODE));
+    for error in lease_error(state).iter().chain(unknown_node) {
+        let (evidence, fix) = error.split_once("; ").unwrap_or((error, ""));
+        found.push(Topic::Configuration.error(evidence, fix));
+    }
     found
 }
 

@@ -38,11 +38,13 @@ Example:
     Daemonset(Box<Daemonset>),
     /// Print the RBAC resources for --inCluster Pods. Pass the DaemonSet's flags for minimal permissions, or --noBPF
     /// for those of Go kube-vip
-    #[command(after_long_help = settings::help("\
+    #[command(mut_args = Flags::hide, after_help = "\
+Also takes the settings of `kube-vip manager`; its --help lists them.
+
 Examples:
   kube-vip manifest rbac | kubectl apply -f -
   kube-vip manifest rbac --features events,pools
-  kube-vip manifest rbac --services --arp --features events"))]
+  kube-vip manifest rbac --services --arp --features events")]
     Rbac(Box<RbacArgs>),
 }
 

@@ -421,3 +421,13 @@ fn what_is_missing_is_said() {
         assert!(error.contains(said), "{line}: {error}");
     }
 }
+
+#[test]
+fn flags_imply_their_permissions() {
+    let raft = "--controlplane --leaderElectionType raft --secretName shared";
+    for (flags, feature) in [("--services --pools", "pools"), (raft, "raft")] {
+        let rbac =
+            |more| run(&format!("kube-vip manifest rbac --arp {flags} {more}"), &[]).unwrap();
+        assert_eq!(rbac(String::new()), rbac(format!("--features {feature}")));
+    }
+}

@@ -16,6 +16,7 @@ mod lease_name;
 mod link_addresses;
 mod network;
 mod node;
+mod node_name;
 mod own_links;
 mod placement;
 mod ports;
@@ -33,5 +34,6 @@ mod wireguard;
 
 pub(crate) use lease_name::lease_name;
 pub use node::{Watches, follow, follow_with_dhcp, least_limits};
+pub(crate) use node_name::UNKNOWN_NODE;
 pub(crate) use preview::preview;
 pub use reserved::Reserved;

@@ -22,7 +22,7 @@ use super::routing::{self, SecretRouters};
 use super::throttle::Throttle;
 use super::uplink::{self, Uplinks};
 use super::watches::{ClusterWatches, Delta, Snapshot};
-use super::{capacity, egress, network, own_links, services, wireguard};
+use super::{capacity, egress, network, node_name, own_links, services, wireguard};
 use crate::config::{
     Config, ConfigError, DhcpBindings, Limits, Mirror, ServicePorts, VipInterface, is_link_local,
 };
@@ -352,10 +352,8 @@ impl Node {
         let addresses = self.addresses(links, nodes, &vips);
         let host =
             Host { interface: self.interface.clone(), addresses, device: self.device.clone() };
-        if !nodes.is_empty() && !nodes.contains_key(&self.manager.node) {
-            warn!(node = %self.manager.node, "this host's Node object was not found");
-        }
         let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
+        config.notices.extend(node_name::error(&self.manager.node, nodes, &host.addresses));
         self.wireguard.apply(&mut config);
         let device = self.device.as_ref();
         routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;

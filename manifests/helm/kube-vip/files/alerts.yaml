@@ -26,6 +26,24 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Port {{ $labels.port }} of {{ $labels.frontend }} has no healthy backend."
+      - alert: KubeVipServiceWithoutPods
+        expr: max without (instance, pod, node) (kube_vip_service_trouble{reason="NoEndpoints"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The Service {{ $labels.name }} has no ready Pod, so its address is not announced."
+      - alert: KubeVipAgentDown
+        expr: up == 0 and on (job, instance) last_over_time(kube_vip_build_info[1d])
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent on {{ $labels.instance }} does not answer."
+      - alert: KubeVipNoAgents
+        expr: group by (cluster, job) (last_over_time(kube_vip_build_info[1d])) unless on (cluster, job) kube_vip_build_info
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No agent of the job {{ $labels.job }} answers."
       - alert: KubeVipDegradedPath
         expr: kube_vip_peer_path_degraded == 1
         for: 5m

@@ -1,9 +1,9 @@
 //! Faults of a cluster and its routers.
 
-use anyhow::Result;
-use lab::{BY_BGP, Lab, Services, Topology, User, kubectl};
+use anyhow::{Result, ensure};
+use lab::{BY_BGP, Lab, Services, Topology, User, eventually, kubectl};
 
-use super::Doctor;
+use super::{Doctor, TIMEOUT};
 
 #[test]
 fn in_a_cluster() -> Result<()> {
@@ -16,10 +16,21 @@ fn in_a_cluster() -> Result<()> {
         cluster.start_agent("n1", &[])?;
         cluster.server.forget(cluster.lab.host("n2"))?;
         cluster.serve("web", "web", "annotations: {kube-vip.io/loadbalancerIPs: 10.77.0.110}")?;
-        doctor.expect("service", "default/web")?;
-        cluster.run_pod("n1", "web")?;
+        doctor.expect("service", "the selector matches no Pod")?;
+        for target in ["default/web", "10.77.0.110:80"] {
+            let text = explain(cluster, target);
+            ensure!(text.contains("default/web is not served: no ready endpoints"), "{text}");
+        }
+        let pod = cluster.run_pod("n1", "web")?;
+        cluster.set_ready(&pod, false)?;
+        doctor.expect("service", "its Pods are not ready")?;
+        cluster.set_ready(&pod, true)?;
         cluster.expect_told("web", &["10.77.0.110"])?;
         doctor.expect_healthy()?;
+        let text = explain(cluster, "default/web");
+        ensure!(text.contains("10.244.11.10:8080"), "{text}");
+        failing_connections(cluster, doctor)?;
+        wrong_identities(cluster)?;
 
         cluster.serve("leased", "web", "annotations: {kube-vip.io/loadbalancerIPs: 0.0.0.0}")?;
         doctor.expect("dhcp", "")?;
@@ -45,6 +56,60 @@ fn in_a_cluster() -> Result<()> {
     })
 }
 
+fn explain(cluster: &mut Services, target: &str) -> String {
+    let result = cluster.agent("n1").cli(&["explain", "tcp", "10.77.0.201:40000", target]);
+    result.unwrap_or_else(|error| format!("{error:#}"))
+}
+
+/// Faults that leave every object ready.
+fn failing_connections(cluster: &Services, doctor: Doctor<'_>) -> Result<()> {
+    doctor.host.sysctl(&[("net.ipv4.ip_forward", "0")])?;
+    doctor.expect("kernel", "net.ipv4.ip_forward is 0")?;
+    doctor.host.sysctl(&[("net.ipv4.ip_forward", "1")])?;
+    for (address, port, check, evidence) in [
+        ("10.77.0.112", 8081, "backend", "Pod 10.244.11.10 of default/bad refuses port 8081"),
+        ("10.78.0.112", 8080, "configuration", "outside the networks of eth0 (10.77.0.0/24)"),
+        ("", 8080, "service", "pools_enable is off"),
+    ] {
+        cluster.admin.apply(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: bad, namespace: default}}, \
+             spec: {{type: LoadBalancer, loadBalancerIP: '{address}', selector: {{app: web}}, \
+             ports: [{{port: 80, targetPort: {port}}}]}}}}"
+        ))?;
+        doctor.expect(check, evidence)?;
+        cluster.admin.delete("/api/v1/namespaces/default/services/bad")?;
+    }
+    Ok(())
+}
+
+/// n2, which has no Node, starts under its own name, without permissions, and under n1's name.
+fn wrong_identities(cluster: &mut Services) -> Result<()> {
+    let n2 = cluster.lab.host("n2").clone();
+    cluster.start_agent("n2", &[])?;
+    Doctor::on(&n2).expect("configuration", "not found under the name n2")?;
+
+    let bare = cluster.server.credentials().file("bare").display().to_string();
+    let plane = [("cp_enable", "true"), ("svc_enable", "false"), ("k8s_config_file", &bare)];
+    cluster.start_agent("n2", &plane)?;
+    eventually(TIMEOUT, "an unready agent", || {
+        let (code, text) = n2.page(([127, 0, 0, 1], 2112).into(), "/readyz")?;
+        ensure!(code == 503 && text.contains("forbids access to the Lease"), "{code} {text}");
+        Ok(())
+    })?;
+
+    cluster.start_agent("n2", &[("vip_nodename", "n1")])?;
+    eventually(TIMEOUT, "the duplicate name", || {
+        let findings = cluster.lab.nodes().map(|node| Doctor::on(node).findings());
+        let findings = findings.collect::<Result<Vec<_>>>()?;
+        let mut first = findings.iter().filter_map(|it| it.first());
+        ensure!(first.any(|it| it.to_string().contains("with the same name, n1")), "{findings:?}");
+        Ok(())
+    })?;
+    cluster.agent("n2").stop()?;
+    cluster.agent("n2").cli(&["cleanup", "--all"])?;
+    cluster.start_agent("n1", &[])
+}
+
 fn flags(kubeconfig: &std::path::Path) -> String {
     format!("--arp --leaderElection --interface eth0 --k8sConfigPath {}", kubeconfig.display())
 }
@@ -62,10 +127,11 @@ fn before_installation(cluster: &Services) -> Result<()> {
     )?;
     let token = n2.directory().join("token");
     std::fs::write(&token, cluster.admin.token("default", "bare")?)?;
-    let bare =
-        flags(&server.credentials().kubeconfig("bare", server.address(), &User::Token(token))?);
-    Doctor { arguments: &format!("{bare} --services"), ..doctor }
-        .expect("rbac", "update services/status")?;
+    let bare = server.credentials().kubeconfig("bare", server.address(), &User::Token(token))?;
+    let wrapper = &format!("KUBECONFIG=/missing:{}", bare.display());
+    let arguments = "--arp --leaderElection --interface eth0 --services --pools";
+    Doctor { wrapper, arguments, ..doctor }
+        .expect("rbac", "update services/status, list configmaps")?;
 
     // The lab's kernel may lack IPVS, so this is only kube-proxy's device.
     n2.shell("ip link add kube-ipvs0 type bridge")?;

@@ -8,6 +8,8 @@
 //! The last terminating Pod on a node still receives traffic forwarded by other nodes, because nodes see an
 //! EndpointSlice change some milliseconds apart.
 
+mod pending;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -324,25 +326,12 @@ impl<'a> Builder<'a, '_> {
             lost => evaluated.troubles.extend(lost),
         }
         if vips.is_empty() {
-            let text = "it has no address yet; set the annotation kube-vip.io/loadbalancerIPs, or \
-             configure an address pool";
-            return Err(ServiceCondition {
-                reason: "NoAddress",
-                text: text.to_owned(),
-                waits: true,
-            });
+            return Err(pending::no_address(self.rules));
         }
         if awaits_endpoints(self.rules, service, slices) {
             // Some controllers create endpoints only once the status has an address.
             evaluated.true_status = addresses::admitted_status(service, &vips);
-            let all: Vec<String> = vips.iter().map(ToString::to_string).collect();
-            let text = format!(
-                "no ready endpoints, so not announcing {}; to announce anyway and refuse \
-                 connections, set the annotation \
-                 kube-vip.io/allow-reconcile-without-endpoints: \"true\"",
-                all.join(", ")
-            );
-            return Err(ServiceCondition { reason: "NoEndpoints", text, waits: true });
+            return Err(pending::no_endpoints(&vips, slices));
         }
         let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
         if self.vips.len() + new > LEASES {
