@@ -493,7 +493,12 @@ impl Candidate {
 
     /// How long this host leaves a free Lease to others.
     fn head_start(&self) -> Duration {
-        if self.waits && !self.is_unopposed { HEAD_START } else { Duration::ZERO }
+        if self.defers() { HEAD_START } else { Duration::ZERO }
+    }
+
+    /// Whether another host may be a better holder.
+    pub(super) fn defers(&self) -> bool {
+        self.waits && !self.is_unopposed
     }
 
     /// The jittered delay before retrying a failed request.

@@ -180,7 +180,7 @@ impl Succession {
             }
             Phase::Waiting(since) => {
                 let turn =
-                    rank.min(SUCCESSORS - 1) + usize::from(self.candidate.waits) * SUCCESSORS;
+                    rank.min(SUCCESSORS - 1) + usize::from(self.candidate.defers()) * SUCCESSORS;
                 // The last owner goes first, so that a restart moves nothing.
                 let is_first = self.candidate.holds() || step.seat.was_owner();
                 if !step.has_reached(since + TURN * if is_first { 0 } else { turn as u32 }) {
