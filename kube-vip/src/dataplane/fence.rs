@@ -324,6 +324,11 @@ impl Leases {
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         match self {
             Self::Map(map, _) => map.set(index, lease, 0).map_err(|error| failed(index, error)),
+            // The driver waits for all new leases together.
+            Self::Rules(nft_fence) if lease.holds_at(boot_time()) => {
+                nft_fence.queue(index, lease);
+                Ok(())
+            }
             Self::Rules(nft_fence) => {
                 nft_fence.set(index, lease).map_err(|error| failed(index, error))
             }

@@ -355,3 +355,34 @@ fn a_dead_nodes_pods_are_avoided_without_bpf() -> Result<()> {
     };
     lab::without_bpf(|| start(lab(3)?, &[])?.explain(test))
 }
+
+#[test]
+fn many_addresses_move_together_without_bpf() -> Result<()> {
+    let test = |cluster: &mut Services| {
+        settle(cluster, "link")?;
+        let address = |number| IpAddr::from([0xfd77, 0, 0, 0, 0, 0, 1, number]);
+        for number in 1..=250 {
+            let metadata =
+                format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", address(number));
+            let spec = "ipFamilies: [IPv6], allocateLoadBalancerNodePorts: false";
+            cluster.serve_with(&format!("s{number}"), "web", &metadata, spec)?;
+        }
+        let last = address(250);
+        cluster.expect_all_pods(last)?;
+        cluster.power_off(API)?;
+        for loses_power in [false, true] {
+            let owner = cluster.lab.owner_of(last)?;
+            let gap = cluster.unanswered(last, |cluster| {
+                match loses_power {
+                    true => cluster.power_off(&owner)?,
+                    false => drop(cluster.agent(&owner).stop()?),
+                }
+                cluster.owner_other_than(last, &owner).map(drop)
+            })?;
+            println!("power lost: {loses_power}; unanswered for {gap:?}");
+            ensure!(gap < LIMIT, "unanswered for {gap:?}");
+        }
+        cluster.expect_new_client(address(100), LIMIT)
+    };
+    lab::without_bpf(|| start(lab(3)?, &[])?.explain(test))
+}

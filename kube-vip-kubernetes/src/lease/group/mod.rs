@@ -110,6 +110,8 @@ impl Group {
     pub(super) fn leave(&mut self, lease: LeaseId) {
         let expires = self.next_message + CLAIM_LIFETIME;
         self.seat(lease).leave(expires);
+        // Otherwise the others would leave takeovers to a stopped agent, whose last message had the API server.
+        self.signs_of_life = self.signs_of_life.max((!self.has_api()).into());
     }
 
     /// Continues from an earlier process on this host, which had heard `node` on these interfaces.

@@ -112,6 +112,14 @@ impl BalancerSpec {
         Self { ports, elsewhere, guard: Guard::default() }
     }
 
+    /// Leaves out the VIPs without a frontend. At each renewal the kernel validates every frontend once per VIP.
+    pub(super) fn restrict(&self, spec: &FenceSpec) -> FenceSpec {
+        let balanced: BTreeSet<IpAddr> = self.ports.keys().map(|port| port.0).collect();
+        let mut spec = spec.clone();
+        spec.vips.retain(|vip, _| balanced.contains(vip));
+        spec
+    }
+
     /// Whether there is nothing to balance.
     pub(super) fn is_empty(&self) -> bool {
         self.ports.is_empty()
@@ -161,7 +169,7 @@ pub(super) fn name(instance: &str) -> String {
     format!("kube-vip-{instance}.{BALANCE}")
 }
 
-fn parts(name: &str) -> [Part<'_>; 2] {
+pub(super) fn parts(name: &str) -> [Part<'_>; 2] {
     tables(name).map(|table| {
         let v4 = table.family == Family::Ipv4;
         Part { table, v4, v6: !v4 }

@@ -88,6 +88,17 @@ struct State {
     closing: bool,
 }
 
+impl State {
+    /// The leases that have ended since the last write, unless anything else is due.
+    fn only_ended(&self) -> Option<Vec<u32>> {
+        let now = boot_time();
+        let changed = self.terms.iter().filter(|(index, it)| self.written.get(index) != Some(it));
+        let ended: Option<Vec<_>> =
+            changed.map(|(index, lease)| (!lease.holds_at(now)).then_some(*index)).collect();
+        ended.filter(|ended| !ended.is_empty() && !self.again && self.failure.is_none())
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Failure(io::ErrorKind, String);
 
@@ -178,13 +189,21 @@ impl NftFence {
         let mut state = self.0.lock();
         let now = boot_time();
         let held = state.written.get(&index).is_some_and(|old| old.holds_at(now));
-        state.terms.insert(index, lease);
         if held && lease.holds_at(now) {
-            state.changes += 1;
-            self.0.requested.notify_one();
+            drop(state);
+            self.queue(index, lease);
             return Ok(());
         }
+        state.terms.insert(index, lease);
         self.0.finish(state, LEASE_WRITE_TIMEOUT)
+    }
+
+    /// Starts or renews a lease without waiting, so that many share one transaction.
+    pub(crate) fn queue(&self, index: u32, lease: Lease) {
+        let mut state = self.0.lock();
+        state.terms.insert(index, lease);
+        state.changes += 1;
+        self.0.requested.notify_one();
     }
 
     /// Removes all rules and leases.
@@ -253,6 +272,7 @@ fn run(mut writer: Writer, shared: &Shared) {
         state.urgent = false;
         let (spec, terms) = (state.spec.clone(), state.terms.clone());
         let balanced = state.balanced.clone();
+        let ended = state.only_ended();
         if std::mem::take(&mut state.again) {
             writer.refused = None;
         }
@@ -262,9 +282,14 @@ fn run(mut writer: Writer, shared: &Shared) {
             *sent = if lease.until > sent.until { *lease } else { *sent };
         }
         drop(state);
-        ahead = ClockReading::now().ahead();
-        let result =
-            if closing { writer.remove() } else { writer.write(&spec, balanced.as_ref(), &terms) };
+        let result = match ended {
+            _ if closing => writer.remove(),
+            Some(ended) if writer.end(&spec, &ended) => Ok(()),
+            _ => {
+                ahead = ClockReading::now().ahead();
+                writer.write(&spec, balanced.as_ref(), &terms)
+            }
+        };
         let mut state = shared.lock();
         state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
         state.tried = number;
@@ -307,6 +332,23 @@ struct Writer {
 }
 
 impl Writer {
+    /// Ends leases without rewriting the others, since each is awaited in turn. Returns whether that worked.
+    fn end(&self, spec: &FenceSpec, leases: &[u32]) -> bool {
+        let Some((_, options)) = self.built.as_ref().filter(|(built, _)| built == spec) else {
+            return false;
+        };
+        let mut batch = Batch::new();
+        for part in rules::parts(&self.name, spec, options.fence_hook) {
+            rules::end(&mut batch, part, spec, leases);
+        }
+        if let Some(spec) = self.balanced.as_ref().map(|it| it.restrict(spec)) {
+            for part in balance::parts(&self.balance) {
+                rules::end(&mut batch, part, &spec, leases);
+            }
+        }
+        spec.vips.values().any(|it| leases.contains(it)) && self.filter.change(batch).is_ok()
+    }
+
     fn write(
         &mut self,
         spec: &FenceSpec,
@@ -389,6 +431,7 @@ impl Writer {
             wanted.guard.write(batch, &guard, owned);
         }
         wanted.guard.refresh(batch, &guard, spec.lifetime);
+        let spec = &wanted.restrict(spec);
         match (wanted.is_empty(), known) {
             (true, true) => {}
             (true, false) => balance::remove(batch, &self.balance),

@@ -104,7 +104,7 @@ impl Part<'_> {
     }
 }
 
-fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
+pub(super) fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
     let part = |family, v4, v6| Part { table: Table { family, name }, v4, v6 };
     match fence_hook {
         _ if spec.tunnels => vec![part(Family::Ipv4, true, true), part(Family::Ipv6, true, true)],
@@ -231,6 +231,14 @@ pub(super) fn renew(
             batch.add_rule(table, &chain, &rule);
         }
         batch.add_rule(table, &chain, &[Do(Verdict::Drop)]);
+    }
+}
+
+/// Makes these leases' chains drop, as they would after their deadline.
+pub(super) fn end(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, leases: &[u32]) {
+    for (_, lease) in spec.vips.iter().filter(|(vip, it)| part.has(vip) && leases.contains(it)) {
+        batch.empty_chain(part.table, &chain(*lease));
+        batch.add_rule(part.table, &chain(*lease), &[Expression::Do(Verdict::Drop)]);
     }
 }
 
