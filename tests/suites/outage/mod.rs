@@ -251,6 +251,8 @@ fn owner_is_decommissioned(cluster: &mut Services) -> Result<()> {
             status["peers"].as_array().into_iter().flatten().all(|peer| peer["id"] != *owner)
         })?;
     }
+    let log = cluster.agent(&owner).log();
+    ensure!(!log.contains("is not an address of this host"), "a VIP was taken for the node's own");
     briefly(cluster, "a deleted Node loses power", |cluster| {
         cluster.power_off(&owner)?;
         cluster.owner_other_than(web()[0], &owner).map(drop)

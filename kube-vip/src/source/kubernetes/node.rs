@@ -25,6 +25,7 @@ use super::watches::{ClusterWatches, Delta, Snapshot};
 use super::{capacity, egress, network, node_name, own_links, services, wireguard};
 use crate::config::{
     Config, ConfigError, DhcpBindings, Limits, Mirror, ServicePorts, VipInterface, is_link_local,
+    is_network,
 };
 use crate::preflight;
 use crate::settings::{Manager, Mode};
@@ -441,7 +442,11 @@ impl Node {
     fn addresses(&self, links: &Links, nodes: &Nodes, vips: &[IpAddr]) -> Vec<IpAddr> {
         let on = |link: &Link| link.addresses.iter().map(ipnet::IpNet::addr).collect::<Vec<_>>();
         let here: Vec<IpAddr> = links.values().flat_map(on).collect();
-        let uplink = links.get(&self.interface).map(on).unwrap_or_default();
+        let mut uplink =
+            links.get(&self.interface).map(|it| it.addresses.clone()).unwrap_or_default();
+        // A Service's address has no subnet, and IPv6 lists the newest address first.
+        uplink.sort_by_key(|address| !is_network(address));
+        let uplink = uplink.iter().map(ipnet::IpNet::addr);
         let known = nodes.get(&self.manager.node).map(|node| node.addresses.clone());
         let known = known.unwrap_or_default().into_iter().filter(|ip| here.contains(ip));
         let fit = |ip: &IpAddr| !vips.contains(ip) && !is_link_local(*ip);
