@@ -36,14 +36,21 @@ impl DeadHosts {
     }
 
     /// Returns whether the set has changed.
+    ///
+    /// A node that reboots has lost its Pods, which only the API server could tell. So a dead node stays dead, although
+    /// its kernel answers again, while `is_unconfirmed`.
     pub(super) fn update(
         &mut self,
         peers: &[Peer],
         down: &BTreeMap<IpAddr, Instant>,
         probes: &Probes,
+        is_unconfirmed: impl Fn(&str) -> bool,
         now: Instant,
     ) -> bool {
         let is_dead = |peer: &&Peer| {
+            if peer.addresses.iter().any(|it| self.0.contains(it)) && is_unconfirmed(&peer.id) {
+                return true;
+            }
             let since = peer.addresses.iter().find_map(|address| down.get(address));
             since.is_some_and(|since| {
                 let mut answers = peer.addresses.iter().filter_map(|address| probes.get(address));

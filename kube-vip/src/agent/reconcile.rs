@@ -125,7 +125,10 @@ impl Agent {
     /// Returns whether the set of dead hosts has changed.
     pub(super) fn find_dead_hosts(&mut self, state: &State) -> bool {
         let (down, probes) = (self.sources.liveness.down.borrow(), self.sources.probes.borrow());
-        self.dead_hosts.update(&state.config.remote_peers, &down, &probes, Instant::now())
+        let group = state.cluster.as_ref().and_then(|it| it.group.as_ref());
+        let is_unconfirmed = |node: &str| group.is_some_and(|it| it.is_absent_in_outage(node));
+        let peers = &state.config.remote_peers;
+        self.dead_hosts.update(peers, &down, &probes, is_unconfirmed, Instant::now())
     }
 
     /// Advances the election and duplicate address detection.

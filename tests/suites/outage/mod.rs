@@ -230,15 +230,20 @@ fn other_node_loses_power(cluster: &mut Services, owner: &str) -> Result<()> {
     power_returns(cluster, &[&node], owner)
 }
 
-/// A node that boots during the outage must not be killed by the kubelet.
+/// A node that boots during the outage has no Pods yet, and its agent must not be killed by the kubelet.
 fn node_boots_without_the_api(cluster: &mut Services, node: &str) -> Result<()> {
+    // A real boot takes longer than the last message of its agent counts.
+    std::thread::sleep(LIMIT);
     cluster.power_on(node)?;
     let page = |path| cluster.lab.host(node).page(([127, 0, 0, 1], 2112).into(), path);
     let health = eventually(TIMEOUT, "an answer to /healthz", || page("/healthz"))?;
     let (code, text) = page("/readyz")?;
     ensure!(health.0 == 200, "{health:?}");
     ensure!(code == 503 && text.contains("waiting for the API server"), "{code} {text}");
-    Ok(())
+    let burst = Burst::new(SocketAddr::new(web()[0], 80), 60).patience(LIMIT);
+    let report = cluster.client.connect(burst)?;
+    ensure!(report.by_host.keys().all(|pod| !pod.starts_with(node)), "{report}");
+    report.expect_all(60)
 }
 
 /// The owner's Node is deleted before its host is switched off, as when a machine is replaced.
@@ -352,7 +357,8 @@ fn a_dead_nodes_pods_are_avoided_without_bpf() -> Result<()> {
         cluster.expect_new_client(web()[1], LIMIT)?;
         expect_survivors(cluster, &mut before, "")?;
         let mut during = hold_connections(cluster)?;
-        power_returns(cluster, &[API, node], &owner)?;
+        node_boots_without_the_api(cluster, node)?;
+        power_returns(cluster, &[API], &owner)?;
         expect_survivors(cluster, &mut during, "")
     };
     lab::without_bpf(|| start(lab(3)?, &[])?.explain(test))

@@ -238,6 +238,12 @@ impl AgentGroup {
         self.0.directory().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
+    /// Whether the API server is unreachable, and this node has an agent that is not heard.
+    pub(crate) fn is_absent_in_outage(&self, node: &str) -> bool {
+        let has_agent = self.0.directory().agents.get(node).is_some_and(|it| it.is_expected);
+        has_agent && self.0.group.with(|it| it.api_failed().is_some() && !it.hears(now(), node))
+    }
+
     /// Lets this host take the main Lease at once if no other agent has a healthy API server either.
     pub(super) fn announce_reserves(&self) {
         self.0.group.with(|group| group.announce_reserves(LeaseId::of(&self.0.main_lease)));
