@@ -1,5 +1,6 @@
 //! Decides whether a host may own VIPs while its uplink has no carrier. No I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -9,6 +10,9 @@ use crate::settings::LinkDownPolicy;
 /// A host that may own VIPs without a carrier first gives other hosts this long to take them.
 const NO_CARRIER_DELAY: Duration = Duration::from_secs(3);
 
+/// Time for another host to take a Lease that has lost one of its links here.
+const HANDOVER_TIME: Duration = Duration::from_millis(1500);
+
 /// Carrier history of the uplink.
 #[derive(Debug)]
 pub(super) struct Carrier {
@@ -16,6 +20,10 @@ pub(super) struct Carrier {
     /// The uplink had a carrier at the last check.
     was_up: bool,
     down: Option<Down>,
+    /// The Lease's interfaces that had a carrier at the last check.
+    up: BTreeSet<String>,
+    /// The one that has lost it since, and when the Lease is left to other hosts for that.
+    handover: Option<(String, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +34,30 @@ struct Down {
 
 impl Carrier {
     pub(super) fn new(unlinked: LinkDownPolicy) -> Self {
-        Self { unlinked, was_up: false, down: None }
+        Self { unlinked, was_up: false, down: None, up: BTreeSet::new(), handover: None }
+    }
+
+    /// Whether to leave a Lease because one of its `interfaces` has lost its carrier. This happens once, because the
+    /// other hosts may have lost that link too.
+    pub(super) fn hands_over(
+        &mut self,
+        interfaces: &BTreeMap<&str, bool>,
+        has_successor: bool,
+        now: Instant,
+    ) -> bool {
+        let is_down = |name: &String| interfaces.get(name.as_str()) == Some(&false);
+        let lost = self.up.iter().find(|name| has_successor && is_down(name));
+        let pending = self
+            .handover
+            .take()
+            .filter(|(name, from)| is_down(name) && now < *from + HANDOVER_TIME);
+        self.handover = pending.or(lost.map(|name| (name.clone(), now + self.unlinked.patience)));
+        self.up = interfaces
+            .iter()
+            .filter(|(_, is_up)| **is_up)
+            .map(|(name, _)| (*name).to_owned())
+            .collect();
+        self.handover.as_ref().is_some_and(|(_, from)| *from <= now)
     }
 
     /// Whether this host may own VIPs now; `others` is whether another one is known to own them.
@@ -44,12 +75,11 @@ impl Carrier {
 
     /// Time until a timeout may change this host's eligibility.
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        let Down { since, grace } = self.down?;
-        let times = [grace, grace + NO_CARRIER_DELAY];
-        times
-            .iter()
-            .filter_map(|time| (since + *time).checked_duration_since(now))
-            .find(|it| !it.is_zero())
+        let down = self.down.map(|Down { since, grace }| (since + grace, NO_CARRIER_DELAY));
+        let handover = self.handover.as_ref().map(|(_, from)| (*from, HANDOVER_TIME));
+        let times =
+            down.into_iter().chain(handover).flat_map(|(from, length)| [from, from + length]);
+        times.filter(|time| now < *time).map(|time| time - now).min()
     }
 }
 

@@ -182,3 +182,27 @@ fn an_upgrade_and_the_way_back_keep_connections() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn an_owner_that_loses_one_of_two_cards_hands_over() -> Result<()> {
+    let lab = lab(3)?;
+    lab.side_network(&["n1", "n2", "n3"])?;
+    start(lab, &[])?.explain(|cluster| {
+        let metadata = "annotations: {kube-vip.io/loadbalancerIPs: 10.77.200.110, \
+                        kube-vip.io/serviceInterface: eth1}";
+        cluster.serve("side", "web", metadata)?;
+        cluster.expect_told("side", &["10.77.200.110"])?;
+        let owner = settle(cluster, "link")?;
+        cluster.power_off(API)?;
+        briefly(cluster, "the owner's first card is unplugged", |cluster| {
+            cluster.lab.unplug(&owner)?;
+            cluster.owner_other_than(web()[0], &owner).map(drop)
+        })?;
+        briefly(cluster, "the second switch fails", |cluster| {
+            ["n1side", "n2side", "n3side"].iter().try_for_each(|port| cluster.lab.unplug(port))?;
+            std::thread::sleep(LIMIT);
+            Ok(())
+        })?;
+        cluster.expect_new_client(web()[0], LIMIT)
+    })
+}

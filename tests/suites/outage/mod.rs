@@ -355,6 +355,8 @@ fn a_dead_nodes_pods_are_avoided_without_bpf() -> Result<()> {
         let time = cluster.recovery(web()[0], since)?;
         ensure!(time < LIMIT, "connections failed for {time:?}");
         cluster.expect_new_client(web()[1], LIMIT)?;
+        let status = cluster.agent(&owner).cli(&["status"])?;
+        ensure!(status.contains(&format!("{node} is down")), "{status}");
         expect_survivors(cluster, &mut before, "")?;
         let mut during = hold_connections(cluster)?;
         node_boots_without_the_api(cluster, node)?;

@@ -46,6 +46,12 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
                         format!("{id} is down or unreachable: {reason}")
                     }
                     _ => reason,
+                })
+                .or_else(|| {
+                    let is_down =
+                        matches!(state.view.hops.get(&address), Some(Hop::Unresolved { .. }));
+                    (is_down && state.drivers.dataplane.has_rules())
+                        .then(|| format!("{id} is down or unreachable"))
                 }),
             version: answer.map(|answer| version(answer.version)),
             answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),

@@ -364,8 +364,11 @@ impl Election for Candidates {
         self.able = able;
         self.set_links(config, eligibility.links);
         let mut links: BTreeMap<Option<&LeaseName>, Option<bool>> = BTreeMap::new();
+        let mut interfaces = BTreeMap::<_, BTreeMap<&str, bool>>::new();
         for vip in elected(config) {
-            let link = config.interface_for(vip).map(|name| eligibility.has_carrier(name));
+            let name = config.interface_for(vip);
+            let link = name.map(|name| eligibility.has_carrier(name));
+            interfaces.entry(vip.lease()).or_default().extend(name.map(String::as_str).zip(link));
             let known = links.entry(vip.lease()).or_default();
             *known = link.max(*known);
         }
@@ -381,12 +384,16 @@ impl Election for Candidates {
             }
         }
         let now = Instant::now();
+        let has_peer = self.group().is_some_and(AgentGroup::hears_any);
         for (lease, candidate) in &mut self.candidates {
             let link = links.get(&lease.as_ref()).copied();
             let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));
             let others = matches!(candidate.standing(), VipRole::Follower { owner: Some(_) });
             let lets_own = link.is_some_and(|up| candidate.carrier.lets_own(up, others, now));
-            candidate.set_eligible(able && lets_own);
+            let has_successor = has_peer && candidate.owns();
+            let interfaces = interfaces.remove(&lease.as_ref()).unwrap_or_default();
+            let hands_over = candidate.carrier.hands_over(&interfaces, has_successor, now);
+            candidate.set_eligible(able && lets_own && !hands_over);
         }
     }
 

@@ -238,6 +238,12 @@ impl AgentGroup {
         self.0.directory().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
+    /// Whether any other agent is heard.
+    pub(super) fn hears_any(&self) -> bool {
+        let directory = self.0.directory();
+        self.0.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
+    }
+
     /// Whether the API server is unreachable, and this node has an agent that is not heard.
     pub(crate) fn is_absent_in_outage(&self, node: &str) -> bool {
         let has_agent = self.0.directory().agents.get(node).is_some_and(|it| it.is_expected);
