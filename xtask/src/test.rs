@@ -23,7 +23,7 @@ const ROOT_PACKAGES: [&str; 2] = ["kube-vip-tests", "kube-vip-model"];
 /// The patch that builds an agent with a different map layout.
 pub(crate) const OTHER_LAYOUT: &str = "tests/layout/other.patch";
 
-/// The test that needs [`OTHER_LAYOUT`].
+/// The long test that needs [`OTHER_LAYOUT`].
 const UPGRADES: &str =
     "lifecycle::upgrade::upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet";
 
@@ -86,6 +86,10 @@ impl Args {
     fn is_brief(&self) -> bool {
         !self.full && self.soak.is_none()
     }
+
+    fn skips_long_tests(&self) -> bool {
+        !self.unit && self.arguments.is_empty() && self.is_brief() && !self.long
+    }
 }
 
 /// Variables of the test programs' environment.
@@ -115,7 +119,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let linter = is_everything.then(|| lint::start(args.toolchain)).transpose()?;
     let mut schedule =
         Schedule::of(programs, is_everything, clusters::are_requested(&args.arguments));
-    if is_everything && args.is_brief() && !args.long {
+    if args.skips_long_tests() {
         schedule.shorten();
     }
     schedule.run(Duration::from_mins(args.soak.unwrap_or(0).into()), &mut summary)?;
@@ -187,7 +191,7 @@ fn peers(args: &Args) -> Result<Variables> {
 fn agents(args: &Args, tools: &Tools) -> Result<Variables> {
     let usual = || build::agent(Profile::Debug, &build::AS_TESTS);
     let mut variables = vec![("KUBE_VIP_BIN", usual()?.into())];
-    if needs_other_layout(&args.arguments) {
+    if !args.skips_long_tests() && needs_other_layout(&args.arguments) {
         let step = Step::start("building an agent with another map layout", OTHER_LAYOUT);
         let other = mutation::build_variant(tools, OTHER_LAYOUT)?;
         variables.push(("KUBE_VIP_OTHER_BIN", other.into()));
@@ -270,6 +274,7 @@ mod tests {
 
     #[test]
     fn another_layout_is_built_where_its_test_may_run() {
+        assert!(crate::long::tests().any(|test| test == super::UPGRADES));
         let needs = |words: &str| {
             let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
             needs_other_layout(&words)
