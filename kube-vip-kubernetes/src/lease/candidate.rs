@@ -100,6 +100,8 @@ pub struct Candidate {
     pub(super) waits: bool,
     /// No other host would take a free Lease sooner.
     is_unopposed: bool,
+    /// This host is the first of a group's successors, so it needs no jitter.
+    pub(super) is_first: bool,
     permission: Permission,
     pub(super) observed: Option<Observed>,
     /// Unconfirmed writes based on the observed version, which may have taken effect or may still do so.
@@ -170,6 +172,7 @@ impl Candidate {
             fit: true,
             waits: false,
             is_unopposed: false,
+            is_first: false,
             permission: Permission::WhenFree(None),
             observed: None,
             tried: Vec::new(),
@@ -482,7 +485,8 @@ impl Candidate {
             // Poll only if the watch stops delivering the holder's renewals.
             let look = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
             // Jitter lets the other candidates see the first write before they try.
-            let jitter = self.timing.retry.mul_f64(self.next_random() / 40.0);
+            let share = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
+            let jitter = self.timing.retry.mul_f64(share);
             if self.fit && may_write {
                 look.min((free + self.head_start()).max(now.boot) + jitter)
             } else {

@@ -86,7 +86,7 @@ pub struct Claim {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message {
-    /// The sender's API server answers.
+    /// The sender's API server answers, and it is eligible for some Lease.
     pub has_api: bool,
     pub claims: Vec<(LeaseId, Claim)>,
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 pub(super) use self::members::Members;
 pub use self::members::{Liveness, Rule};
+use self::seat::REPEATS;
 pub(super) use self::seat::{Check, Rival, Seat};
 pub use self::seat::{CheckRequest, Responder};
 use super::claim::{CLAIM_LIFETIME, ClaimKind, HEARTBEAT, LeaseId, Message};
@@ -110,8 +111,6 @@ impl Group {
     pub(super) fn leave(&mut self, lease: LeaseId) {
         let expires = self.next_message + CLAIM_LIFETIME;
         self.seat(lease).leave(expires);
-        // Otherwise the others would leave takeovers to a stopped agent, whose last message had the API server.
-        self.signs_of_life = self.signs_of_life.max((!self.has_api()).into());
     }
 
     /// Continues from an earlier process on this host, which had heard `node` on these interfaces.
@@ -219,7 +218,7 @@ impl Group {
         self.next_message = now + REPEAT_INTERVAL;
         let searches = self.kept() > 0 && self.members.is_incomplete(now);
         self.next_search = if searches { now + SEARCH_INTERVAL } else { Duration::MAX };
-        Some(Message { has_api: self.has_api(), claims })
+        Some(Message { has_api: self.offers_api(), claims })
     }
 
     /// The Leases whose addresses the link is to be asked for now. Each result goes to [`Self::checked`].
@@ -364,6 +363,10 @@ impl Group {
         self.seats.values().any(|seat| seat.has_api)
     }
 
+    fn offers_api(&self) -> bool {
+        self.seats.values().any(Seat::offers_api)
+    }
+
     fn change_all(&mut self) {
         self.changed.extend(self.seats.keys());
     }
@@ -380,10 +383,15 @@ impl Group {
     ) -> T {
         let seat = self.seats.entry(lease).or_default();
         seat.expires = None;
+        let offered_api = seat.offers_api();
         let result = step(seat, &self.members);
         self.inherited_outage.take_if(|_| seat.has_api);
         self.news.extend(seat.has_news().then_some(lease));
         self.requested_checks.extend(std::mem::take(&mut seat.wants_check).then_some(lease));
+        if offered_api && !seat.offers_api() && !self.offers_api() {
+            // The others must not wait for this agent, which may be about to exit.
+            self.signs_of_life = self.signs_of_life.max(REPEATS);
+        }
         result
     }
 }

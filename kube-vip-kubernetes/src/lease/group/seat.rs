@@ -9,7 +9,7 @@ use crate::lease::claim::{
 };
 
 /// A changed claim is sent this often, in case of packet loss.
-const REPEATS: u8 = 3;
+pub(super) const REPEATS: u8 = 3;
 
 /// Which node answered on the link for an address. Other hosts do not count, or any of them could evict an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +93,8 @@ pub(crate) struct Seat {
     pub(crate) announces_reserve: bool,
     reserves: BTreeMap<String, Duration>,
     pub(crate) has_api: bool,
+    /// This host holds the Lease or may take it.
+    pub(crate) is_eligible: bool,
     /// Since when requests have failed.
     pub(crate) api_failed: Option<Duration>,
     /// How often the own claim is still to be sent.
@@ -112,6 +114,11 @@ impl Seat {
 
     pub(super) fn is_owner(&self) -> bool {
         self.is(ClaimKind::Held) || self.is(ClaimKind::Kept)
+    }
+
+    /// Whether agents without the API server can leave a takeover to this one.
+    pub(super) fn offers_api(&self) -> bool {
+        self.has_api && self.is_eligible
     }
 
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
@@ -185,7 +192,9 @@ impl Seat {
         }
         if claim.kind.is_active() {
             self.highest = newest([self.highest, Some(claim.epoch)]);
-            self.repeats = self.repeats.max(is_active.into());
+            // Without a link that decides, a successor needs the replies of a majority.
+            let awaits_reply = claim.kind == ClaimKind::Taking && !members.is_on(from, &self.links);
+            self.repeats = self.repeats.max((is_active || awaits_reply).into());
         }
         let is_stronger = |it: &Rival| wins((claim.epoch, from), (it.claim.epoch, &it.node));
         let is_old_end = |it: &Rival| {

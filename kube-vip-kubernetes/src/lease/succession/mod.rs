@@ -167,6 +167,7 @@ impl Succession {
 
         let (before, mut actions) = (self.record().cloned(), Vec::new());
         self.candidate.apply(step.now, event, &mut actions);
+        step.seat.is_eligible = self.candidate.fit || self.tenure.is_some();
         if is_watch_event && !step.seat.has_api {
             self.candidate.retry_soon(step.now);
         }
@@ -210,7 +211,15 @@ impl Succession {
 
     /// The strongest claim of another agent, unless the record is more recent.
     fn rival(&self, step: &Step<'_>) -> Option<Rival> {
-        step.seat.rival.clone().filter(|it| !self.is_outdated(it.claim.epoch, it.heard))
+        // This host may have recorded an epoch, and lost it to another agent that could not record it.
+        let may_answer = |it: &Rival| {
+            it.claim.kind == ClaimKind::Kept
+                && self.candidate.holds()
+                && self.record().is_some_and(|record| record.transitions == it.claim.epoch)
+                && step.now.boot < it.expiry(self.candidate.timing.lease)
+        };
+        let rival = step.seat.rival.clone();
+        rival.filter(|it| may_answer(it) || !self.is_outdated(it.claim.epoch, it.heard))
     }
 
     fn claimant(&self, step: &Step<'_>) -> Option<Option<String>> {

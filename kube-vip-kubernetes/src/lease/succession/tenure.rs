@@ -68,6 +68,15 @@ impl Tenure {
         *self.challenged.get_or_insert(check.started) + HEARTBEAT / 2 <= check.started
     }
 
+    /// Whether a majority knows of the takeover, where one is needed. A host that has just been cut off still counts
+    /// the others as heard.
+    fn is_acknowledged(&self, step: &Step<'_>) -> bool {
+        let (now, members, links) = (step.now.boot, step.members, &step.seat.links);
+        // Earlier messages may have crossed the claim.
+        let delivered = self.start.saturating_sub(TAKEOVER_DELAY * 3 / 5);
+        members.rule(now, links) == Rule::Link || members.keep_from(now, links) >= Some(delivered)
+    }
+
     fn withdraw(&mut self, step: &mut Step<'_>) {
         step.actions.retain(|action| !matches!(action, Action::Offer(_)));
         if self.until.take().is_some() {
@@ -195,6 +204,10 @@ impl Succession {
             Some(until) => until,
             // A host that was paused since its claim has outdated evidence.
             None if now > tenure.start + 5 * TAKEOVER_DELAY => return Err(ClaimKind::Released),
+            None if !tenure.is_acknowledged(step) => {
+                step.has_reached(now + TAKEOVER_DELAY / 10);
+                return Ok(());
+            }
             None => {
                 tenure.kept_since = Some(now);
                 now + self.full_term()

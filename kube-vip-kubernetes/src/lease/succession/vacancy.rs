@@ -11,9 +11,6 @@ use crate::lease::group::{Check, Rival, Rule};
 const SUCCESSORS: usize = 4;
 const TURN: Duration = Duration::from_millis(40);
 
-/// Time for the record to show a release that a message has announced.
-const RECORD_DELAY: Duration = Duration::from_millis(100);
-
 /// The pause after a failed attempt. A veto may be due to a witness that notices the failure a moment later.
 const RETRY_AFTER_VETO: Duration = Duration::from_millis(200);
 const RETRY_AFTER_CHECK: Duration = Duration::from_secs(1);
@@ -59,6 +56,7 @@ impl Succession {
         let rival = self.rival(step);
         let rank = step.members.rank(step.now.boot, self.lease, rival.as_ref().map(|it| &*it.node));
         step.seat.is_successor = rank < SUCCESSORS || self.candidate.fit && !self.candidate.waits;
+        self.candidate.is_first = rank == 0 && rival.is_some();
         self.candidate
             .set_unopposed(step.now, step.seat.has_only_reserves(step.now.boot, step.members));
         let least = step.seat.highest.filter(|_| !self.resumes(step)).map(next_epoch);
@@ -74,7 +72,8 @@ impl Succession {
         let phase = if is_vacant { self.next_phase(step, rank, is_free) } else { Phase::Idle };
         self.attempt.phase = phase;
         self.attempt.has_heard &= is_vacant;
-        if self.tenure.is_none() {
+        // Messages are paced, so one that is sent now would delay the announcement of a release.
+        if self.tenure.is_none() && !self.has_ended {
             let is_reserve =
                 step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
             let kind = match phase {
@@ -102,7 +101,8 @@ impl Succession {
             return false;
         };
         let is_new = observed.version.is_none() && observed.record.renewed == 0;
-        let may_be_kept = self.rival(step).is_some_and(|it| it.claim.kind.is_active());
+        let may_be_kept = self.rival(step).is_some_and(|it| it.claim.kind.is_active())
+            || step.seat.vetoed.is_some_and(|at| step.now.boot < at + CLAIM_LIFETIME);
         let is_released =
             observed.record.holder.is_empty() && step.has_reached(first_read + LISTENING_PERIOD);
         step.members.is_empty() || !may_be_kept && (is_new || is_released)
@@ -139,7 +139,6 @@ impl Succession {
         // While the API server answers, the record decides about a holder that has merely fallen silent.
         let without_api = |time| seat.api_failed.map(|_| time);
         let after = |claim: Claim, at: Duration| match claim.kind {
-            ClaimKind::Released if seat.has_api => Some(at + RECORD_DELAY),
             ClaimKind::Released => Some(at),
             _ => without_api(at + lease),
         };

@@ -121,11 +121,12 @@ fn disturb(world: &mut World, faults: &[Fault]) -> Result<(), String> {
             let any = world.rng.between(0, world.hosts.len() as u64) as usize;
             let host = world.clients.owner.filter(|_| world.rng.permille(500)).unwrap_or(any);
             let fault = faults[world.rng.between(0, faults.len() as u64) as usize];
-            // Beyond the guarantee: a paused Go agent's release, and a router that reaches a majority and the API
-            // server's side.
+            // Beyond the guarantee: a paused Go agent's release, and a majority that is apart from the API server's
+            // side. A router sees both owners then, and the clients of an isolating link do when it heals.
             let (network, hosts) = (&world.network, world.hosts.len());
+            let needs_majority = network.is_routed || network.is_isolating;
             let is_excluded = fault == Freeze && world.hosts[host].kind == Kind::Go
-                || fault == Partition && network.is_routed && 2 * (network.apart.len() + 1) > hosts;
+                || fault == Partition && needs_majority && 2 * (network.apart.len() + 1) > hosts;
             if !is_excluded {
                 set(world, fault, host, true);
                 active.push((fault, host));
@@ -200,6 +201,22 @@ fn no_link(run: Run) -> Result<(), String> {
     expect_overlap_within(&world, 0).and(result)
 }
 
+/// A successor is cut off at about the moment at which it takes over a routed address.
+fn partition_during_takeover(run: Run) -> Result<(), String> {
+    let network = Network { is_routed: true, ..Network::default() };
+    let mut world = run.start(&[Kind::Current; 3], network);
+    set(&mut world, ApiDown, 0, true);
+    world.run_for(20 * SECOND);
+    let owner = world.clients.owner.ok_or("no owner")?;
+    set(&mut world, Drain, owner, true);
+    let delay = world.rng.between(0, 250 * MS);
+    world.run_for(delay);
+    set(&mut world, Partition, (owner + 1 + run.seed as usize % 2) % 3, true);
+    world.run_for(60 * SECOND);
+    ensure(world.clients.downtime < 20 * SECOND, || format!("{:?}", world.clients))?;
+    expect_overlap_within(&world, 0)
+}
+
 fn older_release(run: Run) -> Result<(), String> {
     let mut world = run.start(&[&run.agents()[1..], &[Kind::Strict]].concat(), Network::default());
     let result = disturb(&mut world, &[&HOST_FAULTS[..], &[Partition, OneWay(true)]].concat());
@@ -246,6 +263,27 @@ fn failover_takes_under_a_second(run: Run) -> Result<(), String> {
     ensure(clients.downtime < SECOND && clients.moves == 1, || {
         format!("slow or repeated: {clients:?}")
     })?;
+    expect_overlap_within(&world, 0)
+}
+
+/// The owner's agent stops while requests hang, and then its successor loses power.
+fn handover_then_failover(run: Run) -> Result<(), String> {
+    let mut world = run.start(&[Kind::Current; 3], Network::default());
+    let leaver = world.clients.owner.ok_or("no owner")?;
+    set(&mut world, ApiSlow, 0, true);
+    set(&mut world, Drain, leaver, true);
+    world.run_for(SECOND);
+    let handover = world.clients.downtime;
+    ensure(handover < 250 * MS, || format!("the handover took {} ms", handover / MS))?;
+    set(&mut world, Kill, leaver, true);
+    set(&mut world, ApiDown, 0, true);
+    let delay = world.rng.between(0, 3 * SECOND);
+    world.run_for(delay);
+    let owner = world.clients.owner.ok_or("no successor")?;
+    set(&mut world, PowerLoss, owner, true);
+    world.run_for(10 * SECOND);
+    let failover = world.clients.downtime - handover;
+    ensure(failover < SECOND, || format!("the failover took {} ms", failover / MS))?;
     expect_overlap_within(&world, 0)
 }
 
@@ -313,6 +351,11 @@ fn overlap_on_a_one_way_link_is_brief() {
 #[test]
 fn a_majority_decides_without_a_link() {
     check(no_link);
+    check(partition_during_takeover);
+    // A late write of a lost epoch, and a veto against taking a released Lease.
+    for seed in [321, 393] {
+        no_link(Run { seed, mutation: None, traces: false }).unwrap();
+    }
 }
 
 #[test]
@@ -333,6 +376,11 @@ fn an_api_outage_neither_interrupts_nor_moves_an_address() {
 #[test]
 fn a_dead_owner_is_replaced_within_a_second() {
     check(failover_takes_under_a_second);
+}
+
+#[test]
+fn successors_wait_for_neither_the_record_nor_a_stopped_agent() {
+    check(handover_then_failover);
 }
 
 #[test]
