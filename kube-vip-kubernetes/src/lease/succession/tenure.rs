@@ -6,7 +6,7 @@ use super::{Attempt, Step, Succession};
 use crate::lease::candidate::Permission;
 use crate::lease::claim::{Claim, ClaimKind, HEARTBEAT, is_newer, wins};
 use crate::lease::group::{Responder, Rival, Rule};
-use crate::lease::{Action, Term};
+use crate::lease::{Action, Record, Term};
 
 /// Between announcing a takeover and answering. A live holder yields in this time, to the claim or to the record.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(100);
@@ -26,8 +26,8 @@ pub(super) struct Tenure {
     until: Option<Duration>,
     /// The end of the term that the record backs; `None` before the epoch is recorded.
     confirmed: Option<Duration>,
-    /// The holder and epoch of the record that a takeover replaces.
-    predecessor: Option<(String, u32)>,
+    /// The record that a takeover replaces.
+    predecessor: Option<Record>,
     /// Since when it has been announced as kept.
     kept_since: Option<Duration>,
     /// Since when another agent has had the API server while this one keeps the Lease.
@@ -39,7 +39,7 @@ pub(super) struct Tenure {
 }
 
 impl Tenure {
-    fn new(epoch: u32, start: Duration, predecessor: Option<(String, u32)>) -> Self {
+    fn new(epoch: u32, start: Duration, predecessor: Option<Record>) -> Self {
         Self { epoch, start, predecessor, ..Self::default() }
     }
 
@@ -98,8 +98,7 @@ impl Succession {
             Some(Rival { node, .. }) => format!("taking over from {node}, whose agent is silent"),
             None => "taking the Lease without the API server, since no agent claims it".to_owned(),
         });
-        let predecessor = self.record().map(|it| (it.holder.clone(), it.transitions));
-        let tenure = Tenure::new(epoch, step.now.boot + TAKEOVER_DELAY, predecessor);
+        let tenure = Tenure::new(epoch, step.now.boot + TAKEOVER_DELAY, self.record().cloned());
         self.tenure = Some(Tenure { is_checked: true, ..tenure });
         self.hold(step);
     }
@@ -241,11 +240,15 @@ impl Succession {
             // Otherwise it is a write of this process whose confirmation came too late.
             return candidate.has_namesake();
         }
-        let is_replaced =
-            tenure.predecessor.as_ref().is_some_and(|it| it.0 == holder && it.1 == epoch)
-                || holder.is_empty() && is_newer(tenure.epoch, epoch)
-                || step.members.contains(holder)
-                    && wins((tenure.epoch, &candidate.name), (epoch, holder));
+        // A holder that hears no claims answers again once it has renewed.
+        let is_predecessor = |it: &Record| {
+            it == record
+                || it.holder == holder && it.transitions == epoch && step.members.contains(holder)
+        };
+        let is_replaced = tenure.predecessor.as_ref().is_some_and(is_predecessor)
+            || holder.is_empty() && is_newer(tenure.epoch, epoch)
+            || step.members.contains(holder)
+                && wins((tenure.epoch, &candidate.name), (epoch, holder));
         tenure.confirmed.is_some() || !is_replaced
     }
 

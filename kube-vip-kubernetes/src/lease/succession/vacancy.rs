@@ -103,8 +103,10 @@ impl Succession {
         let is_new = observed.version.is_none() && observed.record.renewed == 0;
         let may_be_kept = self.rival(step).is_some_and(|it| it.claim.kind.is_active())
             || step.seat.vetoed.is_some_and(|at| step.now.boot < at + CLAIM_LIFETIME);
-        let is_released =
-            observed.record.holder.is_empty() && step.has_reached(first_read + LISTENING_PERIOD);
+        // After an earlier release, an agent may have taken the Lease unrecorded, and been killed with its fence open.
+        let has_seen_owner = step.seat.rival.is_some() || step.seat.ended.is_some();
+        let wait = if has_seen_owner { LISTENING_PERIOD } else { self.candidate.timing.lease };
+        let is_released = observed.record.holder.is_empty() && step.has_reached(first_read + wait);
         step.members.is_empty() || !may_be_kept && (is_new || is_released)
     }
 
@@ -244,7 +246,7 @@ impl Succession {
             Some(rival) if rival.claim.kind == ClaimKind::Held => None,
             Some(rival) => (is_answered || !step.members.is_on(&rival.node, links))
                 .then(|| rival.expiry(lease)),
-            None if is_answered => Some(self.first_read? + lease),
+            None if is_answered => Some(self.first_read.max(step.seat.vetoed)? + lease),
             None => {
                 // No successor can have replaced a record that is still fresh.
                 let age = step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();

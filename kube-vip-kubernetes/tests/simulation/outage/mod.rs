@@ -352,10 +352,6 @@ fn overlap_on_a_one_way_link_is_brief() {
 fn a_majority_decides_without_a_link() {
     check(no_link);
     check(partition_during_takeover);
-    // A late write of a lost epoch, and a veto against taking a released Lease.
-    for seed in [321, 393] {
-        no_link(Run { seed, mutation: None, traces: false }).unwrap();
-    }
 }
 
 #[test]
@@ -386,6 +382,20 @@ fn successors_wait_for_neither_the_record_nor_a_stopped_agent() {
 #[test]
 fn no_fault_costs_more_than_under_the_strict_rule() {
     check(never_less_available);
+}
+
+#[test]
+fn rare_schedules_have_one_owner() {
+    let schedules: [(&str, Scenario, u64); 5] = [
+        ("a late write of a lost epoch", no_link, 321),
+        ("a veto against taking a released Lease", no_link, 393),
+        ("a killed agent that had taken a released Lease", whole_link, 748),
+        ("a frozen owner that only a third agent has heard", whole_link, 2498),
+        ("a Go agent that renews first after an outage", go_standby, 825),
+    ];
+    for (name, scenario, seed) in schedules {
+        assert_eq!(scenario(Run { seed, mutation: None, traces: false }), Ok(()), "{name}");
+    }
 }
 
 #[test]

@@ -122,7 +122,11 @@ impl World {
         let end = self.time + length;
         loop {
             let next = self.queue.keys().next().map_or(end, |(at, _)| end.min(*at));
+            let had_overlap = self.clients.total_overlap > 0;
             self.clients.observe(self.time, next - self.time, &self.hosts, &self.network);
+            if !had_overlap && self.clients.total_overlap > 0 {
+                self.note(|| "two owners".to_owned());
+            }
             self.time = next;
             match self
                 .queue
