@@ -13,8 +13,10 @@ jobs:
       image: rust:1.95-bookworm
       # The lab creates namespaces and loads eBPF programs.
       options: --privileged --init
+      volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
       - run: git config --global --add safe.directory "$PWD"
+      - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       - run: cargo xtask test

@@ -23,6 +23,7 @@ pub mod flow;
 pub mod fragment;
 pub mod frontend;
 pub mod growth;
+pub mod handshake;
 pub mod hash;
 pub mod history;
 pub mod lease;

@@ -16,6 +16,7 @@ use crate::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 use crate::fragment::{Fate, FragmentKey};
 use crate::frontend::{Frontend, FrontendKey, Listed};
 use crate::growth::{Budget, NewFlows};
+use crate::handshake::Handshakes;
 use crate::lease::Lease;
 use crate::nat::{Nat4, Nat6, PortRange};
 use crate::node::{Node, Peer, PeerKey, Uplink};
@@ -65,6 +66,7 @@ pod!(
     FragmentKey,
     Frontend,
     FrontendKey,
+    Handshakes,
     Lease,
     Line,
     Listed,

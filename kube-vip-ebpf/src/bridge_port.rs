@@ -17,9 +17,6 @@ use crate::hook::{Hook as _, Tc};
 use crate::maps::{self, FILTER};
 use crate::{ethertype, virtual_mac};
 
-/// `ETH_P_8021Q`.
-const TAG: u16 = 0x8100_u16.to_be();
-
 /// Tags a frame that is for the bridge itself and may be for one of our addresses.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Option<()> {
@@ -48,7 +45,7 @@ fn tag<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
         || virtual_mac::is_destination(ctx, maps::vip_mac(&F::address(destination), bridge)?)
     {
         // SAFETY: the context is the program's own, and no reference into the frame is held.
-        unsafe { bpf_skb_vlan_push(ctx.skb.skb, TAG, 0) };
+        unsafe { bpf_skb_vlan_push(ctx.skb.skb, ethertype::CUSTOMER_TAG, 0) };
     }
     Some(())
 }

@@ -7,7 +7,7 @@ pub(crate) const ARP: u16 = 0x0806_u16.to_be();
 /// RFC 2464.
 pub(crate) const IPV6: u16 = 0x86dd_u16.to_be();
 /// VLAN tag types: C-tag and outer S-tag (IEEE 802.1Q §9.6).
-const CUSTOMER_TAG: u16 = 0x8100_u16.to_be();
+pub(crate) const CUSTOMER_TAG: u16 = 0x8100_u16.to_be();
 const SERVICE_TAG: u16 = 0x88a8_u16.to_be();
 
 /// Whether a VLAN tag follows.

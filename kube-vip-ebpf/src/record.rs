@@ -7,9 +7,9 @@ use kube_vip_common::nat::TcpFlags;
 use kube_vip_common::settings::REPLICATES;
 use kube_vip_common::stats::Reason;
 
-use crate::count;
 use crate::family::{Family, Ports, Record};
 use crate::maps::{self, BACKENDS, Entries as _, SETTINGS};
+use crate::{count, handshake};
 
 /// The backend of a connection that is known here, by the tuple client → VIP.
 #[inline(always)]
@@ -66,6 +66,7 @@ pub fn confirm<F: Family>(flow: &F::Tuple, reply: &F::Tuple) -> bool {
     maps::change(F::replies(), reply, |vip| {
         *vip.stamp() = now;
         *vip.flags() &= !ANSWERED;
+        handshake::count(F::parts(vip).2, handshake::COMPLETED);
     });
     maps::change(F::flows(), flow, |backend| *backend.stamp() = now);
     let _ = F::half().remove(flow);
@@ -173,8 +174,15 @@ pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
 #[inline(always)]
 pub fn answered<F: Family>(reply: &F::Tuple, acknowledgement: u32) {
     maps::change(F::half(), reply, |vip| {
+        let events = match vip.marks() & ANSWERED {
+            0 => handshake::ANSWERED,
+            _ if vip.seen() == acknowledgement => return,
+            // A new connection has the ports of one that was never completed.
+            _ => handshake::OPENED | handshake::ANSWERED,
+        };
         *vip.stamp() = acknowledgement;
         *vip.flags() |= ANSWERED;
+        handshake::count(F::parts(vip).2, events);
     });
 }
 

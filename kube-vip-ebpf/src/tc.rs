@@ -18,7 +18,7 @@ use crate::hook::{Frame as _, Hook as _, Tc};
 use crate::ingress::{self, Action};
 use crate::maps::FILTER;
 use crate::packet::Packet;
-use crate::{bridge_port, count, device, ethertype, helpers, virtual_mac};
+use crate::{bridge_port, count, device, ethertype, helpers, loopback, virtual_mac};
 
 /// Bytes that are made linear where the length of the headers is not obvious.
 const MAX_HEADERS: usize = 512;
@@ -47,6 +47,9 @@ pub fn handle(ctx: &mut TcContext) -> i32 {
 extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     let (mut ctx, tc) = (TcContext::new(skb), Tc(skb));
     if tc.is_unusual() {
+        if loopback::is_returned(&ctx) {
+            return SKIP;
+        }
         bridge_port::untag(&mut ctx);
         device::mirror(&ctx);
         if tc.is_for_other_mac() && virtual_mac::accept(&mut ctx) == Some(false)

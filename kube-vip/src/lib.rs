@@ -13,6 +13,7 @@ pub mod announce;
 mod capture;
 pub mod cleanup;
 pub mod cli;
+mod connections;
 pub mod dataplane;
 pub mod dhcp;
 mod doctor;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use kube_vip::config::Config;
 use kube_vip::file::{MANIFEST, SAMPLE};
-use kube_vip::publish::metrics::Metric;
+use kube_vip::publish::metrics::Definition;
 use kube_vip_common::stats::Reason;
 
 fn root() -> PathBuf {
@@ -41,11 +41,11 @@ fn counters() -> String {
 
 fn metrics() -> String {
     let mut table = String::from("| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n");
-    for metric in Metric::ALL {
-        let kind = format!("{:?}", metric.kind()).to_lowercase();
-        let labels: Vec<_> = metric.labels().iter().map(|label| format!("`{label}`")).collect();
-        let (labels, meaning) = (labels.join(", "), metric.meaning().trim());
-        table += &format!("| `{}` | {kind} | {labels} | {meaning} |\n", metric.name());
+    for metric in Definition::all() {
+        let kind = format!("{:?}", metric.kind).to_lowercase();
+        let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+        let (labels, meaning) = (labels.join(", "), metric.help);
+        table += &format!("| `{}` | {kind} | {labels} | {meaning} |\n", metric.name);
     }
     table
 }

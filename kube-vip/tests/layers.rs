@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 /// A module uses only those of earlier layers: there is no cycle, and no driver calls another or a source.
-const LAYERS: [&[&str]; 8] = [
+const LAYERS: [&[&str]; 9] = [
     &["config", "file", "instance", "manifest", "plan", "settings", "testing", "text", "view"],
     &["host", "logging", "netfilter", "peer_annotation"],
     &["preflight"],
@@ -25,6 +25,7 @@ const LAYERS: [&[&str]; 8] = [
     ],
     // These read the data plane's maps.
     &["explain", "observe", "peers"],
+    &["connections"],
     &["capture", "cleanup", "doctor", "election", "report", "top"],
     &["agent", "fuzzing"],
     &["cli", "lib", "main"],

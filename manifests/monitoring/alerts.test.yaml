@@ -142,3 +142,21 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: j}
             exp_annotations: {summary: "No agent of the job j answers."}
+  - interval: 1m
+    input_series:
+      - {series: 'kube_vip_backends_failing{frontend="web",port="80",instance="n1"}', values: _x10 1+0x10}
+      - {series: 'kube_vip_backend_handshakes_total{backend="b",outcome="accepted"}', values: 0+9x10 90+1x10}
+      - {series: 'kube_vip_backend_handshakes_total{backend="b",outcome="refused"}', values: 0+1x10 10+9x10}
+    alert_rule_test:
+      - {alertname: KubeVipBackendFailing, eval_time: 9m}
+      - alertname: KubeVipBackendFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, frontend: web, port: "80"}
+            exp_annotations: {summary: "A backend of web fails clients and probes at port 80."}
+      - {alertname: KubeVipHandshakesFailing, eval_time: 9m}
+      - alertname: KubeVipHandshakesFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, backend: b}
+            exp_annotations: {summary: "b refuses or ignores most new connections."}

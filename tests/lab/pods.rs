@@ -150,6 +150,13 @@ impl Pod {
         Ok(())
     }
 
+    /// Replaces the server by one at this port, if any.
+    pub(crate) fn listen(&mut self, port: Option<u16>) -> Result<()> {
+        let addresses = port.map(|port| crate::backends([&self.host], port)).unwrap_or_default();
+        self.server = Server::start(&self.host, &addresses)?;
+        Ok(())
+    }
+
     pub fn server(&self) -> &Server {
         &self.server
     }

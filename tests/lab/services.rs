@@ -261,6 +261,12 @@ impl Services {
         self.admin.set_status(&path_of_pod(name), &status)
     }
 
+    /// Stops or restarts a Pod's server, without telling Kubernetes.
+    pub fn set_listening(&mut self, name: &str, listens: bool) -> Result<()> {
+        let pod = self.pods.iter_mut().find(|pod| pod.name() == name);
+        pod.with_context(|| format!("no Pod {name}"))?.listen(listens.then_some(PORT))
+    }
+
     /// Marks a Pod as terminating, leaving its server running.
     pub fn drain_pod(&self, name: &str) -> Result<()> {
         self.admin.delete_within(&path_of_pod(name), 30)

@@ -4,6 +4,7 @@ mod balancing;
 mod bgp;
 mod cni;
 mod config;
+mod connections;
 mod control_plane;
 mod deployment;
 mod dhcp;

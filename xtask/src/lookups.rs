@@ -25,6 +25,7 @@ const FAST_PATH_STAGES: &[&str] = &[
     "tunnel",
     "begin",
     "prepare",
+    "count_handshake",
     "spend_budget",
     "table_slot",
 ];

@@ -47,6 +47,8 @@ pub struct Config {
     pub gratuitous_arp: bool,
     /// Probe for a duplicate address before a VIP's first use, and skip the VIP if it is taken.
     pub conflict_detection: bool,
+    /// Give no new connections to a backend that fails both clients and a probe.
+    pub outlier_detection: bool,
     /// Time between two announcements after the first burst.
     pub announce_interval: Duration,
     /// Idle timeout of UDP flows.
@@ -108,6 +110,7 @@ impl Config {
             wireguard: None,
             gratuitous_arp: true,
             conflict_detection: true,
+            outlier_detection: true,
             announce_interval: Duration::from_secs(3),
             udp_idle: UDP_IDLE,
             abandoned_after: ABANDONED_AFTER,

@@ -245,6 +245,7 @@ prop_compose! {
             link_addresses: BTreeMap::new(),
             gratuitous_arp: flags[1],
             conflict_detection: true,
+outlier_detection: true,
             announce_interval: Duration::from_millis(interval),
             udp_idle: Duration::from_secs(120),
             abandoned_after: Duration::from_secs(3600),

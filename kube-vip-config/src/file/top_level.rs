@@ -16,7 +16,7 @@ use crate::text::yaml::{self, Value};
 use crate::text::{looks_like_a_name, quote};
 
 /// Keys that have an effect; [`retired::KEYS`] are known too.
-pub(super) const KEYS: [&str; 35] = [
+pub(super) const KEYS: [&str; 36] = [
     "vip",
     "interface",
     "uplinks",
@@ -27,6 +27,7 @@ pub(super) const KEYS: [&str; 35] = [
     "address",
     "gratuitousARP",
     "conflictDetection",
+    "outlierDetection",
     "singleNode",
     "startAsLeader",
     "instance",
@@ -123,6 +124,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     let flag = |key, default| section.boolean(key).unwrap_or(default);
     let gratuitous_arp = flag("gratuitousARP", true);
     let conflict_detection = flag("conflictDetection", true);
+    let outlier_detection = flag("outlierDetection", true);
     let start_as_leader = flag("startAsLeader", false);
     let log_data_plane = flag("logDataPlane", false);
     let keep_on_exit = flag("keepOnExit", false);
@@ -171,6 +173,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
         vips: ownership.vips(&vips),
         gratuitous_arp,
         conflict_detection,
+        outlier_detection,
         announce_interval: announce_interval.unwrap_or(defaults.announce_interval),
         udp_idle: udp_idle.unwrap_or(defaults.udp_idle),
         abandoned_after: abandoned_after.unwrap_or(defaults.abandoned_after),

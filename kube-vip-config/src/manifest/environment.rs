@@ -97,7 +97,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     ]);
     list.changed(&["prometheus_details", "health_check_port"]);
     list.changed(&["vip_strictlease", "vip_preserve_on_leadership_loss", "debounce_time"]);
-    list.changed(&["vip_cgrouproot", "vip_xdpmode"]);
+    list.changed(&["vip_cgrouproot", "vip_xdpmode", "vip_outlierdetection"]);
     list.variables
 }
 

@@ -47,6 +47,8 @@ pub struct Manager {
     pub keeps_data_plane: bool,
     /// Do not take a VIP that another device already uses.
     pub conflict_detection: bool,
+    /// Give no new connections to a backend that fails both clients and a probe.
+    pub outlier_detection: bool,
     /// The cgroup2 directory for socket load balancing; detected if `None`.
     pub cgroup_root: Option<PathBuf>,
     pub xdp_mode: XdpMode,

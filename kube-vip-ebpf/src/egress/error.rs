@@ -11,7 +11,7 @@ use super::Action;
 use crate::family::{Family, Payload, Ports, Record as _, V4, V6, protocol};
 use crate::frame::{Cursor, Word};
 use crate::maps::FILTER;
-use crate::{count, helpers, record};
+use crate::{count, handshake, helpers, record};
 
 /// Offsets of the ICMP checksum, and of the destination port and UDP checksum in the quoted transport header.
 const CHECK: usize = 2;
@@ -55,7 +55,7 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
         return None;
     }
     let message = cursor.offset(ctx);
-    let [[kind, ..], _] = *cursor.take::<[Word; 2]>()?;
+    let [[kind, code, ..], _] = *cursor.take::<[Word; 2]>()?;
     if !F::is_error(kind) {
         return None;
     }
@@ -84,7 +84,10 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     }
     let reply = F::tuple(backend, client, ports);
     let origin = record::reply::<F>(&reply).or_else(|| record::half::<F>(&reply))?;
-    let (vip, port, _) = F::parts(&origin);
+    let (vip, port, id) = F::parts(&origin);
+    if handshake::is_unreachable::<F>([kind, code]) {
+        handshake::count(id, handshake::REFUSED);
+    }
     let client_port = match origin.substitute_port() {
         0 => ports.destination,
         changed => changed,

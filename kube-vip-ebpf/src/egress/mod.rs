@@ -6,7 +6,7 @@ use network_types::eth::EthHdr;
 use crate::family::{self, V4, V6};
 use crate::frame::Cursor;
 use crate::hook::Tc;
-use crate::{device, ethertype};
+use crate::{device, ethertype, loopback};
 
 pub mod clamp;
 pub mod error;
@@ -129,6 +129,7 @@ fn process(ctx: &TcContext) -> Action {
         }
         ethertype::IPV6 => reply::handle::<V6>(ctx, cursor),
         ethertype::ARP => fence::arp(reborrow(ctx), size_of::<EthHdr>()),
+        loopback::ETHERTYPE => loopback::turn(ctx),
         other if ethertype::is_tag(other) => tagged(ctx),
         _ => Action::Next,
     }

@@ -15,7 +15,7 @@ use crate::frame::{Cursor, Word};
 use crate::ingress::transport;
 use crate::maps::{self, FILTER};
 use crate::plain::{TCP_CHECK, UDP_CHECK};
-use crate::{count, helpers, record};
+use crate::{count, handshake, helpers, record};
 
 /// SCTP chunk type (RFC 9260 §3.3.3).
 const INIT_ACK: u8 = 2;
@@ -112,6 +112,9 @@ pub(super) fn rewrite<F: Family>(
         count::reason(Reason::FlowReplaced);
         return Outcome::None;
     }
+    if word & REFUSES != 0 {
+        handshake::count(F::parts(origin).2, handshake::REFUSED);
+    }
     if plain && word & ENDS != 0 {
         record::track_reply_close::<F>(&reply, (word >> FLAGS_SHIFT) as u32);
     }
@@ -154,6 +157,8 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
         let signs = transport::signs(tcp);
         let opens = match signs.syn && signs.ack {
             true => sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1)),
+            // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
+            false if signs.rst && tcp.seq == [0; 4] => REFUSES,
             false => 0,
         };
         opens | u64::from(record::flag_bits(signs)) << FLAGS_SHIFT
@@ -169,6 +174,7 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
 const FLAGS_SHIFT: u32 = 33;
 const OPENS: u64 = (1 << FLAGS_SHIFT) - 1;
 const ENDS: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
+const REFUSES: u64 = 1 << 40;
 
 /// Looks up a reply's record, and updates its handshake state or UDP timestamp.
 #[inline(always)]
@@ -190,7 +196,10 @@ fn origin<F: Family>(reply: &F::Tuple, protocol: u8, opens: u64) -> Option<&'sta
             }
             Some(origin)
         }
-        None if opens != 0 => maps::in_place(F::replies(), reply),
+        // A connection that reuses established records shows no last ACK.
+        None if opens != 0 => maps::in_place(F::replies(), reply).inspect(|origin| {
+            handshake::count(F::parts(origin).2, handshake::ANSWERED | handshake::COMPLETED);
+        }),
         None => None,
     }
 }

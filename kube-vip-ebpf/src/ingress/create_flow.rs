@@ -7,7 +7,7 @@
 //! If a connection's slot has moved to another backend, a SYN with the same tuple starts a new flow and breaks the
 //! old one.
 
-use kube_vip_common::flow::{DIRECT, ENDS};
+use kube_vip_common::flow::{ANSWERED, DIRECT, ENDS};
 use kube_vip_common::stats::Reason;
 
 use super::{Action, Chosen, Verdict, deliver, transport};
@@ -15,7 +15,7 @@ use crate::family::{Family, Record as _, protocol};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, Entries as _};
 use crate::packet::{Packet, length};
-use crate::{count, record};
+use crate::{count, handshake, record};
 
 stage!(run[begin4, begin6, tc_begin4, tc_begin6] = raw(stage));
 
@@ -88,6 +88,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
         *established.flags() &= !ENDS;
         *established.stamp() = 0;
         *endpoint.client_port() = known as u16;
+        handshake::count(F::parts(endpoint).2, handshake::OPENED);
         return Some(());
     }
     if known != NONE {
@@ -118,9 +119,18 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     *origin.client_port() = clients_port::<F>(flow, reply);
     let origin = &origin;
     if F::half().insert(reply, origin, maps::NO_EXIST).is_ok() {
+        handshake::count(F::parts(origin).2, handshake::OPENED);
         return true;
     }
-    maps::change(F::half(), reply, |origin| reclaim::<F>(origin, flow, reply)) == Some(true)
+    let reuse = |origin: &mut F::Endpoint| {
+        let is_ours = reclaim::<F>(origin, flow, reply);
+        // After an answer this may be a retransmission. Only the next answer can tell.
+        if is_ours && origin.marks() & ANSWERED == 0 {
+            handshake::count(F::parts(origin).2, handshake::OPENED);
+        }
+        is_ours
+    };
+    maps::change(F::half(), reply, reuse) == Some(true)
 }
 
 /// Like [`is_origin`], and clears [`DIRECT`] if so, because the client connects to the VIP again.

@@ -33,6 +33,7 @@ pub(super) fn is_one<F: Family>(cursor: &Cursor<'_>) -> bool {
 pub(super) struct IcmpError<'a, F: Family> {
     pub(super) ethernet: &'a mut EthHdr,
     pub(super) ip: &'a mut F::Header,
+    pub(super) type_and_code: &'a [u8; 2],
     /// The error's checksum.
     pub(super) error: &'a mut [u8; 2],
     pub(super) quoted: &'a mut F::Header,
@@ -56,7 +57,7 @@ pub(super) fn quoting<'a, F: Family>(
     if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
         return None;
     }
-    let [_, error, _, _] = cursor.take::<Head>()?;
+    let [type_and_code, error, _, _] = cursor.take::<Head>()?;
     let quoted = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, quoted, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
@@ -68,7 +69,17 @@ pub(super) fn quoting<'a, F: Family>(
     if F::source(quoted) != F::destination(ip) || end as u64 > F::length(ip).into() {
         return None;
     }
-    Some(IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol })
+    Some(IcmpError {
+        ethernet,
+        ip,
+        type_and_code,
+        error,
+        quoted,
+        source,
+        destination,
+        check,
+        protocol,
+    })
 }
 
 #[inline(always)]
@@ -80,7 +91,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
-    let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol } =
+    let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol, .. } =
         quoting::<F>(packet)?;
     let (client, vip) = (F::destination(quoted), F::source(quoted));
     // Ports in the client → VIP direction.

@@ -19,7 +19,7 @@ use crate::frame::{addresses, addresses_of, is_for, reversed, set_addresses};
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
 use crate::packet::{Packet, length};
-use crate::{count, event, record};
+use crate::{count, event, handshake, record};
 
 stage!(run[nat4, nat6, tc_nat4, tc_nat6] = raw(stage));
 
@@ -131,6 +131,10 @@ fn renew<F: Family>(
     let tracking = NatState { state: state as u16, seen: maps::clock() };
     // Timestamp-only updates are not replicated.
     let steps = tracking.state != to.tracking().state;
+    if to.tracking().state & nat::ESTABLISHED == 0 {
+        let events = handshake::of_nat(to.tracking().state, tracking.state, to.is_reply());
+        handshake::count(to.backend(), events);
+    }
     let (mut there, mut back) = (Link::UNKNOWN, Link::UNKNOWN);
     if word != NOT_BALANCED {
         let chosen = Chosen::unpack(word);

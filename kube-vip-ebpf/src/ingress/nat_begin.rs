@@ -7,11 +7,11 @@ use kube_vip_common::stats::Reason;
 
 use super::nat::{forget, link, send};
 use super::{Action, Chosen, Verdict, locate};
-use crate::family::{Family, NatState, Ports, Translation};
+use crate::family::{Family, NatEntry as _, NatState, Ports, Translation};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, NODES, SETTINGS};
 use crate::packet::Packet;
-use crate::{count, record};
+use crate::{count, handshake, record};
 
 stage!(run[nat_begin4, nat_begin6, tc_nat_begin4, tc_nat_begin6] = raw(stage));
 
@@ -40,6 +40,7 @@ fn handle<F: Family>(
         count::reason(Reason::FlowTableFull);
         return Some(Verdict::done(Action::Drop));
     }
+    handshake::count(value.backend(), handshake::OPENED);
     record::replicate::<F>(&flow);
     // Parsing again avoids keeping the header pointers on the stack.
     let (ethernet, ip, transport) = locate::located::<F>(packet, core::hint::black_box(offset))?;

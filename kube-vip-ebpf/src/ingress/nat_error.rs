@@ -9,11 +9,11 @@ use kube_vip_common::stats::Reason;
 
 use super::error::{self, IcmpError};
 use super::{Action, Verdict, nat};
-use crate::count;
 use crate::family::{Family, NatEntry as _, Ports};
 use crate::hook::Hook;
 use crate::maps::SETTINGS;
 use crate::packet::{Packet, length};
+use crate::{count, handshake};
 
 stage!(run[nat_error4, nat_error6, tc_nat_error4, tc_nat_error6] = raw(stage));
 
@@ -29,8 +29,17 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if SETTINGS.get(0)?.flags & TRANSLATES == 0 {
         return None;
     }
-    let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol } =
-        error::quoting::<F>(packet)?;
+    let IcmpError {
+        ethernet,
+        ip,
+        type_and_code,
+        error,
+        quoted,
+        source,
+        destination,
+        check,
+        protocol,
+    } = error::quoting::<F>(packet)?;
     // The error travels in the opposite direction to the quoted packet.
     let ports = Ports {
         source: u16::from_be_bytes(*destination),
@@ -39,6 +48,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     };
     let (from, to) = (F::destination(quoted), F::source(quoted));
     let way = F::translation(&F::tuple(from, to, ports))?;
+    if way.is_reply() && handshake::is_unreachable::<F>(*type_and_code) {
+        handshake::count(way.backend(), handshake::REFUSED);
+    }
     let link = way.link();
     if link.ifindex == 0 {
         count::reason(Reason::NatClientUnknown);

@@ -6,7 +6,8 @@ mod flow_tables;
 
 use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::btf_maps::{
-    Array, ArrayOfMaps, HashMap, LpmTrie, PerCpuArray, ProgramArray, RingBuf, lpm_trie,
+    Array, ArrayOfMaps, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
+    lpm_trie,
 };
 use aya_ebpf::helpers::generated::bpf_ringbuf_query;
 use aya_ebpf::macros::btf_map;
@@ -23,6 +24,7 @@ use kube_vip_common::flow::{Tuple4, Tuple6};
 use kube_vip_common::fragment::{Fate, FragmentKey};
 use kube_vip_common::frontend::{CACHE_BUCKETS, Frontend, FrontendKey, Listed, place};
 use kube_vip_common::growth::{Budget, Group, NewFlows};
+use kube_vip_common::handshake::{self, Handshakes};
 use kube_vip_common::lease::{self, Lease};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
 use kube_vip_common::pool::{CHUNK_CELLS, MAX_CHUNKS, PooledTable};
@@ -190,6 +192,11 @@ pub static FRONTEND_STATS: PerCpuArray<Traffic, 16> = PerCpuArray::new();
 /// Sent and reply traffic by backend id.
 #[btf_map]
 pub static BACKEND_STATS: PerCpuArray<BackendTraffic, 16> = PerCpuArray::new();
+
+/// The outcomes of new connections by backend id. Unlike an array, it lets the agent poll only the busy backends.
+#[btf_map]
+pub static HANDSHAKES: PerCpuHashMap<u32, Handshakes, { handshake::MAX_BACKENDS }, NO_PREALLOC> =
+    PerCpuHashMap::new();
 
 /// The record of the packet that is being captured; too large for the stack.
 #[btf_map]

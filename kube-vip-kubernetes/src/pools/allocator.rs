@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use super::allocation::{Allocation, allocate};
 use super::config_map::Pools;
 use super::fence::AllocatorFence;
-use super::problem::ProblemReporter;
+use super::problem::{Problem, ProblemReporter};
 use super::service::{AddressFields, Service};
 use crate::client::LazyClient;
 use crate::error::{self, LastErrors};
@@ -67,17 +67,52 @@ pub struct Settings {
 pub struct Allocator {
     end: watch::Sender<()>,
     task: JoinHandle<()>,
+    config_map: Name,
+    pools: PoolWatch,
+    problems: watch::Receiver<Problems>,
 }
+
+type PoolWatch = watch::Receiver<Option<BTreeMap<String, Pools>>>;
+
+/// The result of the last allocation pass, while this host allocates.
+type Problems = BTreeMap<Name, Problem>;
 
 impl Allocator {
     pub fn start(client: Client, settings: Settings) -> Self {
         let (end, ended) = watch::channel(());
-        Self { end, task: tokio::spawn(run(client, settings, ended)) }
+        let config_map = settings.config_map.clone();
+        let Name { namespace, name } = config_map.clone();
+        let api = move |client| Api::namespaced(client, &namespace);
+        // RBAC may allow listing only this ConfigMap.
+        let named = Config::default().fields(&format!("metadata.name={name}"));
+        let pools = cache::follow::<Pools, _>(
+            settings.election.server.clone(),
+            "address pools",
+            api,
+            named,
+        );
+        let (found, problems) = watch::channel(Problems::new());
+        let task = tokio::spawn(run(client, settings, pools.clone(), found, ended));
+        Self { end, task, config_map, pools, problems }
+    }
+
+    /// Why a Service that waits for an address gets none. Only the allocating host knows that a pool is exhausted.
+    pub fn obstacle(&self, service: &Name) -> Option<String> {
+        let (pools, none) = (self.pools.borrow(), Pools::default());
+        let pool = pools.as_ref()?.values().next().unwrap_or(&none).of(&service.namespace);
+        let cause = match (self.problems.borrow().get(service), pool) {
+            (Some(problem), _) => problem.to_string(),
+            (None, Err(problem)) => problem.to_string(),
+            (None, Ok((key, _))) => format!(
+                "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
+            ),
+        };
+        Some(format!("{cause} (ConfigMap {})", self.config_map))
     }
 
     /// Finishes the writes in flight and releases the Lease, waiting at most `time_limit`.
     pub async fn stop(self, time_limit: Duration) {
-        let Self { end, mut task } = self;
+        let Self { end, mut task, .. } = self;
         drop(end);
         if timeout(time_limit, &mut task).await.is_err() {
             task.abort();
@@ -85,7 +120,13 @@ impl Allocator {
     }
 }
 
-async fn run(client: Client, settings: Settings, mut ended: watch::Receiver<()>) {
+async fn run(
+    client: Client,
+    settings: Settings,
+    pools: PoolWatch,
+    problems: watch::Sender<Problems>,
+    mut ended: watch::Receiver<()>,
+) {
     let gate = Arc::new(AllocatorFence::new(settings.clock));
     let fence = Arc::clone(&gate);
     let elector = lease::stand(client, settings.election.clone(), fence);
@@ -94,8 +135,9 @@ async fn run(client: Client, settings: Settings, mut ended: watch::Receiver<()>)
     loop {
         let now = standing.borrow_and_update().clone();
         if let Standing::Owner { epoch } = now {
-            let tenure = Leader::begin(epoch, &gate, &events, &settings);
+            let tenure = Leader::begin(epoch, &gate, &events, &settings, pools.clone(), &problems);
             tenure.run(standing.clone(), ended.clone()).await;
+            problems.send_replace(Problems::new());
         }
         tokio::select! {
             _ = ended.changed() => break,
@@ -112,7 +154,8 @@ struct Leader<'a> {
     settings: &'a Settings,
     server: LazyClient,
     services: watch::Receiver<Option<BTreeMap<Name, Service>>>,
-    pools: watch::Receiver<Option<BTreeMap<String, Pools>>>,
+    pools: PoolWatch,
+    problems: &'a watch::Sender<Problems>,
     nodes: watch::Receiver<Option<Nodes>>,
     /// Attempted writes that the watch has not shown yet.
     tried: BTreeMap<Name, UnconfirmedWrite>,
@@ -143,12 +186,10 @@ impl<'a> Leader<'a> {
         gate: &'a AllocatorFence,
         events: &'a Events,
         settings: &'a Settings,
+        pools: PoolWatch,
+        problems: &'a watch::Sender<Problems>,
     ) -> Self {
         let server = &settings.election.server;
-        let Name { namespace, name } = settings.config_map.clone();
-        let config_map = move |client| Api::namespaced(client, &namespace);
-        // RBAC may allow listing only this ConfigMap.
-        let named = Config::default().fields(&format!("metadata.name={name}"));
         let services = "Services that need addresses";
         Self {
             epoch,
@@ -161,7 +202,8 @@ impl<'a> Leader<'a> {
                 Api::all,
                 Config::default(),
             ),
-            pools: cache::follow::<Pools, _>(server.clone(), "address pools", config_map, named),
+            pools,
+            problems,
             nodes: settings.nodes.clone(),
             tried: BTreeMap::new(),
             limiter: RateLimiter::new(RATE),
@@ -236,6 +278,7 @@ impl<'a> Leader<'a> {
             Some(Due { version: version(&name)?.clone(), name, assignment })
         });
         let due = due.collect();
+        self.problems.send_replace(problems.clone());
         let problems = problems.into_iter().filter_map(|(name, problem)| {
             let uid = Arc::clone(&services.get(&name)?.uid);
             Some((name, (uid, problem)))

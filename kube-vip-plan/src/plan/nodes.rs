@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::alternate_paths::asks_for_tunnels;
 use super::{HopKind, NextHop, Node, paths, uplinks};
-use crate::config::{Backend, Config, Peer, ServicePorts};
+use crate::config::{Backend, Config, Election, Peer, ServicePorts};
 use crate::view::{Hop, Mac, PathState, Probe, View};
 
 /// The IPv6 minimum MTU (RFC 8200 §5). Lower path MTUs are ignored, since ICMP errors can be forged.
@@ -154,7 +154,11 @@ pub(super) fn obstacle(view: &View, peer: &Peer, v4: bool) -> String {
 pub(super) fn non_uplink_error(view: &View, address: IpAddr, interface: u32) -> String {
     let name = view.links.iter().find(|(_, link)| link.index == interface);
     let name = name.map_or("an interface", |(name, _)| name.as_str());
-    format!("{address} is reached through {name}, which is not an uplink: add it to `uplinks`")
+    let remedy = match view.config.election {
+        Election::Lease { .. } => "set vip_interface to it",
+        _ => "add it to `uplinks`",
+    };
+    format!("{address} is reached through {name}, which is not an uplink: {remedy}")
 }
 
 pub(super) fn unresolved_error(address: IpAddr) -> String {

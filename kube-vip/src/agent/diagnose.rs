@@ -1,38 +1,83 @@
 //! Runs `doctor` for the running agent, or for a configuration that is not installed yet.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use tokio::sync::Mutex;
 
 use super::kubernetes::api;
 use super::state::State;
 use super::{check_file, status};
 use crate::config::Config;
-use crate::doctor::{Running, Subject, examine};
+use crate::doctor::{Examination, Running, Subject, examine};
+use crate::plan::Vip;
 use crate::preflight::use_primary_names;
+use crate::publish::steps::{Step, StepsResponse};
 use crate::publish::{Finding, Topic};
 use crate::settings::Manager;
 use crate::source::{kubernetes, links};
+use crate::text::quote;
+
+/// The running agent, with those of its addresses that are relevant.
+fn subject(state: &State, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
+    let addresses = |is_wanted: fn(&Vip) -> bool| {
+        let vips = state.desired.dataplane.vips.iter();
+        vips.filter(|(address, vip)| is_wanted(vip) && is_relevant(address))
+            .map(|it| *it.0)
+            .collect()
+    };
+    let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
+    Subject {
+        config: Arc::clone(&state.config),
+        links: state.view.links.clone(),
+        kubernetes: state.cluster.as_ref().map(|it| (it.manager.clone(), api::access(&it.manager))),
+        running: Some(Running {
+            owned: addresses(|vip| vip.grant.is_some()),
+            owned_elsewhere: addresses(|vip| {
+                vip.grant.is_none() && vip.owner.is_some() && !vip.routed && !vip.host_address
+            }),
+            uplinks: status::uplinks(state),
+            connections: state.connections.clone(),
+            peers: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
+            blocked_replies: status::blocked_replies(state).collect(),
+        }),
+    }
+}
+
+/// Follows the connections of a Service or load balancer.
+pub(super) async fn steps(state: Arc<Mutex<State>>, name: String) -> StepsResponse {
+    let result = follow(&state, &name).await;
+    result.map_or_else(|error| StepsResponse::Refused(format!("{error:#}")), StepsResponse::Steps)
+}
+
+async fn follow(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
+    let select = |state: &State| match status::of_balancer(state, name) {
+        Some(status) => Ok(status),
+        None if state.cluster.is_none() => {
+            bail!("unknown TCP or UDP load balancer {}; `kube-vip status` lists them", quote(name))
+        }
+        None => status::of_service(state, name).map_err(anyhow::Error::msg),
+    };
+    let (subject, ports) = {
+        let state = state.lock().await;
+        let (status, inputs) = (select(&state)?, state.connections.inputs());
+        let services = status.services.iter().map(|it| format!("{}/{}", it.namespace, it.name));
+        let names: BTreeSet<_> =
+            services.chain(status.frontends.iter().map(|it| it.name.clone())).collect();
+        let ports = inputs.all_ports().filter(|port| names.contains(inputs.name(*port))).collect();
+        (subject(&state, |address| status.vips.iter().any(|vip| vip.address == *address)), ports)
+    };
+    let running = subject.running.as_ref().context("the agent is not running")?;
+    let (examination, duplicates) = Examination::of(&subject, running, ports).await?;
+    let steps = examination.steps(&subject, running, &select(&*state.lock().await)?, &duplicates);
+    ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
+    Ok(steps)
+}
 
 pub(super) async fn running(state: &Mutex<State>) -> Vec<Finding> {
-    let subject = {
-        let state = state.lock().await;
-        let owned = state.desired.dataplane.vips.iter().filter(|(_, vip)| vip.grant.is_some());
-        Subject {
-            config: Arc::clone(&state.config),
-            links: state.view.links.clone(),
-            kubernetes: state
-                .cluster
-                .as_ref()
-                .map(|it| (it.manager.clone(), api::access(&it.manager))),
-            running: Some(Running {
-                owned: owned.map(|(address, _)| *address).collect(),
-                uplinks: status::uplinks(&state),
-                ports: state.view.ports.clone(),
-            }),
-        }
-    };
+    let subject = subject(&*state.lock().await, |_| true);
     let mut found = examine(subject).await;
     // The data plane intercepts answers to the address probes, so the status is read after them.
     found.extend(status::findings(&*state.lock().await));

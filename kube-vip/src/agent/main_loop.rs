@@ -76,6 +76,7 @@ impl Agent {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut due = None;
+        let connections = self.state.lock().await.connections.clone();
         loop {
             tokio::select! {
                 biased;
@@ -109,6 +110,7 @@ impl Agent {
                 () = events.ordered.notified() => {}
                 () = self.election.changed(self.last_turn) => {}
                 () = self.sessions.strayed() => {}
+                () = connections.changed() => {}
                 loaded = self.ipv6_upgrade.loaded() => {
                     if let Some(programs) = loaded {
                         let dataplane = &mut self.state.lock().await.drivers.dataplane;
@@ -157,7 +159,10 @@ impl Agent {
         let state = &mut *self.state.lock().await;
         state.drivers.renew(&state.desired).await;
         state.drivers.tunnels.poll().await;
+        let events =
+            self.connection_events.follow(&state.connections, &state.config, &state.desired);
         if let Some(cluster) = &mut state.cluster {
+            events.into_iter().for_each(|event| cluster.reporter.event(event));
             cluster.reporter.sessions(&state.drivers.sessions());
         }
     }
@@ -181,7 +186,8 @@ impl Agent {
         let reset =
             state.drivers.dataplane.attachments().filter_map(|(_, it)| it.reset_remaining()).min();
         let routes = self.convergence.changes_in(state.has_routes() || state.awaits_server());
-        [self.election.summary().changes_in, report, ipv6, reset, routes]
+        let handover = self.handover.changes_in(Instant::now());
+        [self.election.summary().changes_in, report, ipv6, reset, routes, handover]
             .into_iter()
             .flatten()
             .min()

@@ -17,6 +17,7 @@ mod convergence;
 mod dead_hosts;
 pub(crate) mod diagnose;
 mod drivers;
+mod handover;
 mod kubernetes;
 mod launch;
 mod main_loop;

@@ -12,6 +12,7 @@ use tracing::{error, info, warn};
 use super::conflict_detection::ConflictDetector;
 use super::dead_hosts::DeadHosts;
 use super::drivers::{Outcome, Transition};
+use super::handover::Handover;
 use super::state::{Agent, Phase, State};
 use crate::election::{Eligibility, Placement, Priority};
 use crate::peers::Peers;
@@ -45,8 +46,8 @@ impl Agent {
         view.converged = self.converge(state, &view, is_partial);
         view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now());
         self.share_health(state, &view);
+        let desired = self.plan(state, &view);
         let last = PreviousPlan { view: &state.view, desired: &state.desired };
-        let desired = plan::replan(&view, self.has_planned.then_some(last));
         (self.has_planned, self.next_ports) = (true, None);
         // Without Services an audit is cheap, so always run it.
         let is_audit = std::mem::take(&mut self.is_audit_due)
@@ -96,6 +97,17 @@ impl Agent {
             self.sources.notifier.hello().await;
         }
         state.failures.is_empty()
+    }
+
+    /// The planner reuses the frontends of its last result, so it must not see what the probes have changed in them.
+    fn plan(&self, state: &mut State, view: &View) -> Desired {
+        let planned = state.connections.inputs().frontends.clone();
+        let applied = std::mem::replace(&mut state.desired.dataplane.frontends, planned);
+        let last = PreviousPlan { view: &state.view, desired: &state.desired };
+        let mut desired = plan::replan(view, self.has_planned.then_some(last));
+        state.desired.dataplane.frontends = applied;
+        state.connections.adjust(view, &mut desired.dataplane);
+        desired
     }
 
     /// Whether plans omit IPv6 because its programs are still loading.
@@ -192,11 +204,11 @@ impl Agent {
             converged: false,
             cut_off: false,
             has_service_proxy: *self.sources.has_service_proxy.borrow(),
-            drained: state
-                .config
-                .routing
-                .as_ref()
-                .is_some_and(|it| it.drained || state.drain_ordered),
+            drained: state.config.routing.as_ref().is_some_and(|it| {
+                it.drained
+                    || state.drain_ordered
+                    || Handover::drains(&state.config, &state.connections.verdicts())
+            }),
             forwards,
         }
     }
@@ -242,6 +254,8 @@ impl Agent {
         };
         self.election.set_priority(&self.written, priority);
         let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
+        let faulty = &state.connections.verdicts().faulty_nodes;
+        let peers = peers.filter(|(name, _)| !faulty.contains_key(name));
         self.election.set_placement(Placement {
             ports: view.ports.clone(),
             peers: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
@@ -262,7 +276,8 @@ impl Agent {
         }
         let unservable =
             state.config.vips_without_tunnel().chain(state.drivers.tunnels.abandoned());
-        let unservable: Vec<_> = unservable.copied().collect();
+        let offered = self.handover.addresses(view, &state.connections.verdicts(), Instant::now());
+        let unservable: Vec<_> = unservable.copied().chain(offered).collect();
         let eligibility = Eligibility { fenced, leaving, links: &links, unservable: &unservable };
         self.election.set_eligibility(&self.written, eligibility);
     }

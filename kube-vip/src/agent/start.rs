@@ -16,7 +16,9 @@ use tracing::warn;
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::dead_hosts::DeadHosts;
+use super::diagnose;
 use super::drivers::{self, Drivers};
+use super::handover::Handover;
 use super::kubernetes::{Cluster, saved};
 use super::main_loop::{Events, Tasks};
 use super::preload::{Preload, likely_hook};
@@ -29,6 +31,7 @@ use super::state::{Agent, Phase, State};
 use super::{affinity, clock, nat_next_hops, requests};
 use crate::address::Addresses;
 use crate::config::{self, Config};
+use crate::connections::Monitor;
 use crate::dataplane::ebpf::attach::egress_obstacle;
 use crate::dataplane::ebpf::hidden_pins;
 use crate::dataplane::{Driver, Ipv6Upgrade, Sysctls};
@@ -47,6 +50,7 @@ use crate::plan::HeldAddress;
 use crate::preflight::{check_host, check_host_ports, mirror_error, use_primary_names};
 use crate::proxy::Proxies;
 use crate::publish::{AgentSocket, HttpQuery, HttpServer, VipLocks};
+use crate::report::ConnectionEvents;
 use crate::settings::LinkDownPolicy;
 use crate::source::Source;
 use crate::source::links::{self, Links};
@@ -193,7 +197,13 @@ pub(super) async fn run(
     let saved_state = api.as_ref().map(|it| it.saved().clone()).unwrap_or_default();
     let instance = config.instance.clone();
     saved_state.start_saving();
-    let state = State::new(&name, view, sources.probes.clone(), drivers, cluster, api);
+    let (connections, monitoring) = Monitor::new(
+        &view,
+        sources.links.clone(),
+        drivers.dataplane.handshakes(),
+        drivers.peers.as_deref().map(Peers::bulletin),
+    );
+    let state = State::new(&name, view, sources.probes.clone(), connections, drivers, cluster, api);
     let (ask, questions) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
         state: Arc::new(Mutex::new(state)),
@@ -203,6 +213,8 @@ pub(super) async fn run(
         convergence: Convergence::default(),
         stale_peers: StalePeers::default(),
         dead_hosts: DeadHosts::default(),
+        connection_events: ConnectionEvents::default(),
+        handover: Handover::default(),
         parameters,
         locks,
         http: HttpServer::new(ask, heartbeat.subscribe(), STALL_TIMEOUT),
@@ -220,6 +232,7 @@ pub(super) async fn run(
         phase: Phase::Serving,
     };
     let (mut tasks, claims) = agent.spawn_tasks(socket, questions, dump).await;
+    tasks.set.spawn(monitoring);
     let ordered = Arc::clone(&agent.state.lock().await.ordered);
     let mut events = Events { changes, claims, contested, late: Arc::new(Notify::new()), ordered };
     tokio::spawn(clock::advance(
@@ -363,12 +376,10 @@ impl Agent {
         let orders = self.election.member().map(|member| member.orders());
         tasks.set.spawn(async move {
             tokio::join!(
-                socket.serve(|request| requests::reply(
-                    &state,
-                    &heartbeat,
-                    orders.as_ref(),
-                    request
-                )),
+                socket.serve_with_steps(
+                    |request| requests::reply(&state, &heartbeat, orders.as_ref(), request),
+                    |name| diagnose::steps(Arc::clone(&state), name),
+                ),
                 requests::serve_queries(&state, questions),
                 requests::dump(&state, dump),
             );

@@ -12,10 +12,12 @@ use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::dead_hosts::DeadHosts;
 use super::drivers::Drivers;
+use super::handover::Handover;
 use super::kubernetes::Cluster;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use crate::config::{Config, ServicePorts};
+use crate::connections::Monitor;
 use crate::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::election::{Election, LoopIteration};
 use crate::observe::conflicts::Conflicts;
@@ -23,7 +25,7 @@ use crate::observe::owners::Owners;
 use crate::observe::peer_macs::PeerMacs;
 use crate::plan::{self, Desired, Routing};
 use crate::publish::{HttpServer, VipLocks, VrrpStatus};
-use crate::report::PathEvents;
+use crate::report::{ConnectionEvents, PathEvents};
 use crate::view::{Mac, Probes, View};
 
 /// State private to the main loop.
@@ -35,6 +37,8 @@ pub(super) struct Agent {
     pub(super) convergence: Convergence,
     pub(super) stale_peers: StalePeers,
     pub(super) dead_hosts: DeadHosts,
+    pub(super) connection_events: ConnectionEvents,
+    pub(super) handover: Handover,
     pub(super) parameters: Sysctls,
     pub(super) locks: VipLocks,
     pub(super) http: HttpServer,
@@ -82,6 +86,7 @@ pub(super) struct State {
     pub(super) desired: Desired,
     /// The latest peer probe results.
     pub(super) probes: watch::Receiver<Probes>,
+    pub(super) connections: Monitor,
     pub(super) drivers: Drivers,
     pub(super) cluster: Option<Cluster>,
     pub(super) api: Option<Access>,
@@ -123,6 +128,7 @@ impl State {
         source: &str,
         view: View,
         probes: watch::Receiver<Probes>,
+        connections: Monitor,
         drivers: Drivers,
         cluster: Option<Cluster>,
         api: Option<Access>,
@@ -134,6 +140,7 @@ impl State {
             view,
             desired: Desired::default(),
             probes,
+            connections,
             drivers,
             cluster,
             api,

@@ -10,6 +10,7 @@ use super::output::{self, Format};
 use super::runtime;
 use crate::agent::diagnose;
 use crate::file::Overrides;
+use crate::publish::steps::{self, Step};
 use crate::publish::{self, Finding, RequestError, Severity, Topic};
 use crate::settings::{self, Flags};
 use crate::source::file::Origin;
@@ -25,10 +26,14 @@ Also takes the settings of `kube-vip manager`; its --help lists them.
 
 Examples:
   kube-vip doctor
+  kube-vip doctor shop/web
   kube-vip doctor -c /etc/kube-vip/config.yaml
   kube-vip doctor --arp --controlplane --address 192.168.0.40
   kube-vip doctor -o json | jq .findings")]
 pub(super) struct Doctor {
+    /// A Service or load balancer whose connections to follow step by step
+    #[arg(value_name = "NAMESPACE/NAME", conflicts_with = "file")]
+    target: Option<String>,
     /// A plain host's file
     #[arg(short = 'c', long = "config", value_name = "FILE")]
     file: Option<PathBuf>,
@@ -43,6 +48,8 @@ pub(super) struct Doctor {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Report {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) steps: Vec<Step>,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -51,6 +58,7 @@ impl Report {
     pub(super) fn print(&self, format: Format) -> Result<()> {
         output::print(match format {
             Format::Json => serde_json::to_string_pretty(self)? + "\n",
+            Format::Text if !self.steps.is_empty() => steps::render(&self.steps, output::style()),
             Format::Text if self.findings.is_empty() => "no problems found\n".to_owned(),
             Format::Text => self.findings.iter().map(|it| it.render(output::style())).collect(),
         })?;
@@ -63,6 +71,9 @@ impl Report {
 impl Doctor {
     pub(super) fn run(self) -> Result<()> {
         let dir = crate::host::run_dir();
+        if let Some(name) = &self.target {
+            return self.follow(&dir, name)?.print(self.output);
+        }
         let mut findings = Vec::new();
         let mut is_examined = false;
         if self.file.is_none() && self.flags.0.is_empty() {
@@ -88,7 +99,27 @@ impl Doctor {
         }
         findings.sort();
         findings.dedup();
-        Report { findings }.print(self.output)
+        Report { steps: Vec::new(), findings }.print(self.output)
+    }
+
+    /// Asks each instance until one knows the name.
+    fn follow(&self, dir: &Path, name: &str) -> Result<Report> {
+        ensure!(
+            self.flags.0.is_empty(),
+            "following a Service needs the running agent; omit the settings"
+        );
+        let mut errors = Vec::new();
+        for instance in self.instance.names(dir) {
+            match publish::fetch_steps(dir, &instance, name) {
+                Ok(steps) => {
+                    let findings = steps.iter().filter_map(Step::finding).cloned().collect();
+                    return Ok(Report { steps, findings: Finding::rank(findings) });
+                }
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        errors.dedup();
+        Err(anyhow!(errors.join("\n")))
     }
 
     async fn examine_settings(&self) -> Result<Vec<Finding>> {

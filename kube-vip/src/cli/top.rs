@@ -86,12 +86,13 @@ fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {
     let mut text = String::new();
     for (columns, rates) in COLUMNS.iter().zip(tables) {
         let mut table = Table::new(columns);
-        for [name, detail, packets, bits] in rates.iter().map(Rate::cells) {
+        for [name, detail, packets, bits, handshakes] in rates.iter().map(Rate::cells) {
             table.row([
                 Cell::plain(name),
                 Cell::plain(detail),
                 Cell::right(&packets),
                 Cell::right(&bits),
+                Cell::plain(handshakes),
             ]);
         }
         table.print(&mut text, output::style());

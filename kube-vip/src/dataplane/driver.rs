@@ -242,6 +242,7 @@ impl Driver {
         // Readers keep the map handles and ring buffer mappings that they already have.
         let maps = &mut object.maps;
         maps.flow_tables = Arc::clone(&kernel.object.maps.flow_tables);
+        maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
         (maps.events, maps.travels, maps.clock) = (None, None, None);
         maps.records = [None, None];
         kernel.object = *object;
@@ -451,6 +452,15 @@ impl Driver {
             Some(counters::backend(&kernel.object.maps, id))
         };
         self.kernel.as_ref().and_then(count).unwrap_or_default()
+    }
+
+    /// Whether several frontends add to a backend's counters.
+    pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
+        self.kernel.as_ref().is_some_and(|kernel| kernel.map_sync.is_shared(backend))
+    }
+
+    pub(crate) fn handshakes(&self) -> Option<Arc<super::HandshakeCounters>> {
+        self.kernel.as_ref().map(|kernel| Arc::clone(&kernel.object.maps.handshakes))
     }
 
     /// The non-zero packet counters, by reason.

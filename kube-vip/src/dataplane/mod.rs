@@ -8,8 +8,9 @@ mod driver;
 mod fence;
 mod fence_kind;
 
+pub(crate) use ebpf::handshakes::HandshakeCounters;
 pub(crate) use ebpf::pins::can_pin;
-pub(crate) use nftables::{remove_left as remove_rules, remove_tunnel_fence};
+pub(crate) use nftables::{remove_left as remove_rules, remove_tunnel_fence, trace_table};
 pub(crate) use sysctl::parameters::Sysctls;
 
 pub use driver::{Balancer, Driver, DriverError};

@@ -1,8 +1,6 @@
 //! Checks links, mounts, sysctls and other programs' hooks.
 
-use std::collections::BTreeMap;
-
-use ipnet::IpNet;
+use std::net::IpAddr;
 
 use super::Subject;
 use crate::config::{LocalClients, is_link_local, is_network};
@@ -62,7 +60,7 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
         }
     }
     found.extend(strict_arp(subject));
-    found.extend(outside_networks(subject));
+    found.extend(config.vips.addresses().filter_map(|vip| outside_network(subject, *vip)));
     if missing_for_programs().is_none() {
         found.extend(merged_datagrams(subject));
         found.extend(filtered_tags(subject));
@@ -71,25 +69,25 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
 }
 
 /// No client asks the link for an address outside its networks, unless the router has a route for it.
-fn outside_networks(Subject { config, links, .. }: &Subject) -> Vec<Finding> {
-    let networks_of = |link: &Link| -> Vec<IpNet> {
-        let own = link.addresses.iter().filter(|it| is_network(it) && !is_link_local(it.addr()));
-        own.map(IpNet::trunc).collect()
-    };
-    let networks: BTreeMap<_, _> = links.iter().map(|(name, it)| (name, networks_of(it))).collect();
-    let on_link = config.vips.iter().filter(|(_, vip)| !vip.is_routed() && vip.macvlan.is_none());
-    let findings = on_link.filter_map(|(address, _)| {
-        let name = config.interface_of(address)?;
-        let own = networks.get(name)?.iter().filter(|it| it.addr().is_ipv4() == address.is_ipv4());
-        let listed: Vec<_> = own.clone().map(ToString::to_string).collect();
-        (!listed.is_empty() && !own.clone().any(|it| it.contains(address))).then(|| {
-            Topic::Configuration.warning(
-                format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
-                "choose an address from those, or give the router a route for it to this link",
-            )
-        })
+pub(super) fn outside_network(
+    Subject { config, links, .. }: &Subject,
+    address: IpAddr,
+) -> Option<Finding> {
+    config.vips.get(&address).filter(|vip| !vip.is_routed() && vip.macvlan.is_none())?;
+    let name = config.interface_of(&address)?;
+    let networks = links.get(name)?.addresses.iter().filter(|it| {
+        is_network(it) && it.addr().is_ipv4() == address.is_ipv4() && !is_link_local(it.addr())
     });
-    findings.collect()
+    if networks.clone().any(|network| network.contains(&address)) {
+        return None;
+    }
+    let listed: Vec<_> = networks.map(|network| network.trunc().to_string()).collect();
+    (!listed.is_empty()).then(|| {
+        Topic::Configuration.warning(
+            format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
+            "choose an address from those, or give the router a route for it to this link",
+        )
+    })
 }
 
 /// With fraglist GRO each datagram keeps its own headers, and the balancer sees only the first.

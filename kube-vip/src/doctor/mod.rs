@@ -3,13 +3,13 @@
 //! A running agent performs them itself, so that they see its namespaces, capabilities and credentials.
 
 mod cluster;
+mod connection;
 mod host;
 mod installation;
 mod mtu;
 mod network;
-mod pods;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,9 @@ use kube_vip_kubernetes::client::Access;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::config::{Config, ServicePorts};
+pub(crate) use self::connection::Examination;
+use crate::config::Config;
+use crate::connections::Monitor;
 use crate::publish::{Finding, Topic, UplinkStatus};
 use crate::settings::Manager;
 use crate::source::links::Links;
@@ -41,7 +43,13 @@ pub(crate) struct Subject {
 pub(crate) struct Running {
     pub(crate) owned: BTreeSet<IpAddr>,
     pub(crate) uplinks: Vec<UplinkStatus>,
-    pub(crate) ports: ServicePorts,
+    pub(crate) connections: Monitor,
+    /// The addresses for which a peer should answer on the link.
+    pub(crate) owned_elsewhere: BTreeSet<IpAddr>,
+    /// The peers whose agents are connected.
+    pub(crate) peers: BTreeSet<String>,
+    /// The addresses from which their owner cannot send.
+    pub(crate) blocked_replies: BTreeMap<IpAddr, Finding>,
 }
 
 /// Returns the findings, unranked.
@@ -57,11 +65,11 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
         (Topic::DuplicateAddress, network::duplicates(subject).boxed()),
         (Topic::PeerPort, network::peer_ports(subject).map(Ok).boxed()),
         (Topic::Backend, network::backends(subject).map(Ok).boxed()),
-        (Topic::Backend, pods::listeners(subject).map(Ok).boxed()),
-        (Topic::Kernel, blocking(|it| Ok(pods::forwarding(it)))),
         (Topic::Mtu, mtu::check(subject).map(Ok).boxed()),
     ];
-    if subject.running.is_none() {
+    if let Some(running) = &subject.running {
+        checks.push((Topic::Backend, connection::check(subject, running).boxed()));
+    } else {
         checks.push((
             Topic::Kernel,
             blocking(|it| Ok(installation::programs(it).into_iter().collect())),

@@ -87,9 +87,7 @@ async fn peer_port(peer: &Peer) -> Option<Finding> {
 pub(super) async fn backends(subject: &Subject) -> Vec<Finding> {
     let mut targets = Vec::new();
     for balancer in &subject.config.load_balancers {
-        if balancer.protocol == Protocol::Tcp
-            && (subject.running.is_none() || balancer.health_check.is_none())
-        {
+        if balancer.protocol == Protocol::Tcp && subject.running.is_none() {
             targets.extend(
                 balancer
                     .backends

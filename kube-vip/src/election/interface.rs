@@ -100,7 +100,7 @@ pub struct Eligibility<'a> {
     pub leaving: bool,
     /// This host's interfaces.
     pub links: &'a BTreeMap<String, Link>,
-    /// The VIPs whose WireGuard tunnel this host cannot run.
+    /// The VIPs that this host cannot serve, for want of their WireGuard tunnel or of IP forwarding.
     pub unservable: &'a [IpAddr],
 }
 

@@ -1,4 +1,4 @@
-//! Builds and parses ARP, neighbour discovery and UDP frames. No I/O.
+//! Builds and parses ARP, neighbour discovery, TCP and UDP frames. No I/O.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -20,7 +20,12 @@ const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ICMPV6: u8 = 58;
+pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
+
+/// TCP flags.
+pub(crate) const SYN: u8 = 2;
+pub(crate) const RST: u8 = 4;
 
 /// The frames of one announcement: a neighbour advertisement, or both forms of gratuitous ARP, because some devices
 /// accept only one of them.
@@ -191,6 +196,19 @@ pub(crate) fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let pseudo = [[0, UDP], length.to_be_bytes()].concat();
     let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &header, payload]);
     [&header[..], &checksum::udp(sum).to_ne_bytes(), payload].concat()
+}
+
+/// Builds a TCP segment without options or data (RFC 9293 §3.1).
+pub(crate) fn tcp(from: SocketAddr, to: SocketAddr, sequence: u32, flags: u8) -> Vec<u8> {
+    const LENGTH: u8 = 20;
+    let mut header = [from.port(), to.port()].map(u16::to_be_bytes).concat();
+    header.put_u32(sequence);
+    header.put_u32(0);
+    header.put_slice(&[(LENGTH / 4) << 4, flags, 0xff, 0xff]);
+    let pseudo = [0, TCP, 0, LENGTH];
+    header.put_u16_ne(internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &header]));
+    header.put_u16(0);
+    header
 }
 
 pub(crate) fn octets(address: IpAddr) -> Vec<u8> {

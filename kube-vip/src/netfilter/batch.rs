@@ -55,6 +55,10 @@ pub(crate) enum Hook<'n> {
     Ipv6Output,
     /// Packets for local delivery (`NF_INET_LOCAL_IN`).
     Input,
+    /// Like [`Input`](Self::Input), after all usual chains.
+    InputLast,
+    /// Leaving packets, after all usual filter chains.
+    BeforeSourceNat,
     /// Arriving packets, after conntrack and before destination NAT.
     Prerouting,
     /// Arriving packets, before the `raw` table.
@@ -332,6 +336,8 @@ impl Hook<'_> {
             Self::Egress(_) | Self::ArpOutput => (1, 0),
             Self::Ipv6Output => (3, 0),
             Self::Input => (1, 0),
+            Self::InputLast => (1, 310),
+            Self::BeforeSourceNat => (4, 90),
             Self::Prerouting => (0, -150),
             Self::PreroutingFirst => (0, -310),
             Self::PreroutingLast => (0, 310),
@@ -362,6 +368,8 @@ impl Hook<'_> {
             | Self::ArpOutput
             | Self::Ipv6Output
             | Self::Input
+            | Self::InputLast
+            | Self::BeforeSourceNat
             | Self::OutputFirst
             | Self::PreroutingFirst
             | Self::PreroutingLast

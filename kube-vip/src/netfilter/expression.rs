@@ -144,6 +144,8 @@ pub(crate) enum Expression<'r> {
     Masquerade,
     /// Sets the packet's firewall mark.
     SetMark(Register),
+    /// Sets `meta nftrace`.
+    SetTrace(Register),
     /// Sets the conntrack mark.
     SetConnectionMark(Register),
     /// Lowers the TCP MSS option.
@@ -251,6 +253,10 @@ impl Expression<'_> {
             }),
             Self::SetMark(from) => put("meta", &|it| {
                 it.u32(2, Meta::Mark as u32).u32(3, from.number());
+            }),
+            Self::SetTrace(from) => put("meta", &|it| {
+                const NFTRACE: u32 = 12;
+                it.u32(2, NFTRACE).u32(3, from.number());
             }),
             Self::SetConnectionMark(from) => put("ct", &|it| {
                 it.u32(2, ConntrackKey::Mark as u32).u32(4, from.number());

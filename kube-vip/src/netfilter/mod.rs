@@ -11,6 +11,7 @@ mod expression;
 mod keys;
 mod ruleset;
 mod socket;
+mod trace;
 
 pub(crate) use batch::{Batch, Element, Family, Hook, Set, Table};
 #[cfg(feature = "testing")]
@@ -23,8 +24,9 @@ pub(crate) use expression::{
     Comparison, ConntrackKey, Expression, Meta, NEW, Register, RejectWith, Verdict,
 };
 pub(crate) use keys::{destination, key, octets, port_set};
-pub(crate) use ruleset::Bounds;
+pub(crate) use ruleset::{Bounds, ListedRule, ListedTable};
 pub(crate) use socket::{Filter, NetfilterError};
+pub(crate) use trace::{TraceEvent, TraceEvents, TracedPacket};
 
 #[cfg(test)]
 mod tests;

@@ -16,6 +16,7 @@ const MAX_DATAGRAM: usize = 32 << 10;
 const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (5, "netdev"), (10, "ip6")];
 
 /// A table in the kernel's ruleset, which may belong to another program.
+#[derive(Clone, Debug)]
 pub(crate) struct ListedTable {
     number: u8,
     pub(crate) family: &'static str,
@@ -27,6 +28,36 @@ pub(crate) struct ListedRule<'a> {
     pub(crate) chain: &'a str,
     pub(crate) handle: u64,
     pub(crate) expressions: &'a [u8],
+}
+
+impl ListedTable {
+    pub(super) fn new(number: u8, name: &str) -> Option<Self> {
+        let (_, family) = FAMILIES.into_iter().find(|(known, _)| *known == number)?;
+        Some(Self { number, family, name: name.to_owned() })
+    }
+}
+
+impl ListedRule<'_> {
+    /// The name and attributes of each expression.
+    fn parts(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        attributes::all(self.expressions)
+            .filter_map(|(_, it)| Some((attributes::text(it, 1)?, attributes::find(it, 2)?)))
+    }
+
+    /// Whether it applies to only some packets.
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.parts().any(|(name, data)| match name {
+            "match" => attributes::text(data, 1) != Some("comment"),
+            _ => ["cmp", "lookup", "range"].contains(&name),
+        })
+    }
+
+    /// Whether it compares something with this interface name.
+    pub(crate) fn names(&self, interface: &str) -> bool {
+        let compared = self.parts().filter(|(name, _)| *name == "cmp");
+        let mut values = compared.filter_map(|(_, data)| attributes::data(data, 3));
+        values.any(|value| value.split(|byte| *byte == 0).next() == Some(interface.as_bytes()))
+    }
 }
 
 /// The inclusive bounds of a set element; equal for a single value.

@@ -15,7 +15,7 @@ const ACK_LENGTH: usize = 64;
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// A netfilter socket in the network namespace of the thread that opens it.
-pub(crate) struct Filter(Socket);
+pub(crate) struct Filter(pub(super) Socket);
 
 /// A failed netfilter request.
 #[derive(Debug, thiserror::Error)]

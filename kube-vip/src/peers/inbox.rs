@@ -87,6 +87,11 @@ impl Shared {
                 self.caught_up.greeted(from);
                 return Ok(Outcome::Accepted);
             }
+            Message::Bulletin(body) => {
+                // Nothing listens while the agent starts, and the peer repeats it.
+                let _ = self.bulletins.send((from.to_owned(), body));
+                return Ok(Outcome::Accepted);
+            }
             _ if self.records.is_none() => return Ok(Outcome::Accepted),
             Message::Unready(questions) => vec![Record::Unready(questions)],
             // The local data plane is not ready yet.

@@ -7,6 +7,7 @@
 //! stray        family (1) | client | VIP | protocol (1) | seconds since it began (4)
 //! session      family (1) | client, port 0 | VIP | protocol (1) | backend | seconds since last use (4)
 //! unready      length (2) | key of a failing health check
+//! bulletin     the JSON of `connections/report.rs`
 //! answer       version (1) | outcome (1) | incarnation ID of the agent (8)
 //! ```
 //!
@@ -31,6 +32,7 @@ const TRANSLATIONS: u8 = 1;
 const STRAYS: u8 = 2;
 const UNREADY: u8 = 3;
 const SESSIONS: u8 = 4;
+const BULLETIN: u8 = 5;
 
 /// Maximum records per message, chosen so that the largest records fit the transport's limit.
 pub(super) const MAX_BATCH: usize = 500;
@@ -48,6 +50,7 @@ pub(super) enum Message {
     Sessions(Vec<AffinityRecord>),
     /// The backends that the sender excludes as the VIP owner.
     Unready(BTreeSet<String>),
+    Bulletin(Vec<u8>),
 }
 
 /// A NAT flow in host-independent form, without interface indexes or backend IDs.
@@ -159,6 +162,10 @@ impl Message {
                     bytes.extend_from_slice(&age.to_be_bytes());
                 }
             }
+            Self::Bulletin(body) => {
+                bytes.push(BULLETIN);
+                bytes.extend_from_slice(body);
+            }
             Self::Unready(questions) => {
                 bytes.push(UNREADY);
                 questions.iter().for_each(|question| write_text(&mut bytes, question));
@@ -181,6 +188,7 @@ impl Message {
             UNREADY => {
                 bytes.all(Bytes::text).map(|texts| Self::Unready(texts.into_iter().collect()))
             }
+            BULLETIN => Some(Self::Bulletin(bytes.0.to_vec())),
             kind => return Err(MessageError::Kind(kind)),
         };
         message.ok_or(MessageError::Records)

@@ -15,6 +15,7 @@
 //! break. `kube-vip status` shows the lag.
 
 mod authority;
+mod bulletin;
 mod caught_up;
 mod departed;
 mod discovery;
@@ -37,11 +38,12 @@ use std::time::Duration;
 
 use kube_vip_quorum::cluster::NodeId;
 use kube_vip_quorum::messaging::{Messenger, Receiver};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use self::authority::Authority;
+pub(crate) use self::bulletin::Bulletin;
 use self::caught_up::CaughtUp;
 use self::departed::{Departed, Effects};
 pub use self::discovery::Discovery;
@@ -85,6 +87,8 @@ struct Shared {
     /// The backends that this host excludes as the owner, as last sent to peers.
     unready: Mutex<Option<BTreeSet<String>>>,
     said: watch::Sender<OwnerReadiness>,
+    /// Received bulletins with their senders.
+    bulletins: broadcast::Sender<(String, Vec<u8>)>,
 }
 
 /// Counters of received records.
@@ -137,6 +141,7 @@ impl Peers {
             caught_up: CaughtUp::new(),
             unready: Mutex::default(),
             said: watch::Sender::default(),
+            bulletins: broadcast::Sender::new(bulletin::QUEUE_LEN),
         });
         let mut tasks = JoinSet::new();
         if let Some(changes) = changes {

@@ -166,7 +166,7 @@ impl PeerSender {
         let (translations, strays) = match &message {
             Message::Translations(records) => (records.len(), 0),
             Message::Strays(records) => (0, records.len()),
-            Message::Greeting | Message::Sessions(_) | Message::Unready(_) => (0, 0),
+            _ => (0, 0),
         };
         self.free =
             Instant::now() + EACH_TRANSLATION * translations as u32 + EACH_STRAY * strays as u32;

@@ -4,9 +4,13 @@ use std::net::SocketAddr;
 
 use super::{
     BackendState, DataPlaneKind, EgressMode, FenceStrength, Finding, FrontendStatus, ProxyStatus,
-    SessionState, Status, Topic, VrrpStatus, XdpMode,
+    ServiceStatus, SessionState, Status, Topic, VipStatus, VrrpStatus, XdpMode,
 };
 use crate::config::ServiceCondition;
+
+/// The reasons of the conditions that summarise the problems of a Service's backends.
+pub(crate) const CONNECTIONS_FAIL: &str = "ConnectionsFail";
+pub(crate) const PROXY_FALLBACK: &str = "ProxyFallback";
 
 const SHOW_DETAILS: &str = "kube-vip status -o wide";
 const CHECK_API: &str = "kubectl get --raw '/readyz?verbose'";
@@ -25,7 +29,10 @@ pub(crate) fn diagnose(status: &Status) -> Vec<Finding> {
             Topic::Configuration.error(evidence, format!("correct it in {}", status.config.path)),
         );
     }
-    found.extend(status.frontends.iter().flat_map(frontend));
+    for frontend in &status.frontends {
+        found.extend(unhealthy(frontend));
+        found.extend(frontend.backends.iter().filter_map(|it| it.connections.problem.clone()));
+    }
     found.extend(status.proxies.iter().flat_map(proxy));
     for warning in &status.warnings {
         if found.iter().all(|it| it.evidence != *warning) {
@@ -143,45 +150,55 @@ fn ownership(status: &Status, found: &mut Vec<Finding>) {
         );
     }
     for vip in &status.vips {
-        let address = vip.address;
-        for conflict in &vip.conflicts {
-            let (mac, age) = (&conflict.mac, conflict.heard_seconds);
-            let report = if age < RECENT_SECONDS { Topic::error } else { Topic::note };
-            found.push(report(
-                Topic::DuplicateAddress,
-                format!("{mac} claimed {address} on {} {age} s ago", conflict.interface),
-                format!(
-                    "on {}: ip address del {address} dev INTERFACE, or choose another VIP",
-                    conflict.peer.as_ref().unwrap_or(mac)
-                ),
-            ));
-        }
-        // With `election: file`, hosts do not learn the owner.
-        let is_elected =
-            status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
-        if is_elected
-            && vip.owner.is_none()
-            && !vip.owned
-            && vip.route.as_ref().is_none_or(|it| !it.everyone)
-        {
-            let fix = "run `kube-vip doctor` on the other hosts; `kube-vip drain --undo` restores a drained one";
-            found.push(Topic::Owner.error(format!("{address} has no owner"), fix));
-        }
+        found.extend(conflicts(vip).chain(no_owner(status, vip)));
     }
 }
 
-fn announcements(status: &Status, found: &mut Vec<Finding>) {
-    for router in status.routing.iter().flat_map(|it| &it.routers) {
-        let name = &router.name;
-        if router.state != SessionState::Established {
-            found.push(Topic::Bgp.error(
-                format!("the session with {name} is down: {}", router.problem().unwrap_or_else(|| router.state.name())),
-                format!("add this host as a neighbour on {name}, with matching AS numbers and password; allow TCP port {}", router.port),
-            ));
-        } else if let Some(problem) = router.problem() {
-            found.push(Topic::Bgp.warning(format!("{name}: {problem}"), SHOW_DETAILS));
+pub(crate) fn conflicts(vip: &VipStatus) -> impl Iterator<Item = Finding> {
+    vip.conflicts.iter().map(|conflict| {
+        let (address, mac, age) = (vip.address, &conflict.mac, conflict.heard_seconds);
+        let report = if age < RECENT_SECONDS { Topic::error } else { Topic::note };
+        report(
+            Topic::DuplicateAddress,
+            format!("{mac} claimed {address} on {} {age} s ago", conflict.interface),
+            format!(
+                "on {}: ip address del {address} dev INTERFACE, or choose another VIP",
+                conflict.peer.as_ref().unwrap_or(mac)
+            ),
+        )
+    })
+}
+
+pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Finding> {
+    // With `election: file`, hosts do not learn the owner.
+    let is_elected = status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
+    let is_shared = vip.route.as_ref().is_some_and(|route| route.everyone);
+    let fix = match status.quorum.is_some() || status.routing.is_some() {
+        true => {
+            "run `kube-vip doctor` on the other hosts; `kube-vip drain --undo` restores a drained one"
         }
-    }
+        false => "run `kube-vip doctor` on each host that may own it",
+    };
+    (is_elected && !is_shared && vip.owner.is_none() && !vip.owned)
+        .then(|| Topic::Owner.error(format!("{} has no owner", vip.address), fix))
+}
+
+pub(crate) fn routers(status: &Status) -> impl Iterator<Item = Finding> {
+    status.routing.iter().flat_map(|routing| &routing.routers).filter_map(|router| {
+        let (name, port) = (&router.name, router.port);
+        if router.state == SessionState::Established {
+            return Some(Topic::Bgp.warning(format!("{name}: {}", router.problem()?), SHOW_DETAILS));
+        }
+        let problem = router.problem().unwrap_or_else(|| router.state.name());
+        Some(Topic::Bgp.error(
+            format!("the session with {name} is down: {problem}"),
+            format!("add this host as a neighbour on {name}, with matching AS numbers and password; allow TCP port {port}"),
+        ))
+    })
+}
+
+fn announcements(status: &Status, found: &mut Vec<Finding>) {
+    found.extend(routers(status));
     for client in &status.dhcp {
         let Some(error) = &client.error else { continue };
         let report = if client.address.is_none() { Topic::error } else { Topic::warning };
@@ -219,19 +236,7 @@ fn kubernetes(status: &Status, found: &mut Vec<Finding>) {
             format!("the view of {} is {} s old: {error}", watch.resource, watch.stale_seconds);
         found.push(Topic::Agent.error(evidence, CHECK_API));
     }
-    for service in &status.services {
-        let (namespace, name) = (&service.namespace, &service.name);
-        let describe = format!("kubectl -n {namespace} describe service {name}");
-        for problem in &service.troubles {
-            let (evidence, fix) = split(&problem.text, &describe);
-            let report = if problem.reason == ServiceCondition::DELEGATED {
-                Topic::note
-            } else {
-                Topic::warning
-            };
-            found.push(report(Topic::Service, format!("{namespace}/{name}: {evidence}"), fix));
-        }
-    }
+    found.extend(status.services.iter().flat_map(service));
     let egress = status.egress.iter().map(|it| (&it.service, &it.error));
     for (service, error) in egress.chain(status.upnp.iter().map(|it| (&it.service, &it.error))) {
         if let Some((evidence, fix)) = error.as_deref().map(|it| split(it, SHOW_DETAILS)) {
@@ -240,11 +245,34 @@ fn kubernetes(status: &Status, found: &mut Vec<Finding>) {
     }
 }
 
-fn frontend(frontend: &FrontendStatus) -> Vec<Finding> {
+/// A Service's conditions, except those that repeat a backend's problem. They are errors if clients fail.
+pub(crate) fn service(service: &ServiceStatus) -> impl Iterator<Item = Finding> {
+    let (namespace, name) = (&service.namespace, &service.name);
+    let describe = format!("kubectl -n {namespace} describe service {name}");
+    // The condition that ends a Service's evaluation is its last.
+    let fatal = service.troubles.last().filter(|_| service.addresses.is_empty());
+    service.troubles.iter().filter_map(move |problem| {
+        let report = match problem.reason.as_str() {
+            CONNECTIONS_FAIL | PROXY_FALLBACK => return None,
+            ServiceCondition::DELEGATED => Topic::note,
+            "AddressPending" | "LeasePending" | "NotOnThisNode" => Topic::warning,
+            "PortTaken" | "NoLocalEndpoints" => Topic::error,
+            _ if Some(problem) == fatal => Topic::error,
+            _ => Topic::warning,
+        };
+        let (evidence, fix) = split(&problem.text, &describe);
+        Some(report(Topic::Service, format!("{namespace}/{name}: {evidence}"), fix))
+    })
+}
+
+/// The backends that fail a health check or have no path.
+pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Finding> {
     let states = frontend.backends.iter().map(|it| {
+        let probed = it.connections.problem.as_ref().map(|finding| &*finding.evidence);
+        let reason = it.reason.as_deref().filter(|reason| Some(*reason) != probed);
         // A frontend that fails open keeps its unhealthy backends ready.
         let unhealthy = it.health.as_ref().filter(|it| !it.up).and_then(|it| it.error.as_deref());
-        (SocketAddr::new(it.address, it.port), it.reason.as_deref().or(unhealthy))
+        (SocketAddr::new(it.address, it.port), reason.or(unhealthy))
     });
     backends(&frontend.name, &states.collect::<Vec<_>>())
 }

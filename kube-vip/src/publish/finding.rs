@@ -85,7 +85,23 @@ impl Topic {
     }
 }
 
+impl Severity {
+    pub(super) fn label(self, style: Style) -> String {
+        let cell = match self {
+            Self::Error => not_ready("error  "),
+            Self::Warning => Cell::plain("warning"),
+            Self::Note => Cell::plain("note   "),
+        };
+        cell.paint(style)
+    }
+}
+
 impl Finding {
+    /// The text for logs, events and conditions.
+    pub(crate) fn message(&self) -> String {
+        format!("{}; {}", self.evidence, self.fix)
+    }
+
     /// Sorts by severity and cause, and shortens long runs.
     pub(crate) fn rank(mut findings: Vec<Self>) -> Vec<Self> {
         findings.sort();
@@ -104,15 +120,10 @@ impl Finding {
     }
 
     pub(crate) fn render(&self, style: Style) -> String {
-        let severity = match self.severity {
-            Severity::Error => not_ready("error  "),
-            Severity::Warning => Cell::plain("warning"),
-            Severity::Note => Cell::plain("note   "),
-        };
         let check = serde_json::json!(self.check);
         let (check, evidence, fix) =
             (check.as_str().unwrap_or_default(), printable(&self.evidence), printable(&self.fix));
-        format!("{}  {check}: {evidence}\n         fix: {fix}\n", severity.paint(style))
+        format!("{}  {check}: {evidence}\n         fix: {fix}\n", self.severity.label(style))
     }
 }
 

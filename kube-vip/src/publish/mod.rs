@@ -10,6 +10,7 @@ pub(crate) mod diagnosis;
 mod dump;
 mod egress;
 mod finding;
+mod handshakes;
 mod http;
 mod kubernetes;
 mod lock;
@@ -22,6 +23,7 @@ mod services;
 mod socket;
 mod stale_files;
 mod status;
+pub(crate) mod steps;
 mod stream;
 mod table;
 mod ui;
@@ -33,6 +35,7 @@ pub use columns::Style;
 pub use dump::dump;
 pub use egress::EgressStatus;
 pub use finding::{Finding, Severity, Topic};
+pub use handshakes::{ConnectionStatus, HandshakeStatus};
 pub use http::{AgentHealth, HttpQuery, HttpServer};
 pub use kubernetes::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
 #[cfg(feature = "testing")]
@@ -43,6 +46,7 @@ pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
 pub use services::{ServiceProblem, ServiceStatus};
+pub(crate) use socket::fetch_steps;
 pub use socket::{
     AgentSocket, RequestError, SocketError, copy_json, fetch, fetch_findings, fetch_service,
     instances, order, silence,

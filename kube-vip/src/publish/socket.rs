@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kube_vip_quorum::node::{AdminCommand, AdminError};
+use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -15,6 +16,7 @@ use tokio::task::JoinSet;
 
 use super::request::{Answer, Reply, Request};
 use super::status::Status;
+use super::steps::{Step, StepsRequest, StepsResponse};
 use crate::host::run_dir;
 
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,9 +82,23 @@ impl AgentSocket {
     }
 
     /// Serves requests forever. Calls to `reply` are sequential; deferred replies run concurrently.
-    pub async fn serve<F>(&self, mut reply: impl FnMut(Request) -> F)
+    pub async fn serve<F>(&self, reply: impl FnMut(Request) -> F)
     where
         F: Future<Output = Reply>,
+    {
+        let refuse =
+            |_| async { StepsResponse::Refused("this agent balances nothing yet".to_owned()) };
+        self.serve_with_steps(reply, refuse).await;
+    }
+
+    /// Like [`Self::serve`]; `steps` follows the connections of the named Service.
+    pub(crate) async fn serve_with_steps<F, S>(
+        &self,
+        mut reply: impl FnMut(Request) -> F,
+        steps: impl Fn(String) -> S,
+    ) where
+        F: Future<Output = Reply>,
+        S: Future<Output = StepsResponse> + Send + 'static,
     {
         let (asked, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
         let mut connections = JoinSet::new();
@@ -98,24 +114,41 @@ impl AgentSocket {
                         tokio::time::sleep(Duration::from_secs(1)).await;
                     }
                 },
-                Some((request, stream)) = requests.recv() => {
-                    let reply = reply(request).await;
-                    connections.spawn(send_reply(stream, reply));
-                }
+                Some((query, stream)) = requests.recv() => match query {
+                    Query::Request(request) => {
+                        connections.spawn(send_reply(stream, reply(request).await));
+                    }
+                    Query::Steps(request) => {
+                        let steps = steps(request.steps);
+                        connections.spawn(async move { send(stream, steps.await).await });
+                    }
+                },
             }
             while connections.try_join_next().is_some() {}
         }
     }
 }
 
+enum Query {
+    Request(Request),
+    Steps(StepsRequest),
+}
+
+impl Query {
+    fn parse(line: &str) -> serde_json::Result<Self> {
+        let steps = serde_json::from_str(line).map(Self::Steps);
+        steps.or_else(|_| serde_json::from_str(line).map(Self::Request))
+    }
+}
+
 /// Reads and queues a client's request.
-async fn read_request(stream: UnixStream, asked: mpsc::Sender<(Request, UnixStream)>) {
+async fn read_request(stream: UnixStream, asked: mpsc::Sender<(Query, UnixStream)>) {
     let mut reader = BufReader::new(stream.take(MAX_REQUEST_BYTES));
     let mut line = String::new();
     let read = tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await;
     let stream = reader.into_inner().into_inner();
     match read {
-        Ok(Ok(_)) => match serde_json::from_str(&line) {
+        Ok(Ok(_)) => match Query::parse(&line) {
             Ok(request) => drop(asked.send((request, stream)).await),
             Err(error) => {
                 let version = env!("CARGO_PKG_VERSION");
@@ -141,7 +174,7 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
 }
 
 /// Sends a response, giving up if the client does not read it in time.
-async fn send(mut stream: UnixStream, answer: Answer) {
+async fn send(mut stream: UnixStream, answer: impl Serialize) {
     let sent = async {
         stream.write_all(&serde_json::to_vec(&answer)?).await?;
         stream.shutdown().await
@@ -266,6 +299,19 @@ pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>,
     }
 }
 
+/// Lets an instance follow the connections of a Service or load balancer.
+pub(crate) fn fetch_steps(
+    dir: &Path,
+    instance: &str,
+    name: &str,
+) -> Result<Vec<Step>, RequestError> {
+    let request = StepsRequest { steps: name.to_owned() };
+    match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, serde_json::from_reader)? {
+        StepsResponse::Steps(steps) => Ok(steps),
+        StepsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
+    }
+}
+
 fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
     match answer {
         Answer::Refused(why) => RequestError::Refused(why),
@@ -295,7 +341,7 @@ type AnswerBytes = io::BufReader<io::Take<std::os::unix::net::UnixStream>>;
 fn round_trip<T>(
     dir: &Path,
     instance: &str,
-    request: &Request,
+    request: &impl Serialize,
     timeout: Duration,
     read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
 ) -> Result<T, RequestError> {

@@ -9,14 +9,14 @@ use std::time::Instant;
 use serde::Serialize;
 
 use crate::publish::diagnosis::diagnose;
-use crate::publish::{BackendState, DataPlaneKind, Finding, Status};
+use crate::publish::{BackendState, DataPlaneKind, Finding, HandshakeStatus, Status};
 use crate::text::words::printable;
 
 /// The headings of the tables of VIPs, Services and backends.
-pub(crate) const COLUMNS: [[&str; 4]; 3] = [
-    ["VIP", "OWNER", "PACKETS/S", "BITS/S"],
-    ["SERVICE", "READY", "PACKETS/S", "BITS/S"],
-    ["BACKEND", "HOST", "PACKETS/S", "BITS/S"],
+pub(crate) const COLUMNS: [[&str; 5]; 3] = [
+    ["VIP", "OWNER", "PACKETS/S", "BITS/S", ""],
+    ["SERVICE", "READY", "PACKETS/S", "BITS/S", ""],
+    ["BACKEND", "HOST", "PACKETS/S", "BITS/S", "HANDSHAKES/S"],
 ];
 
 #[derive(Default)]
@@ -24,6 +24,7 @@ struct Counters {
     detail: String,
     packets: u64,
     bytes: u64,
+    handshakes: Option<HandshakeStatus>,
 }
 
 /// The counters at one moment.
@@ -41,6 +42,9 @@ pub(crate) struct Rate {
     detail: String,
     packets_per_second: u64,
     bits_per_second: u64,
+    /// By outcome, for the backends that this host delivers to. Rounded up, so that a rare failure shows.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    handshakes_per_second: BTreeMap<&'static str, u64>,
 }
 
 impl Sample {
@@ -64,7 +68,12 @@ impl Sample {
             );
             services.insert(
                 name,
-                Counters { detail: format!("{ready}/{}", frontend.backends.len()), packets, bytes },
+                Counters {
+                    detail: format!("{ready}/{}", frontend.backends.len()),
+                    packets,
+                    bytes,
+                    handshakes: None,
+                },
             );
             // Frontends that share a backend report the same counters.
             for it in &frontend.backends {
@@ -72,7 +81,12 @@ impl Sample {
                 let detail = format!("{}{state}", it.node.as_deref().unwrap_or("-"));
                 backends.insert(
                     format!("{}/{protocol}", SocketAddr::new(it.address, it.port)),
-                    Counters { detail, packets: it.packets, bytes: it.bytes },
+                    Counters {
+                        detail,
+                        packets: it.packets,
+                        bytes: it.bytes,
+                        handshakes: it.connections.handshakes,
+                    },
                 );
             }
         }
@@ -93,7 +107,13 @@ impl Sample {
         std::array::from_fn(|index| {
             let rate = |(name, now): (&String, &Counters)| {
                 let old = earlier.tables[index].get(name).unwrap_or(now);
+                let outcomes = now.handshakes.into_iter().flat_map(HandshakeStatus::outcomes);
+                let outcomes = outcomes.zip(old.handshakes.unwrap_or_default().outcomes());
+                let per_second = |count: u64| (count * 1000).div_ceil(millis);
                 Rate {
+                    handshakes_per_second: outcomes
+                        .map(|((name, now), (_, old))| (name, per_second(now.saturating_sub(old))))
+                        .collect(),
                     name: printable(name).into_owned(),
                     detail: printable(&now.detail).into_owned(),
                     packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
@@ -108,12 +128,18 @@ impl Sample {
 }
 
 impl Rate {
-    pub(crate) fn cells(&self) -> [String; 4] {
+    pub(crate) fn cells(&self) -> [String; 5] {
+        let mut outcomes: Vec<_> =
+            self.handshakes_per_second.iter().filter(|(_, rate)| **rate > 0).collect();
+        outcomes.sort_by_key(|(_, rate)| std::cmp::Reverse(**rate));
+        let outcomes: Vec<_> =
+            outcomes.iter().map(|(name, rate)| format!("{} {name}", scaled(**rate))).collect();
         [
             self.name.clone(),
             self.detail.clone(),
             scaled(self.packets_per_second),
             scaled(self.bits_per_second),
+            outcomes.join(", "),
         ]
     }
 }
@@ -154,11 +180,11 @@ mod tests {
         };
         assert_eq!(
             sample(2500, 2).rates(&sample(1000, 0))[0][0].cells(),
-            ["10.0.0.1", "", "1.5k", "1.2M"]
+            ["10.0.0.1", "", "1.5k", "1.2M", ""]
         );
         assert_eq!(
             sample(5, 2).rates(&sample(1000, 0))[1][0].cells(),
-            ["web 10.0.0.1:443/tcp", "0/0", "0", "0"]
+            ["web 10.0.0.1:443/tcp", "0/0", "0", "0", ""]
         );
     }
 }

@@ -100,9 +100,10 @@ impl Screen {
             } else {
                 ratatui::style::Style::new().dim()
             };
+            let last = if COLUMNS[index][4].is_empty() { Length(0) } else { Fill(4) };
             let table = Table::new(
                 rows.map(|it| row(it.cells())),
-                [Fill(2), Fill(1), Length(10), Length(8)],
+                [Fill(5), Fill(3), Length(10), Length(8), last],
             )
             .header(row(COLUMNS[index].map(str::to_owned)).bold())
             .block(Block::bordered().border_style(border).title_bottom(more));
@@ -116,9 +117,9 @@ impl Screen {
     }
 }
 
-fn row(cells: [String; 4]) -> Row<'static> {
-    let [name, detail, packets, bits] = cells.map(Line::from);
-    Row::new([name, detail, packets.right_aligned(), bits.right_aligned()])
+fn row(cells: [String; 5]) -> Row<'static> {
+    let [name, detail, packets, bits, handshakes] = cells.map(Line::from);
+    Row::new([name, detail, packets.right_aligned(), bits.right_aligned(), handshakes])
 }
 
 #[cfg(test)]

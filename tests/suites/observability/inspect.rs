@@ -52,6 +52,7 @@ fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
         ("FLOWS6", tuple),
         ("FRONTENDS", &["address", "port", "protocol", "id", "slots", "seed"]),
         ("FRONTEND_STATS", &["packets", "bytes"]),
+        ("HANDSHAKES", &["opened", "answered", "completed", "refused"]),
         ("LEASES", &["since", "until", "epoch"]),
         ("NODES", &["hop4", "hop6", "mac", "ifindex", "way", "mtu", "v4", "v6"]),
         ("PEERS", &["mac", "octets", "node"]),

@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use kube_vip::publish::metrics::Metric;
-use lab::{Host, Lab, eventually, kubernetes_program};
+use kube_vip::publish::metrics::Definition;
+use lab::{Burst, Host, Lab, Process, Services, eventually, kubernetes_program};
 use serde_json::{Value, json};
 
 use super::status_page::monitored;
@@ -14,19 +14,66 @@ const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../manifests");
 const ALERTS: &str = include_str!("../../../manifests/monitoring/alerts.yaml");
 const DASHBOARD: &str = include_str!("../../../manifests/monitoring/dashboard.json");
 
+fn has_series(host: &Host, query: &str) -> Result<()> {
+    let text =
+        host.run(&["promtool", "query", "instant", "-o", "json", "http://127.0.0.1:9090", query])?;
+    ensure!(serde_json::from_str::<Value>(&text)?[0].is_object(), "{text}");
+    Ok(())
+}
+
 fn expect_series(host: &Host, query: &str) -> Result<()> {
-    eventually(Duration::from_secs(60), query, || {
-        let text = host.run(&[
-            "promtool",
-            "query",
-            "instant",
-            "-o",
-            "json",
-            "http://127.0.0.1:9090",
-            query,
-        ])?;
-        ensure!(serde_json::from_str::<Value>(&text)?[0].is_object(), "{text}");
-        Ok(())
+    eventually(Duration::from_secs(60), query, || has_series(host, query))
+}
+
+/// Scrapes all nodes from c1.
+fn prometheus(lab: &Lab) -> Result<Process> {
+    let host = lab.host("c1");
+    let targets: Vec<_> = lab.nodes().map(|node| format!("{}:2112", node.v4())).collect();
+    let config = json!({
+        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+        "rule_files": [format!("{MANIFESTS}/monitoring/alerts.yaml")],
+        "scrape_configs": [{ "job_name": "lab", "static_configs": [{ "targets": targets }] }],
+    });
+    let (file, mut command) =
+        (host.directory().join("prometheus.json"), host.command("prometheus"));
+    fs::write(&file, config.to_string())?;
+    command
+        .arg("--config.file")
+        .arg(file)
+        .arg("--storage.tsdb.path")
+        .arg(host.directory().join("data"));
+    host.spawn("prometheus", command)
+}
+
+/// Waits out the rules' own durations.
+#[test]
+fn failing_services_and_a_missing_agent_fire_alerts() -> Result<()> {
+    Services::start(&[("prometheus_details", "true")])?.explain(|cluster| {
+        let _prometheus = prometheus(&cluster.lab)?;
+        let [unready, closed] =
+            [cluster.run_pod("n1", "unready")?, cluster.run_pod("n2", "closed")?];
+        for (name, address) in [("unready", "10.77.0.110"), ("closed", "10.77.0.111")] {
+            cluster.serve(
+                name,
+                name,
+                &format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}"),
+            )?;
+            cluster.expect_told(name, &[address])?;
+        }
+        let host = cluster.lab.host("c1").clone();
+        expect_series(&host, "count(kube_vip_ready) == 3")?;
+        cluster.set_ready(&unready, false)?;
+        cluster.set_listening(&closed, false)?;
+        cluster.agent("n3").stop()?;
+        let names = "KubeVip(ServiceWithoutPods|BackendFailing|HandshakesFailing|AgentDown)";
+        let firing = format!(
+            "count(group by (alertname) (ALERTS{{alertstate='firing', alertname=~'{names}'}})) == 4"
+        );
+        eventually(Duration::from_secs(300), "the alerts", || {
+            cluster.client.connect(Burst::new(([10, 77, 0, 111], 80), 5))?;
+            std::thread::sleep(Duration::from_secs(2));
+            has_series(&host, &firing)
+        })
     })
 }
 
@@ -34,22 +81,7 @@ fn expect_series(host: &Host, query: &str) -> Result<()> {
 fn every_panel_has_data_and_faults_raise_alerts() -> Result<()> {
     monitored()?.explain(|cluster| {
         let host = cluster.lab.host("c1");
-        let targets: Vec<_> =
-            cluster.lab.nodes().map(|node| format!("{}:2112", node.v4())).collect();
-        let config = json!({
-            "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
-            "rule_files": [format!("{MANIFESTS}/monitoring/alerts.yaml")],
-            "scrape_configs": [{ "job_name": "lab", "static_configs": [{ "targets": targets }] }],
-        });
-        let (file, mut command) =
-            (host.directory().join("prometheus.json"), host.command("prometheus"));
-        fs::write(&file, config.to_string())?;
-        command
-            .arg("--config.file")
-            .arg(file)
-            .arg("--storage.tsdb.path")
-            .arg(host.directory().join("data"));
-        let _prometheus = host.spawn("prometheus", command)?;
+        let _prometheus = prometheus(&cluster.lab)?;
         for panel in
             serde_json::from_str::<Value>(DASHBOARD)?["panels"].as_array().context("no panels")?
         {
@@ -73,7 +105,7 @@ fn the_rules_pass_promtool_and_the_chart_has_the_same_files() -> Result<()> {
         .split(|it: char| !it.is_alphanumeric() && it != '_')
         .filter(|it| it.starts_with("kube_vip_"))
     {
-        ensure!(Metric::ALL.iter().any(|it| it.name() == name), "there is no metric {name}");
+        ensure!(Definition::all().iter().any(|it| it.name == name), "there is no metric {name}");
     }
     let lab = Lab::bridge(1, 0)?;
     lab.host("n1").run(&[

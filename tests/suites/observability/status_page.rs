@@ -47,9 +47,11 @@ fn follows_a_failover_and_fits_a_phone() -> Result<()> {
             ensure!(browser.evaluate("document.querySelectorAll('path.busy').length")? == 4);
             Ok(())
         })?;
+        browser.expect_text("handshakes", "10.77.0.11:8080")?;
         browser.screenshot("status-page.png", 1100, 670)?;
         browser.screenshot("status-page-phone.png", 360, 1000)?;
         ensure!(browser.evaluate("[...document.querySelectorAll('html, section')].every(it => it.scrollWidth <= it.clientWidth)")? == true);
+        ensure!(browser.evaluate("[...document.querySelectorAll('.whole')].map(it => it.getClientRects().length)")? == json!([1, 1]));
         let console = browser.console()?;
         ensure!(console == json!([]), "{console}");
         cluster.agents.on("n1").stop()?;

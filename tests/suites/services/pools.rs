@@ -182,6 +182,14 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
             "invalid entry \"10.77.8/24\"",
         )?;
 
+        for agent in &cluster.agents {
+            let text = agent.cli(&["status"])?;
+            ensure!(
+                text.contains("cidr-global has no free") && text.contains("10.77.8/24"),
+                "{text}"
+            );
+        }
+
         // A deleted Service's address is reused.
         cluster.admin.delete("/api/v1/namespaces/default/services/s0")?;
         let next = eventually(TIMEOUT, "its address at another", || {

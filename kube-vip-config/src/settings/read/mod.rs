@@ -94,6 +94,7 @@ impl Reader<'_> {
             strict_lease: s.is_on("vip_strictlease"),
             keeps_data_plane: s.is_on("vip_keeponexit"),
             conflict_detection: s.is_on("vip_conflictdetection"),
+            outlier_detection: s.is_on("vip_outlierdetection"),
             cgroup_root: self.some("vip_cgrouproot").map(PathBuf::from),
             xdp_mode: self.xdp_mode(),
             label_node: s.is_on("enable_node_labeling"),

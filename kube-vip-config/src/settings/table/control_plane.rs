@@ -40,6 +40,10 @@ pub(super) const CONTROL_PLANE: Group = Group {
                 "Probe for a duplicate address before a VIP's first use, and skip the VIP if \
                  it is taken",
             ),
+        setting("vip_outlierdetection", Kind::Bool, "true")
+            .flag("outlierDetection")
+            .key("outlierDetection")
+            .does("Give no new connections to a backend that fails both clients and a probe"),
         switch("vip_interfaceloglobal")
             .flag("loInterfaceGlobalScope")
             .key("loInterfaceGlobalScope")

@@ -40,7 +40,7 @@ pub(crate) struct Cluster {
     /// The agents that share Leases with this one, once the election has started.
     pub(crate) group: Option<AgentGroup>,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
-    allocator: Option<Allocator>,
+    pub(crate) allocator: Option<Allocator>,
 }
 
 /// Starts the watches and the writers.

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::agent::state::State;
-use crate::config::{Protocol, TransportAddr};
+use crate::config::TransportAddr;
+use crate::connections::{Port, Verdict};
 use crate::dataplane::{self, Balancer};
 use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
 use crate::proxy::Traffic;
 use crate::publish::{
-    BackendPath, BackendState, BackendStatus, FrontendStatus, HealthStatus, ProxyBackendStatus,
-    ProxyStatus,
+    BackendPath, BackendState, BackendStatus, ConnectionStatus, FrontendStatus, HealthStatus,
+    ProxyBackendStatus, ProxyStatus,
 };
 use crate::view::Health;
 
@@ -29,7 +30,7 @@ pub(super) fn frontends<'a>(
                 protocol: port.2.name().to_owned(),
                 packets: traffic.packets,
                 bytes: traffic.bytes,
-                backends: backends(state, port.2, frontend),
+                backends: backends(state, port, frontend),
             }
         })
         .collect()
@@ -97,7 +98,8 @@ fn health(health: &Health) -> HealthStatus {
     }
 }
 
-fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<BackendStatus> {
+fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
+    let (port, verdicts) = (Port::of(key), state.connections.verdicts());
     let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
         ForwardingPath::None(_) => 0,
         ForwardingPath::Here
@@ -116,8 +118,8 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
     backends
         .iter()
         .map(|(address, backend)| {
-            let traffic =
-                state.drivers.dataplane.backend_traffic(&dataplane::server(protocol, *address));
+            let server = dataplane::server(key.2, *address);
+            let traffic = state.drivers.dataplane.backend_traffic(&server);
             let (way, reason) = match &backend.way {
                 ForwardingPath::Here => (BackendPath::Here, None),
                 ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
@@ -136,6 +138,12 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
                 _ => backend.health.as_deref()?.error.clone(),
             };
             let reason = reason.or_else(|| if backend.excluded { fails() } else { None });
+            let verdict = port.and_then(|port| verdicts.verdict(port, *address));
+            let has_failed = matches!(verdict, Some(Verdict::Fails(_)));
+            let problem = port.filter(|_| has_failed || reason.is_none());
+            let problem = problem.and_then(|port| state.connections.problem(port, *address));
+            let failure = problem.as_ref().filter(|_| has_failed);
+            let reason = failure.map(|finding| finding.evidence.clone()).or(reason);
             let share = f64::from(weight_of((address, backend))) / f64::from(total.max(1));
             BackendStatus {
                 address: address.ip(),
@@ -156,6 +164,11 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
                 bytes: traffic.sent.bytes,
                 reply_packets: traffic.replies.packets,
                 reply_bytes: traffic.replies.bytes,
+                connections: ConnectionStatus {
+                    handshakes: state.connections.handshakes(&server),
+                    shared: state.drivers.dataplane.is_shared(&server),
+                    problem,
+                },
             }
         })
         .collect()

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use self::frontends::{all_down, frontends, proxies, proxy_down};
 pub(super) use self::overview::{findings, overview};
-pub(super) use self::parts::{in_parts, of_service};
+pub(super) use self::parts::{in_parts, of_balancer, of_service};
+pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
 use super::kubernetes::api;
 use crate::agent::state::State;
@@ -63,6 +64,7 @@ fn head(state: &State) -> Status {
             && announce_error.is_none()
             && stale.is_none()
             && lease_error(state).is_none()
+            && forwarding_error(state).is_none()
             && wireguard::unready(state).is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
@@ -117,6 +119,7 @@ fn head(state: &State) -> Status {
             .cloned()
             .chain(state.drivers.announcers.iter().filter_map(|announcer| announcer.trouble()))
             .chain(lease_error(state))
+            .chain(forwarding_error(state))
             .chain(stale)
             .chain(crate::preflight::mirror_error(config, &state.view.links))
             .chain(unfenced(state))
@@ -144,11 +147,16 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
             .cloned()
             .or(trouble)
             .or_else(|| lease_error(state))
+            .or_else(|| forwarding_error(state))
             .or_else(beginning)
             .or_else(|| wireguard::unready(state))
             .or_else(|| state.drivers.announce_error())
             .or_else(|| api::staleness(state.api.as_ref()?)),
     }
+}
+
+fn forwarding_error(state: &State) -> Option<String> {
+    state.connections.node_fault().map(|finding| finding.message())
 }
 
 /// Only the main Lease counts, so that no Service can make the agent unready.

@@ -76,6 +76,8 @@ pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
             .iter()
             .map(|it| Topic::Agent.error(it, "the agent retries; its log has details")),
     );
+    found.extend(state.connections.problems());
+    found.extend(super::blocked_replies(state).take(MAX_ROWS).map(|(_, finding)| finding));
     let unknown_node = state.config.notices.iter().find(|it| it.starts_with(UNKNOWN_NODE));
     for error in lease_error(state).iter().chain(unknown_node) {
         let (evidence, fix) = error.split_once("; ").unwrap_or((error, ""));

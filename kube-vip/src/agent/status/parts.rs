@@ -55,6 +55,21 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     })
 }
 
+/// The status with only the ports and addresses of a configured load balancer.
+pub(in super::super) fn of_balancer(state: &State, name: &str) -> Option<Status> {
+    let planned = &state.desired.dataplane;
+    let name = &state
+        .config
+        .load_balancers
+        .iter()
+        .find(|it| it.name.eq_ignore_ascii_case(name.trim()))?
+        .name;
+    let frontends = frontends(state, planned.frontends.iter().filter(|(_, it)| it.name == *name));
+    let used =
+        planned.vips.iter().filter(|(vip, _)| frontends.iter().any(|it| it.address == **vip));
+    Some(Status { vips: vips(state, used), frontends, ..head(state) })
+}
+
 /// Returns a chunked status, or `None` if the lists are short. Entries are taken from `now`; counters are read as
 /// each chunk is sent.
 pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Option<LongStatus> {

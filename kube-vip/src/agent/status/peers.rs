@@ -1,10 +1,11 @@
 //! The status of peers and of the paths to them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::agent::state::State;
 use crate::plan::{self, HopKind};
-use crate::publish::{PeerPath, PeerStatus};
+use crate::publish::{Finding, PeerPath, PeerStatus, Topic};
 use crate::view::{Hop, PathState, Probe};
 
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
@@ -58,4 +59,28 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
         }
     };
     standings.into_iter().map(of).collect()
+}
+
+/// The addresses whose owner cannot send from a VIP. No other path helps their clients.
+pub(in super::super) fn blocked_replies(state: &State) -> impl Iterator<Item = (IpAddr, Finding)> {
+    let (mut blocked, mut open) = (BTreeSet::new(), BTreeSet::new());
+    for peer in &state.config.remote_peers {
+        for address in &peer.addresses {
+            let Some(Probe::Answered(answer)) = state.view.probes.get(address) else { continue };
+            let [own, other] =
+                [&state.config.local_peer.id, &peer.id].map(|id| (id.as_str(), address.is_ipv4()));
+            blocked.extend(answer.paths.report.filter(|it| it.replies_blocked).map(|_| other));
+            blocked.extend((answer.paths.from_vip == PathState::Blocked).then_some(own));
+            open.extend((answer.paths.from_vip == PathState::Open).then_some(own));
+        }
+    }
+    let blocked = &blocked - &open;
+    state.desired.dataplane.vips.iter().filter_map(move |(address, vip)| {
+        let (owner, _) = blocked.get(&(vip.owner.as_deref()?, address.is_ipv4()))?;
+        let evidence = format!(
+            "the network drops packets with a VIP as their source address from the owner {owner}"
+        );
+        let fix = "allow the VIPs on its port, in the switch's or the cloud's port security";
+        Some((*address, Topic::SourceFiltering.error(evidence, fix)))
+    })
 }

@@ -11,6 +11,7 @@ use crate::agent::state::State;
 use crate::config::{
     self, Forwarding, LoadBalancer, Protocol, ServiceCondition, ServicePorts, TransportAddr,
 };
+use crate::connections::{Frontends, Port};
 use crate::publish::{ServiceProblem, ServiceStatus};
 
 pub(super) fn services<'a>(
@@ -20,12 +21,23 @@ pub(super) fn services<'a>(
     let (vips, announce_error) = (&state.desired.dataplane.vips, state.drivers.announce_error());
     let owner = |vip: &IpAddr| vips.get(vip)?.owner.map(|owner| owner.to_string());
     let packets = |port: &TransportAddr| state.drivers.dataplane.frontend_traffic(port).packets;
+    let (inputs, verdicts) = (state.connections.inputs(), state.connections.verdicts());
     let with_routes = |service: &Arc<config::Service>| {
         let route = |vip| routing::route(state, vip, announce_error.as_deref());
         let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
         let mut status = of(service, &state.view.ports, owner, packets);
-        status.troubles.extend(delegations(state, service));
+        status.troubles.extend(delegations(state, &inputs.frontends, service));
         status.troubles.extend(no_local_pod(state, &status));
+        let condition = verdicts.condition(&inputs, ports(service).filter_map(|it| Port::of(&it)));
+        status.troubles.extend(
+            condition.map(|(reason, text)| ServiceProblem { reason: reason.to_owned(), text }),
+        );
+        let pools = state.cluster.as_ref().and_then(|cluster| cluster.allocator.as_ref());
+        if let Some(pending) = status.troubles.iter_mut().find(|it| it.reason == "NoAddress")
+            && let Some(cause) = pools.and_then(|pools| pools.obstacle(&service.name))
+        {
+            pending.text = format!("it has no address yet: {cause}");
+        }
         ServiceStatus { announced, ..status }
     };
     services.map(with_routes).collect()
@@ -46,12 +58,16 @@ fn no_local_pod(state: &State, service: &ServiceStatus) -> Option<ServiceProblem
 }
 
 /// The ports that this node leaves to the service proxy, grouped by cause.
-fn delegations(state: &State, service: &config::Service) -> Vec<ServiceProblem> {
+fn delegations(
+    state: &State,
+    frontends: &Frontends,
+    service: &config::Service,
+) -> Vec<ServiceProblem> {
     let is_reported = service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
     let cause = |port: &TransportAddr| match state.view.ports.get(port)?.forwarding {
         Forwarding::Bypass if is_reported && port.2 == Protocol::Sctp => None,
         Forwarding::Bypass => Some("svc_announce_only or kube-vip.io/announce-only is set"),
-        _ => state.desired.dataplane.frontends.get(port)?.delegated.as_deref(),
+        _ => frontends.get(port)?.delegated.as_deref(),
     };
     let mut by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
     for port in ports(service) {

@@ -40,7 +40,11 @@ enum Command {
     /// Show the agents and the owner of each VIP
     Status,
     /// List the problems of all nodes
-    Doctor,
+    Doctor {
+        /// A Service whose connections to follow step by step
+        #[arg(value_name = "NAMESPACE/NAME")]
+        service: Option<String>,
+    },
     /// Show how each node would handle a packet
     Explain {
         /// tcp, udp, sctp or icmp
@@ -62,11 +66,20 @@ impl Plugin {
                 failures.extend(merge::disagreements(&values));
                 self.print(&merge::tables(&values, output::style()), &json!(values), failures)
             }
-            Command::Doctor => {
+            Command::Doctor { service: Some(service) } => {
+                // Any agent that serves it has its peers probe too. Only a Pod's node knows its counts.
+                let Answers { values, failures } =
+                    cluster.ask_json::<Report>(&agents, &["doctor", service]);
+                let worst = values.into_values().min_by_key(|report| {
+                    (report.findings.is_empty(), report.findings.first().map(|it| it.severity))
+                });
+                worst.unwrap_or(Report { steps: Vec::new(), findings: failures }).print(self.output)
+            }
+            Command::Doctor { service: None } => {
                 let Answers { values, mut failures } = cluster.ask_json(&agents, &["doctor"]);
                 failures.extend(merge::findings(values));
                 failures.extend(merge::disagreements(&statuses().values));
-                Report { findings: Finding::rank(failures) }.print(self.output)
+                Report { steps: Vec::new(), findings: Finding::rank(failures) }.print(self.output)
             }
             Command::Explain { protocol, client, vip } => {
                 let words = ["explain", protocol, client, vip];

@@ -20,6 +20,7 @@ use kube_vip_common::vip::Vip;
 
 use super::affinity::Sessions;
 use super::flow_tables::{FlowTables, sizes};
+use super::handshakes::{self, HandshakeCounters};
 use super::object::LoadError;
 use super::records::{Records, ReplicationMaps};
 use crate::config::Limits;
@@ -75,6 +76,7 @@ pub struct Maps {
     pub stats: PerCpuArray<MapData, Count>,
     pub frontend_stats: PerCpuArray<MapData, Traffic>,
     pub backend_stats: PerCpuArray<MapData, BackendTraffic>,
+    pub(crate) handshakes: Arc<HandshakeCounters>,
     /// `None` once the event reader has taken it.
     pub events: Option<RingBuf<MapData>>,
 }
@@ -118,6 +120,7 @@ const FIXED_MAPS: &[&str] = &[
     "STATS",
     "FRONTEND_STATS",
     "BACKEND_STATS",
+    handshakes::NAME,
     "EVENTS",
     "EVENT_TIMES",
     "AFFINITIES",
@@ -149,6 +152,7 @@ impl Maps {
             pool: fd("POOL")?,
             pool_cells: fd("POOL_CELLS")?,
             pool_chunk: fd("POOL_CHUNK")?,
+            handshakes: Arc::new(HandshakeCounters::new(programs, Arc::clone(&flow_tables))?),
             flow_tables,
             records: own,
             travels: Some(ReplicationMaps {
@@ -222,6 +226,7 @@ pub(crate) fn map_fd<'a>(programs: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a
     let (Map::Array(data)
     | Map::PerCpuArray(data)
     | Map::HashMap(data)
+    | Map::PerCpuHashMap(data)
     | Map::LruHashMap(data)
     | Map::LpmTrie(data)
     | Map::ArrayOfMaps(data)

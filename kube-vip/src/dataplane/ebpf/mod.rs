@@ -13,6 +13,7 @@ pub(super) mod devices;
 pub(super) mod dry_run;
 pub(super) mod flow_tables;
 pub(super) mod frontend_cache;
+pub(crate) mod handshakes;
 pub(crate) mod hidden_pins;
 pub(super) mod history;
 pub(super) mod ids;

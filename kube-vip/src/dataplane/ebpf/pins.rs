@@ -276,7 +276,9 @@ impl Pins {
     /// Whether each pinned map has the type and size that `wanted` returns for its name and present size. aya reuses
     /// pinned maps without checking.
     pub(crate) fn fit(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
-        maps::names().all(|name| {
+        // Loading adds these counters to the maps of a release that lacks them.
+        let is_new = |name| name == super::handshakes::NAME && !self.version.join(name).exists();
+        maps::names().filter(|name| !is_new(*name)).all(|name| {
             let pinned = MapData::from_pin(self.version.join(name)).ok();
             let pinned = pinned.and_then(|it| map_info(it.fd().as_fd(), "a pinned map").ok());
             let both = pinned.and_then(|it| Some((it, wanted(name, it.max_entries)?)));

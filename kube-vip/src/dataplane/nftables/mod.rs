@@ -461,8 +461,10 @@ pub(crate) fn remove_left(instance: &str) -> Result<bool, NetfilterError> {
 fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterError> {
     let mut found = false;
     let guard = guard::name(name);
+    let trace = format!("{name}.{TRACE}");
     // Remove the load balancer first, and the fence last.
-    for table in [balance, &guard].into_iter().flat_map(balance::tables).chain(rules::tables(name))
+    for table in
+        [balance, &guard, &trace].into_iter().flat_map(balance::tables).chain(rules::tables(name))
     {
         if filter.has(table)? {
             let mut batch = Batch::new();
@@ -472,6 +474,13 @@ fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterE
         }
     }
     Ok(found)
+}
+
+const TRACE: &str = "trace";
+
+/// The table that exists while the agent traces connections.
+pub(crate) fn trace_table(instance: &str) -> String {
+    format!("{}.{TRACE}", name(instance))
 }
 
 fn name(instance: &str) -> String {

@@ -2,183 +2,20 @@
 //!
 //! Metrics that Go kube-vip also has keep its names and labels.
 
+mod definitions;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use kube_vip_common::stats::Reason;
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 
+use self::definitions::{API_OUTAGE, BACKENDS_FAILING, HANDSHAKES, KEPT_LEASES};
+pub use self::definitions::{Definition, Kind, Metric};
 use super::{
     BackendState, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole, SessionState,
     Status, XdpMode,
 };
-
-/// Declares [`Metric`] with kind, name and labels of each.
-macro_rules! metrics {
-    ($($(#[doc = $doc:literal])+ $variant:ident = $kind:ident $name:literal [$($label:literal),*],)+) => {
-        /// A metric family.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Metric {
-            $($(#[doc = $doc])+ $variant,)+
-        }
-
-        impl Metric {
-            /// All metrics, in documentation order.
-            pub const ALL: &[Self] = &[$(Self::$variant,)+];
-
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $name,)+
-                }
-            }
-
-            pub const fn kind(self) -> Kind {
-                match self {
-                    $(Self::$variant => Kind::$kind,)+
-                }
-            }
-
-            pub const fn labels(self) -> &'static [&'static str] {
-                match self {
-                    $(Self::$variant => &[$($label),*],)+
-                }
-            }
-
-            /// The metric's help text.
-            pub const fn meaning(self) -> &'static str {
-                match self {
-                    $(Self::$variant => concat!($($doc),+),)+
-                }
-            }
-        }
-    };
-}
-
-/// The Prometheus metric type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Resets when the agent restarts or the eBPF maps are recreated.
-    Counter,
-    Gauge,
-}
-
-metrics! {
-    /// Always 1; the version is in the labels.
-    BuildInfo = Gauge "kube_vip_build_info" ["version", "build", "node"],
-    /// Whether the agent is ready.
-    Ready = Gauge "kube_vip_ready" [],
-    /// Whether this host owns a VIP.
-    IsLeader = Gauge "kube_vip_is_leader" ["node", "lease_name"],
-    /// VIP ownership changes observed by this host.
-    Transitions = Counter "kube_vip_leader_election_transitions_total" ["lease_name"],
-    /// How often this host has become the owner of a VIP.
-    Takeovers = Counter "kube_vip_takeovers_total" ["vip"],
-    /// VIPs that this host owns.
-    OwnedVips = Gauge "kube_vip_owned_vips" [],
-    /// Time until the VIP's lease expires in the kernel; absent if it never expires.
-    LeaseRemaining = Gauge "kube_vip_lease_remaining_seconds" ["vip"],
-    /// 1 for each Ethernet address that has claimed a VIP in the last ten minutes; at most 64.
-    AddressConflict = Gauge "kube_vip_address_conflict" ["vip", "mac", "interface"],
-    /// 1 for the state of the session with each BGP router, 0 for the others.
-    BgpSession = Gauge "kube_vip_manager_bgp_session_info" ["state", "peer"],
-    /// Routes announced to a BGP peer.
-    BgpRoutes = Gauge "kube_vip_bgp_announced_routes" ["peer"],
-    /// Whether the BFD session with a router is up.
-    BfdUp = Gauge "kube_vip_bfd_up" ["peer"],
-    /// Services whose addresses this host owns or announces, by namespace.
-    ActiveServices = Gauge "kube_vip_active_services" ["namespace"],
-    /// 1 for each problem that affects a Service; `kube-vip status` has the details.
-    ServiceTrouble = Gauge "kube_vip_service_trouble" ["namespace", "name", "reason"],
-    /// Packets that arrived for a frontend on this host.
-    FrontendPackets = Counter "kube_vip_frontend_packets_total"
-        ["frontend", "address", "port", "protocol"],
-    /// Bytes that arrived for a frontend on this host, Ethernet headers included.
-    FrontendBytes = Counter "kube_vip_frontend_bytes_total"
-        ["frontend", "address", "port", "protocol"],
-    /// Backends of a frontend.
-    Backends = Gauge "kube_vip_backends" ["frontend", "address", "port", "protocol"],
-    /// Backends of a frontend that get new connections.
-    BackendsReady = Gauge "kube_vip_backends_ready" ["frontend", "address", "port", "protocol"],
-    /// Ready backends, except those that fail their checks while a frontend fails open.
-    BackendsHealthy = Gauge "kube_vip_backends_healthy" ["frontend", "address", "port", "protocol"],
-    /// Packets that this host delivered or forwarded to a backend.
-    BackendPackets = Counter "kube_vip_backend_packets_total" ["backend", "protocol", "node"],
-    /// Bytes that this host delivered or forwarded to a backend.
-    BackendBytes = Counter "kube_vip_backend_bytes_total" ["backend", "protocol", "node"],
-    /// Reply packets from a backend on this host.
-    ReplyPackets = Counter "kube_vip_backend_reply_packets_total" ["backend", "protocol", "node"],
-    /// Reply bytes from a backend on this host.
-    ReplyBytes = Counter "kube_vip_backend_reply_bytes_total" ["backend", "protocol", "node"],
-    /// Packets that the eBPF programs answered or dropped, by reason.
-    Packets = Counter "kube_vip_packets_total" ["reason"],
-    /// 1 for each uplink; the labels give its ingress and egress hooks.
-    Uplink = Gauge "kube_vip_uplink_info" ["interface", "xdp", "egress"],
-    /// 1 for the active data plane, 0 for the others.
-    DataPlane = Gauge "kube_vip_data_plane" ["kind"],
-    /// 1 for this host's role in the quorum, 0 for the others.
-    QuorumRole = Gauge "kube_vip_quorum_role" ["role"],
-    /// Current Raft term.
-    QuorumTerm = Gauge "kube_vip_quorum_term" [],
-    /// This host's priority in a VRRP group.
-    VrrpPriority = Gauge "kube_vip_vrrp_priority" ["group", "interface", "state"],
-    /// Whether this host owns an elected VIP.
-    Owner = Gauge "kube_vip_owner" ["vip"],
-    /// The used fraction of the limit on frontends, backends, flows or NAT flows.
-    TableUsage = Gauge "kube_vip_table_usage_ratio" ["table"],
-    /// Whether the network forces a slower path to a peer; `kube-vip status` has the cause.
-    PathDegraded = Gauge "kube_vip_peer_path_degraded" ["host", "address"],
-    /// Delay in replicating NAT flows to a peer.
-    ReplicationLag = Gauge "kube_vip_replication_lag_seconds" ["host"],
-    /// Whether a peer acknowledged the last replication message.
-    ReplicationReached = Gauge "kube_vip_replication_reached" ["host"],
-    /// Open client connections to an HTTP proxy.
-    ProxyConnections = Gauge "kube_vip_proxy_connections" ["proxy", "address"],
-    /// Requests to an HTTP proxy since it started listening.
-    ProxyRequests = Counter "kube_vip_proxy_requests_total" ["proxy", "address"],
-    /// Requests to an HTTP proxy that no backend answered.
-    ProxyFailed = Counter "kube_vip_proxy_failed_total" ["proxy", "address"],
-    /// Requests to the Kubernetes API server; code `none` means no response.
-    ApiRequests = Counter "kube_vip_api_requests_total" ["verb", "resource", "code"],
-    /// Time since a watch failed; 0 while the agent's view is current.
-    ApiWatchStale = Gauge "kube_vip_api_watch_stale_seconds" ["resource"],
-    /// Time for which the agent has run without the API server; 0 while it answers.
-    ApiOutage = Gauge "kube_vip_api_outage_seconds" [],
-    /// Leases under which this host answers without renewing them.
-    KeptLeases = Gauge "kube_vip_kept_leases" [],
-    /// CPU time that the agent has used, in user space and in the kernel.
-    CpuSeconds = Counter "process_cpu_seconds_total" [],
-    /// Resident memory of the agent.
-    ResidentBytes = Gauge "process_resident_memory_bytes" [],
-    /// Virtual memory size of the agent.
-    VirtualBytes = Gauge "process_virtual_memory_bytes" [],
-    /// File descriptors that the agent has open.
-    OpenFiles = Gauge "process_open_fds" [],
-    /// Maximum number of open file descriptors.
-    MostFiles = Gauge "process_max_fds" [],
-    /// Start time of the agent in seconds since the Unix epoch.
-    Started = Gauge "process_start_time_seconds" [],
-}
-
-impl Metric {
-    /// Whether remote clients always get this metric, as with Go kube-vip. The others reveal addresses, names and
-    /// connections.
-    const fn is_public(self) -> bool {
-        matches!(
-            self,
-            Self::BuildInfo
-                | Self::IsLeader
-                | Self::Transitions
-                | Self::ActiveServices
-                | Self::BgpSession
-                | Self::CpuSeconds
-                | Self::ResidentBytes
-                | Self::VirtualBytes
-                | Self::OpenFiles
-                | Self::MostFiles
-                | Self::Started
-        )
-    }
-}
 
 /// The content type of [`page`]'s output.
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
@@ -251,16 +88,17 @@ impl Page {
     /// Adds a metric with all its series: labels and value of each.
     fn put<const N: usize, L: AsRef<str>>(
         &self,
-        metric: Metric,
+        metric: impl Into<Definition>,
         series: impl IntoIterator<Item = ([L; N], f64)>,
     ) -> prometheus::Result<()> {
-        if !self.details && !metric.is_public() {
+        let metric = metric.into();
+        if !self.details && !metric.is_public {
             return Ok(());
         }
-        let options = Opts::new(metric.name(), metric.meaning().trim());
-        match metric.kind() {
+        let options = Opts::new(metric.name, metric.help);
+        match metric.kind {
             Kind::Counter => {
-                let all = CounterVec::new(options, metric.labels())?;
+                let all = CounterVec::new(options, metric.labels)?;
                 for (labels, value) in series {
                     let labels = labels.each_ref().map(AsRef::as_ref);
                     all.get_metric_with_label_values(&labels)?.inc_by(value);
@@ -268,7 +106,7 @@ impl Page {
                 self.registry.register(Box::new(all))
             }
             Kind::Gauge => {
-                let all = GaugeVec::new(options, metric.labels())?;
+                let all = GaugeVec::new(options, metric.labels)?;
                 for (labels, value) in series {
                     let labels = labels.each_ref().map(AsRef::as_ref);
                     all.get_metric_with_label_values(&labels)?.set(value);
@@ -378,6 +216,11 @@ fn frontends(page: &Page, frontends: &[FrontendStatus], counted: bool) -> promet
         ready.filter(|backend| backend.health.as_ref().is_none_or(|health| health.up)).count()
             as f64
     };
+    let failing = |it: &FrontendStatus| {
+        let unready = it.backends.iter().filter(|backend| backend.state == BackendState::NotReady);
+        unready.filter(|backend| backend.connections.problem.is_some()).count() as f64
+    };
+    page.put(BACKENDS_FAILING, each(failing).filter(|(_, count)| *count > 0.0))?;
     page.put(Metric::BackendsHealthy, each(healthy))?;
     page.put(Metric::BackendsReady, each(ready))
 }
@@ -397,6 +240,14 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
             ([name.as_str(), protocol.as_str(), node], value(it) as f64)
         })
     };
+    let handshakes = backends.iter().flat_map(|([name, protocol], it)| {
+        let node = it.node.as_deref().unwrap_or_default();
+        let outcomes =
+            it.connections.handshakes.into_iter().flat_map(super::HandshakeStatus::outcomes);
+        outcomes
+            .map(move |(outcome, count)| ([name.as_str(), protocol, node, outcome], count as f64))
+    });
+    page.put(HANDSHAKES, handshakes)?;
     page.put(Metric::BackendPackets, each(|it| it.packets))?;
     page.put(Metric::BackendBytes, each(|it| it.bytes))?;
     page.put(Metric::ReplyPackets, each(|it| it.reply_packets))?;
@@ -443,8 +294,8 @@ fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
     page.put(Metric::ApiRequests, series)?;
     if let Some(outage) = status.kubernetes.as_ref().map(|it| &it.outage) {
         let seconds = outage.seconds.unwrap_or(0) as f64;
-        page.put::<0, &str>(Metric::ApiOutage, [([], seconds)])?;
-        page.put::<0, &str>(Metric::KeptLeases, [([], outage.kept_leases as f64)])?;
+        page.put::<0, &str>(API_OUTAGE, [([], seconds)])?;
+        page.put::<0, &str>(KEPT_LEASES, [([], outage.kept_leases as f64)])?;
     }
     let watches = status.kubernetes.iter().flat_map(|it| &it.watches);
     page.put(

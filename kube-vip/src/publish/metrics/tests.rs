@@ -73,18 +73,21 @@ fn every_metric_is_told_and_no_other() {
         obstacles: Vec::new(),
     };
     let routing = Some(RoutingStatus { table: None, drained: false, routers: vec![router] });
+    let mut status = example();
+    status.frontends[0].backends[1].connections.problem =
+        Some(crate::publish::Topic::Backend.error("", ""));
     let page = page(
         &Status {
             routing,
             vrrp: vec![Default::default()],
             tables: vec![Default::default()],
-            ..example()
+            ..status
         },
         true,
     )
     .unwrap();
     assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
-    assert_eq!(names(&page), Metric::ALL.iter().map(|metric| metric.name()).collect());
+    assert_eq!(names(&page), Definition::all().iter().map(|metric| metric.name).collect());
 }
 
 #[test]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::{FailoverStatus, TableStatus};
 use super::egress::EgressStatus;
+use super::handshakes::ConnectionStatus;
 use super::kubernetes::KubernetesStatus;
 use super::network::{DhcpStatus, UpnpStatus};
 use super::proxies::ProxyStatus;
@@ -447,6 +448,8 @@ pub struct BackendStatus {
     /// Reply packets that passed through this host.
     pub reply_packets: u64,
     pub reply_bytes: u64,
+    #[serde(default, skip_serializing_if = "ConnectionStatus::is_empty")]
+    pub connections: ConnectionStatus,
 }
 
 /// The result of this host's health checks of a backend.

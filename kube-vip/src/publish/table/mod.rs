@@ -32,6 +32,7 @@ pub fn render(status: &Status, style: Style) -> String {
     super::egress::render(&mut out, &status.egress, style);
     network::render(&mut out, &status.dhcp, &status.upnp, style);
     frontends(&mut out, status, style);
+    super::handshakes::render(&mut out, &status.frontends, style);
     proxies(&mut out, &status.proxies, style);
     for warning in &status.warnings {
         let _ = writeln!(out, "{}: {}", not_ready("warning").paint(style), printable(warning));
@@ -418,7 +419,9 @@ fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) ->
             Cell::right(&backend.weight),
         ]);
     }
-    row.push(Cell::plain(backend.reason.as_deref().unwrap_or("")));
+    let problem = backend.connections.problem.as_ref().map(|finding| &*finding.evidence);
+    let shared = backend.connections.shared.then_some("counts shared with other frontends");
+    row.push(Cell::plain(backend.reason.as_deref().or(problem).or(shared).unwrap_or("")));
     row
 }
 

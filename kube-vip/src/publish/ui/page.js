@@ -2,7 +2,9 @@
 
 /**
  * @typedef {{address: string, port: number}} Endpoint
- * @typedef {Endpoint & {node: ?string, way: string, state: string, packets: number}} Backend
+ * @typedef {{accepted: number, refused: number, unanswered: number, incomplete: number}} Handshakes
+ * @typedef {Endpoint & {node: ?string, way: string, state: string, packets: number,
+ *                       connections?: {handshakes?: Handshakes, shared?: boolean}}} Backend
  * @typedef {Endpoint & {name: string, protocol: string, packets: number, backends: Backend[]}} Frontend
  * @typedef {{address: string, owner: ?string, owned: boolean, interface: string, route?: {everyone: boolean}}} Vip
  * @typedef {{address: string, from: string, to: string, time: number}} Failover
@@ -67,6 +69,11 @@ const label = ({ address, port }) => (address.includes(":") ? `[${address}]:${po
 const key = (frontend, backend) => `${label(frontend)}/${frontend.protocol}${backend ? label(backend) : ""}`;
 /** @param {Frontend} frontend @param {Backend} [backend] */
 const rate = (frontend, backend) => (samples.get(key(frontend, backend)) || { rate: 0 }).rate;
+/** A line may break in a long address, but not in its port. @param {Frontend} frontend */
+function address(frontend) {
+  const [text, port] = [key(frontend), `:${frontend.port}/${frontend.protocol}`];
+  return html("span", {}, text.slice(0, -port.length), html("span", { class: "whole" }, port));
+}
 const compact = new Intl.NumberFormat("en", { notation: "compact" }).format;
 /** @param {Status} status */
 const countsPackets = (status) => !status.data_plane || status.data_plane.kind === "programs";
@@ -124,7 +131,8 @@ function diagram(frontend, status) {
     for (const backend of own) {
       const [isReady, packets] = [backend.state === "ready", rate(frontend, backend)];
       nodes.push(edge(1, hostRow, row, packets > 0));
-      const detail = isReady && countsPackets(status) ? `${compact(packets)} packets/s` : backend.state;
+      const shared = backend.connections && backend.connections.shared ? ", shared" : "";
+      const detail = isReady && countsPackets(status) ? `${compact(packets)} packets/s${shared}` : backend.state;
       nodes.push(box(2, row++, isReady ? "ok" : "error", [label(backend), detail]));
     }
   }
@@ -154,7 +162,7 @@ function render({ status, findings, total_vips, total_frontends }) {
     const style = ready === 0 ? "error" : ready < it.backends.length ? "warning" : "ok";
     const name = html("button", { value: key(it), "aria-pressed": it === current }, it.name);
     const packets = countsPackets(status) ? compact(rate(it)) : "needs eBPF";
-    return [name, key(it), html("span", { class: style }, `${ready}/${it.backends.length}`), packets];
+    return [name, address(it), html("span", { class: style }, `${ready}/${it.backends.length}`), packets];
   }));
 
   const total = current ? current.backends.length : 0;
@@ -162,6 +170,15 @@ function render({ status, findings, total_vips, total_frontends }) {
     ? `${current.name} through ${status.host}, backends: ${count(Math.min(total, MAX_BACKENDS), total)}`
     : "no port";
   patch(byId("diagram"), current ? diagram(current, status) : []);
+
+  const counted = (current ? current.backends : []).flatMap((backend) => {
+    const { handshakes, shared } = backend.connections || {};
+    if (!handshakes) return [];
+    const counts = [handshakes.accepted, handshakes.refused, handshakes.unanswered, handshakes.incomplete];
+    return [[label(backend) + (shared ? " (shared)" : ""), ...counts.map((it) => compact(it))]];
+  });
+  byId("delivered").textContent = current ? `${current.name}, delivered by ${status.host}` : "no port";
+  table("handshakes", ["Backend", "Accepted", "Refused", "Unanswered", "Incomplete"], counted.slice(0, MAX_BACKENDS));
 
   table("failovers", ["Time", "VIP", "Owner"], (status.failovers || []).map((it) =>
     [new Date(it.time * 1000).toLocaleString(), it.address, `${it.from} → ${it.to}`]));

@@ -112,8 +112,16 @@ fn rescan(
     Ok(Some((generation, scan(&filter, balanced)?)))
 }
 
+fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Whether a chain belongs to kube-vip, a service proxy or a network plugin.
+pub(crate) fn is_managed(table: &str, chain: &str) -> bool {
+    has_prefix(table, &MANAGED_TABLES) || has_prefix(chain, &MANAGED_CHAINS)
+}
+
 pub(crate) fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, NetfilterError> {
-    let has_prefix = |name: &str, prefixes: &[&str]| prefixes.iter().any(|it| name.starts_with(it));
     // A netlink socket runs one dump at a time.
     let for_sets = Filter::open()?;
     let (mut warnings, mut failure) = (Warnings::new(), None);

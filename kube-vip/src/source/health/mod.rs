@@ -23,7 +23,7 @@ use tracing::{info, warn};
 
 #[cfg(feature = "testing")]
 pub(crate) use self::http::status as http_status;
-pub(crate) use self::probe::{Outcome, Prober};
+pub(crate) use self::probe::{Outcome, Prober, connect};
 use self::schedule::Schedule;
 use self::threshold::Change;
 pub(crate) use self::threshold::Threshold;

@@ -161,7 +161,7 @@ fn unconnected(error: &io::Error, stage: &str) -> Outcome {
 }
 
 /// Connects with zero linger, so that thousands of probes leave no TIME-WAIT sockets.
-async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,

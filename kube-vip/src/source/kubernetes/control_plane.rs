@@ -89,6 +89,7 @@ pub(super) fn config(
         load_balancers: balancer.into_iter().collect(),
         local_server,
         conflict_detection: manager.conflict_detection,
+        outlier_detection: manager.outlier_detection,
         announce_interval: manager.announce_interval,
         prometheus_server: manager.prometheus_server,
         prometheus_details: manager.prometheus_details || manager.prometheus_server.is_none(),

@@ -26,6 +26,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Port {{ $labels.port }} of {{ $labels.frontend }} has no healthy backend."
+      - alert: KubeVipBackendFailing
+        expr: max by (cluster, frontend, port) (kube_vip_backends_failing) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backend of {{ $labels.frontend }} fails clients and probes at port {{ $labels.port }}."
+      - alert: KubeVipHandshakesFailing
+        expr: >-
+          sum by (cluster, backend, protocol) (rate(kube_vip_backend_handshakes_total{outcome=~"refused|unanswered"}[2m]))
+          > sum by (cluster, backend, protocol) (rate(kube_vip_backend_handshakes_total[2m])) / 2
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.backend }} refuses or ignores most new connections."
       - alert: KubeVipServiceWithoutPods
         expr: max without (instance, pod, node) (kube_vip_service_trouble{reason="NoEndpoints"}) == 1
         for: 2m

@@ -63,20 +63,34 @@ fn explain(cluster: &mut Services, target: &str) -> String {
 
 /// Faults that leave every object ready.
 fn failing_connections(cluster: &Services, doctor: Doctor<'_>) -> Result<()> {
-    doctor.host.sysctl(&[("net.ipv4.ip_forward", "0")])?;
-    doctor.expect("kernel", "net.ipv4.ip_forward is 0")?;
-    doctor.host.sysctl(&[("net.ipv4.ip_forward", "1")])?;
-    for (address, port, check, evidence) in [
-        ("10.77.0.112", 8081, "backend", "Pod 10.244.11.10 of default/bad refuses port 8081"),
-        ("10.78.0.112", 8080, "configuration", "outside the networks of eth0 (10.77.0.0/24)"),
-        ("", 8080, "service", "pools_enable is off"),
+    let client = cluster.lab.host("c1");
+    client.shell("ip address add 10.77.0.113/32 dev eth0")?;
+    for (field, check, evidence, is_error) in [
+        (
+            "loadBalancerIP: 10.78.0.112",
+            "configuration",
+            "outside the networks of eth0 (10.77.0.0/24)",
+            false,
+        ),
+        ("loadBalancerIP: ''", "service", "pools_enable is off", true),
+        ("loadBalancerIP: 10.77.0.113", "service", &client.mac().to_string(), true),
+        (
+            "loadBalancerClass: kube-vip.io/kube-vip",
+            "service",
+            "does not serve the loadBalancerClass",
+            true,
+        ),
     ] {
         cluster.admin.apply(&format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: bad, namespace: default}}, \
-             spec: {{type: LoadBalancer, loadBalancerIP: '{address}', selector: {{app: web}}, \
-             ports: [{{port: 80, targetPort: {port}}}]}}}}"
+             spec: {{type: LoadBalancer, {field}, selector: {{app: web}}, \
+             ports: [{{port: 80, targetPort: 8080}}]}}}}"
         ))?;
         doctor.expect(check, evidence)?;
+        ensure!((doctor.findings()?[0]["severity"] == "error") == is_error, "{field}");
+        if field.contains("Class") {
+            cluster.expect_event("bad", "ClassNotServed", "kube-vip.io/kube-vip-class")?;
+        }
         cluster.admin.delete("/api/v1/namespaces/default/services/bad")?;
     }
     Ok(())

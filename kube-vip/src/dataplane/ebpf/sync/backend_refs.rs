@@ -56,6 +56,11 @@ pub(super) struct Touched {
 }
 
 impl MapSync {
+    pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
+        let uses = self.backends.get(backend).and_then(|id| self.uses.get(id as usize));
+        uses.is_some_and(|uses| uses.all > 1)
+    }
+
     /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `besides`.
     pub(super) fn count_uses(
         &mut self,

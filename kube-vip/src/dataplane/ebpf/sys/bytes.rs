@@ -15,6 +15,8 @@ pub(crate) struct RawMap {
     map: OwnedFd,
     what: &'static str,
     pub info: MapInfo,
+    /// For a per-CPU map, that of all CPUs' values together.
+    value_size: usize,
 }
 
 impl RawMap {
@@ -25,7 +27,16 @@ impl RawMap {
     }
 
     pub(crate) fn of(map: OwnedFd, what: &'static str) -> Result<Self, SysError> {
-        Ok(Self { info: map_info(map.as_fd(), what)?, map, what })
+        /// `BPF_MAP_TYPE_PERCPU_HASH`.
+        const PER_CPU_HASH: u32 = 5;
+        let info = map_info(map.as_fd(), what)?;
+        let mut value_size = info.value_size as usize;
+        if info.kind == PER_CPU_HASH {
+            let cpus =
+                aya::util::nr_cpus().map_err(|(call, source)| SysError { call, what, source })?;
+            value_size = value_size.next_multiple_of(8) * cpus;
+        }
+        Ok(Self { map, what, info, value_size })
     }
 
     /// Creates an array with one element of `length` bytes.
@@ -42,7 +53,7 @@ impl RawMap {
         };
         let error = |source| SysError { call: "BPF_MAP_CREATE", what: name, source };
         let map = bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(error)?;
-        Ok(Self { info: map_info(map.as_fd(), name)?, map, what: name })
+        Self::of(map, name)
     }
 
     pub(crate) fn map(&self) -> &OwnedFd {
@@ -54,8 +65,8 @@ impl RawMap {
     }
 
     /// The key and value sizes in bytes.
-    fn sizes(&self) -> (usize, usize) {
-        (self.info.key_size as usize, self.info.value_size as usize)
+    pub(crate) fn sizes(&self) -> (usize, usize) {
+        (self.info.key_size as usize, self.value_size)
     }
 
     fn error(&self, call: &'static str) -> impl FnOnce(io::Error) -> SysError {
@@ -73,7 +84,10 @@ impl RawMap {
             return self.read_singly(each);
         }
         let (key, value) = self.sizes();
-        let elements = BATCH_SIZE.min(self.info.max_entries as usize);
+        // Per-CPU values are large, and read often.
+        let limit =
+            if value > self.info.value_size as usize { BATCH_SIZE / 32 } else { BATCH_SIZE };
+        let elements = limit.min(self.info.max_entries as usize);
         let (mut keys, mut values) = (vec![0_u8; key * elements], vec![0_u8; value * elements]);
         // The cursor is an array index or a hash bucket, so it is a `u32` for any key type.
         let (mut from, mut next) = (0_u32, 0_u32);

@@ -110,7 +110,10 @@ pub(super) fn add(
             continue;
         }
         config.vips = vips.into_iter().collect();
-        config.services = evaluated.into_iter().map(|it| (it.name.clone(), it)).collect();
+        let misspelt =
+            services.iter().filter_map(|(name, it)| pending::wrong_class(name, it, &rules.class));
+        config.services =
+            evaluated.into_iter().chain(misspelt).map(|it| (it.name.clone(), it)).collect();
         let spare = backends.spare(capacity::for_pods(&config.limits));
         memory.learn(changed, &ours, (!is_full).then_some(spare));
         return ports.into_iter().collect();

@@ -3,16 +3,17 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kube_vip_kubernetes::services::Slice;
+use kube_vip_kubernetes::services::{Name, Service, Slice};
 
-use crate::config::ServiceCondition;
-use crate::settings::Services;
+use crate::config::{self, ServiceCondition};
+use crate::settings::{Class, Services};
+use crate::text::{nearest, quote};
 
 pub(super) fn no_address(rules: &Services) -> ServiceCondition {
     let text = match &rules.pools {
         Some(config_map) => format!(
-            "it has no address yet: the ConfigMap {config_map} has no free one for it; add or \
-             extend a pool there, or set the annotation kube-vip.io/loadbalancerIPs"
+            "it has no address yet from the pools in the ConfigMap {config_map}; add or extend \
+             one, or set the annotation kube-vip.io/loadbalancerIPs"
         ),
         None => "it has no address yet, and pools_enable is off; set the annotation \
                  kube-vip.io/loadbalancerIPs, or enable address pools"
@@ -37,4 +38,36 @@ pub(super) fn no_endpoints(vips: &[IpAddr], slices: &[Arc<Slice>]) -> ServiceCon
         vips.join(", ")
     );
     ServiceCondition { reason: "NoEndpoints", text, waits: true }
+}
+
+/// A Service that no load balancer has taken, and whose class seems to be meant for this agent.
+pub(super) fn wrong_class(
+    name: &Name,
+    service: &Service,
+    served: &Class,
+) -> Option<Arc<config::Service>> {
+    let class = service.class.as_deref().filter(|class| !served.serves(Some(class)))?;
+    let is_similar = class.to_lowercase().replace('-', "").contains("kubevip")
+        || nearest(class, &[&served.name]).is_some();
+    if !is_similar || !service.ingress.is_empty() || service.annotations.is_on("ignore") {
+        return None;
+    }
+    let remedy = match served.name.as_str() {
+        "" => "without a class".to_owned(),
+        name => format!("with the class {name}"),
+    };
+    let text = format!(
+        "this agent does not serve the loadBalancerClass {}; recreate the Service {remedy}, or set lb_class_name",
+        quote(class)
+    );
+    Some(Arc::new(config::Service {
+        name: name.clone(),
+        uid: Arc::clone(&service.uid),
+        policy: service.policy,
+        vips: Vec::new(),
+        ports: Vec::new(),
+        last_owner: None,
+        true_status: None,
+        troubles: vec![ServiceCondition { reason: "ClassNotServed", text, waits: true }],
+    }))
 }

@@ -1,0 +1,159 @@
+//! Turns the data plane's handshake counters into totals and suspicions. No I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube_vip_common::handshake::Handshakes;
+use tokio::time::Instant;
+
+use crate::config::{Protocol, TransportAddr};
+use crate::publish::HandshakeStatus;
+
+pub(super) const INTERVAL: Duration = Duration::from_millis(250);
+
+/// A handshake counts as unanswered or incomplete after this many intervals.
+const TIMEOUT_INTERVALS: usize = 4;
+
+/// Failures are reported for this long after the last one.
+pub(super) const MEMORY: Duration = Duration::from_secs(30);
+
+/// What the latest counts suggest about a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sign {
+    Answers,
+    Refuses,
+    Ignores,
+}
+
+/// The handshakes that have failed since a backend last completed one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Streak {
+    pub(super) unanswered: u64,
+    pub(super) incomplete: u64,
+    first: Instant,
+    last: Instant,
+}
+
+impl Streak {
+    /// Whether there are more than clients would send who get no answer.
+    pub(super) fn is_flood(&self) -> bool {
+        const PER_SECOND: u64 = 100;
+        self.unanswered + self.incomplete > PER_SECOND * (1 + (self.last - self.first).as_secs())
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Sums {
+    opened: u64,
+    answered: u64,
+    completed: u64,
+    refused: u64,
+}
+
+#[derive(Default)]
+struct History {
+    /// The newest first.
+    sums: [Sums; TIMEOUT_INTERVALS + 1],
+    totals: HandshakeStatus,
+    streak: Option<Streak>,
+}
+
+/// The handshakes since the agent started.
+#[derive(Default)]
+pub(super) struct Counts {
+    /// The last reading by backend id; `None` before the first, which belongs to an earlier agent.
+    readings: Option<BTreeMap<u32, (TransportAddr, Handshakes)>>,
+    backends: BTreeMap<TransportAddr, History>,
+}
+
+impl Counts {
+    /// Takes a reading. `resolve` is asked for the ids whose counts have changed, or for all if `is_audit`.
+    pub(super) fn update(
+        &mut self,
+        reading: Vec<(u32, Handshakes)>,
+        resolve: impl Fn(u32) -> Option<TransportAddr>,
+        is_audit: bool,
+        now: Instant,
+    ) -> BTreeMap<TransportAddr, Sign> {
+        let last = self.readings.take();
+        let mut histories = std::mem::take(&mut self.backends);
+        let (mut readings, mut signs) = (BTreeMap::new(), BTreeMap::new());
+        for (id, new) in reading {
+            let known = last.as_ref().and_then(|last| last.get(&id));
+            let unchanged = known.filter(|(_, old)| *old == new && !is_audit);
+            let Some(backend) = unchanged.map(|it| it.0).or_else(|| resolve(id)) else { continue };
+            let old =
+                known.map_or(if last.is_some() { Handshakes::default() } else { new }, |it| it.1);
+            let mut history = histories.remove(&backend).unwrap_or_default();
+            history.add(old, new, backend.2 == Protocol::Udp, now);
+            signs.extend(history.sign().map(|sign| (backend, sign)));
+            self.backends.insert(backend, history);
+            readings.insert(id, (backend, new));
+        }
+        self.readings = Some(readings);
+        signs
+    }
+
+    pub(super) fn totals(&self, backend: &TransportAddr) -> Option<HandshakeStatus> {
+        self.backends.get(backend).map(|history| history.totals)
+    }
+
+    pub(super) fn streak(&self, backend: &TransportAddr) -> Option<Streak> {
+        self.backends.get(backend)?.streak
+    }
+
+    pub(super) fn has_streaks(&self) -> bool {
+        self.backends.values().any(|history| history.streak.is_some())
+    }
+}
+
+impl History {
+    fn add(&mut self, old: Handshakes, new: Handshakes, is_udp: bool, now: Instant) {
+        // The counters wrap. A decrease means that someone has deleted the entry.
+        let delta =
+            |old: u32, new: u32| u64::try_from(new.wrapping_sub(old).cast_signed()).unwrap_or(0);
+        self.sums.copy_within(..TIMEOUT_INTERVALS, 1);
+        let [sums, .., due] = &mut self.sums;
+        sums.opened += delta(old.opened, new.opened);
+        sums.answered += delta(old.answered, new.answered);
+        sums.completed += delta(old.completed, new.completed);
+        sums.refused += delta(old.refused, new.refused);
+        let (before, totals) = (self.totals, &mut self.totals);
+        totals.refused = sums.refused;
+        if is_udp {
+            // Many protocols have no reply, or no second request.
+            totals.accepted = sums.answered;
+            return;
+        }
+        // An outcome may come late, or for an attempt that was not counted. It must not hide a later failure.
+        sums.opened = sums.opened.max(sums.answered + sums.refused + totals.unanswered);
+        totals.accepted = sums.completed;
+        let unanswered = due.opened.saturating_sub(sums.answered + sums.refused);
+        totals.unanswered = totals.unanswered.max(unanswered);
+        totals.incomplete = totals.incomplete.max(due.answered.saturating_sub(sums.completed));
+
+        let unanswered = totals.unanswered - before.unanswered;
+        let incomplete = totals.incomplete - before.incomplete;
+        if unanswered + incomplete > 0 {
+            let new = Streak { unanswered: 0, incomplete: 0, first: now, last: now };
+            let streak = self.streak.get_or_insert(new);
+            streak.unanswered += unanswered;
+            streak.incomplete += incomplete;
+            streak.last = now;
+        }
+        self.streak.take_if(|streak| sums.completed > due.completed || streak.last + MEMORY <= now);
+    }
+
+    fn sign(&self) -> Option<Sign> {
+        let [now, last, earlier, ..] = self.sums;
+        let answered = now.answered - last.answered;
+        let ended = now.answered + now.refused - earlier.answered - earlier.refused;
+        if now.refused - last.refused > answered {
+            Some(Sign::Refuses)
+        } else if last.opened - earlier.opened > 2 * ended {
+            Some(Sign::Ignores)
+        } else {
+            (2 * answered > now.opened - last.opened).then_some(Sign::Answers)
+        }
+    }
+}

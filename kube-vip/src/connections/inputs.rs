@@ -1,0 +1,168 @@
+//! The part of the plan that says which host probes a backend, and how.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use kube_vip_base::{CowMap, Symbol};
+
+use super::Port;
+use super::report::Target;
+use crate::config::{Config, ServicePorts, TransportAddr};
+use crate::plan::{DataPlane, ForwardingPath, Frontend, Vip};
+use crate::view::View;
+
+pub(crate) type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
+
+pub(crate) struct Inputs {
+    pub(super) config: Arc<Config>,
+    pub(super) ports: ServicePorts,
+    /// As planned, without the effects of verdicts.
+    pub(crate) frontends: Frontends,
+    vips: CowMap<IpAddr, Vip>,
+    /// The indexes of the devices at which replies are translated.
+    pub(super) reply_devices: BTreeSet<u32>,
+    pub(super) has_programs: bool,
+    pub(super) has_service_proxy: bool,
+    /// The hosts exchange reports.
+    pub(super) has_peers: bool,
+    pub(super) is_drained: bool,
+}
+
+/// A backend that gets new connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Backend {
+    pub(crate) address: SocketAddr,
+    pub(crate) node: Option<Symbol>,
+    pub(crate) route: Route,
+    pub(super) is_pod: bool,
+}
+
+/// How this host reaches a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// The eBPF programs deliver to it.
+    Local,
+    /// It is local, but netfilter translates its packets.
+    Translated,
+    /// Its host has no agent.
+    Nat,
+    Peer,
+    /// The service proxy itself, at the frontend's address.
+    Proxy,
+}
+
+impl Inputs {
+    pub(crate) fn new(view: &View, plan: &DataPlane, has_peers: bool) -> Self {
+        let devices = plan.uplinks.values().chain(plan.reply_devices.values());
+        Self {
+            config: Arc::clone(&view.config),
+            ports: view.ports.clone(),
+            frontends: plan.frontends.clone(),
+            vips: plan.vips.clone(),
+            reply_devices: devices.map(|device| device.index).collect(),
+            has_programs: view.forwards.is_none(),
+            has_service_proxy: view.has_service_proxy,
+            has_peers,
+            is_drained: view.drained,
+        }
+    }
+
+    pub(crate) fn host(&self) -> &str {
+        &self.config.local_peer.id
+    }
+
+    /// The frontends and Service ports on this host's addresses.
+    pub(crate) fn all_ports(&self) -> impl Iterator<Item = Port> {
+        let configured = self.frontends.keys().filter(|key| !self.ports.contains_key(key));
+        let services = self.ports.keys().filter(|key| self.vips.contains_key(&key.0));
+        configured.chain(services).filter_map(Port::of)
+    }
+
+    /// The load balancer's name, or `namespace/name` without the port's name.
+    pub(crate) fn name(&self, port: Port) -> &str {
+        let of_service = self.ports.get(&port.key()).and_then(|it| it.name.split(':').next());
+        of_service.or_else(|| Some(&*self.frontends.get(&port.key())?.name)).unwrap_or_default()
+    }
+
+    /// The backends by address, except those that a health check has judged.
+    pub(crate) fn backends(&self, port: Port) -> BTreeMap<SocketAddr, Backend> {
+        let service = self.ports.get(&port.key());
+        let backend = |address, node: Option<Symbol>, is_local, is_translated| {
+            let is_pod = service.is_some() && node.is_some();
+            let route = match (is_local, is_translated) {
+                (true, false) => Route::Local,
+                (true, true) => Route::Translated,
+                // A NetworkPolicy may reject any host but the Pod's own.
+                (false, true) if !is_pod => Route::Nat,
+                (false, _) => Route::Peer,
+            };
+            (address, Backend { address, node, route, is_pod })
+        };
+        let is_here = |node: Option<Symbol>| node.as_deref() == Some(self.host());
+        if let Some(frontend) = self.frontends.get(&port.key()).filter(|it| it.delegated.is_none())
+        {
+            let all = frontend.served_by();
+            let ready = all.iter().filter(|(_, it)| it.share() > 0 && !frontend.all_down);
+            let ready = ready.filter_map(|(address, it)| match it.way {
+                ForwardingPath::None(_) => None,
+                ForwardingPath::Here => Some(backend(*address, it.node, true, !self.has_programs)),
+                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
+                    Some(backend(*address, it.node, is_here(it.node), true))
+                }
+                _ => Some(backend(*address, it.node, false, false)),
+            });
+            return ready.collect();
+        }
+        let Some(service) = service else { return BTreeMap::new() };
+        let address = port.address();
+        let ready = service.backends.iter();
+        let ready = ready.filter(|it| it.weight > 0 && it.address.is_ipv4() == address.is_ipv4());
+        let pods =
+            ready.map(|it| backend((it.address, it.port).into(), it.node, is_here(it.node), true));
+        let proxy = Backend { address, node: None, route: Route::Proxy, is_pod: false };
+        pods.chain([(address, proxy)]).collect()
+    }
+
+    /// The host that probes a backend, and whose verdict counts.
+    pub(crate) fn prober<'a>(&'a self, port: Port, backend: &'a Backend) -> &'a str {
+        let other = match backend.route {
+            Route::Local | Route::Translated => None,
+            Route::Peer => backend.node.as_deref().filter(|_| self.has_peers || backend.is_pod),
+            Route::Nat | Route::Proxy => {
+                let vip = self.vips.get(&port.address().ip()).filter(|_| self.has_peers);
+                vip.and_then(|vip| vip.owner.as_deref())
+            }
+        };
+        other.unwrap_or(self.host())
+    }
+
+    /// Without reports, a non-owner cannot keep the owner from sending it connections.
+    pub(super) fn may_exclude(&self, port: Port) -> bool {
+        let vip = self.vips.get(&port.address().ip());
+        let is_entry = vip.is_some_and(|vip| vip.grant.is_some() || vip.host_address);
+        self.config.outlier_detection
+            && (self.has_peers || is_entry)
+            && self.frontends.get(&port.key()).is_some_and(|frontend| frontend.delegated.is_none())
+    }
+
+    /// The backends that this host probes.
+    pub(super) fn own_backends(&self, port: Port) -> impl Iterator<Item = Backend> {
+        self.backends(port).into_values().filter(move |it| self.prober(port, it) == self.host())
+    }
+
+    /// Finds the frontends of backends. This reads all endpoints.
+    pub(super) fn targets(&self, is_wanted: impl Fn(&TransportAddr) -> bool) -> Vec<Target> {
+        let mut targets = Vec::new();
+        for (key, frontend) in self.frontends.iter() {
+            let Some(port) = Port::of(key) else { continue };
+            let pods = frontend.pods.iter().flat_map(|pods| pods.balancer.backends.iter());
+            let pods = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
+            let all = frontend.backends.keys().copied().chain(pods);
+            let wanted =
+                all.filter(|it| it.is_ipv4() == key.0.is_ipv4() && is_wanted(&port.with(*it)));
+            targets.extend(wanted.map(|backend| (port, backend)));
+        }
+        targets
+    }
+}

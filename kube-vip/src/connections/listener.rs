@@ -1,0 +1,112 @@
+//! Probes a backend from this host's own address, which Kubernetes exempts from NetworkPolicies.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::{Backend, Fault, Inputs, Port, forwarding};
+use crate::source::health::connect;
+
+/// A refusal must last this long. A Pod may stop at once, and the EndpointSlice controller take a second to notice.
+const REFUSAL_TIME: Duration = Duration::from_millis(1200);
+
+/// A backend fails only if all attempts do, because packets get lost.
+const ATTEMPTS: u32 = 3;
+const SPACING: Duration = Duration::from_millis(300);
+const TCP_TIMEOUT: Duration = Duration::from_secs(1);
+
+const UDP_REFUSAL_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// Linux sends one ICMP error per second, and gives up on a neighbour after three.
+const UDP_TIMEOUT: Duration = Duration::from_millis(3600);
+const UDP_SPACING: Duration = Duration::from_millis(1200);
+
+/// `is_suspect`: a UDP backend's silence is not believed at once.
+pub(super) async fn probe(
+    inputs: &Inputs,
+    port: Port,
+    backend: Backend,
+    is_suspect: bool,
+) -> Result<(), Fault> {
+    let sysctl = forwarding::disabled(inputs, port.address().ip());
+    if let Some(fault) = sysctl.filter(|_| forwarding::is_forwarded(&backend)) {
+        return Err(fault);
+    }
+    let result = match port {
+        Port::Tcp(_) => tcp(backend.address).await,
+        Port::Udp(_) => udp(backend.address, is_suspect).await,
+    };
+    let Err(error) = result else { return Ok(()) };
+    match error.raw_os_error() {
+        Some(libc::ECONNREFUSED) => Err(Fault::Refused),
+        // The errors of a missing, unreachable, blackhole and prohibit route.
+        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL | libc::EACCES)
+            if forwarding::source_for(backend.address.ip()).is_none() =>
+        {
+            Err(Fault::NoRoute)
+        }
+        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::ETIMEDOUT) => {
+            Err(Fault::Silent)
+        }
+        // A shortage on this host says nothing about the backend.
+        _ => Ok(()),
+    }
+}
+
+async fn tcp(address: SocketAddr) -> io::Result<()> {
+    let start = Instant::now();
+    let attempt = |number: u32| async move {
+        sleep(SPACING * number).await;
+        // Each attempt has its own timeout, so that a pause of this process fails none that has not begun.
+        let result = timeout(TCP_TIMEOUT.saturating_sub(SPACING * number), connect(address)).await;
+        result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
+    };
+    let mut attempts: FuturesUnordered<_> = (0..ATTEMPTS).map(attempt).collect();
+    let mut first = Ok(());
+    while let Some(result) = attempts.next().await {
+        let Err(error) = result else { return Ok(()) };
+        first = first.and(Err(error));
+    }
+    if first.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+        sleep_until(start + REFUSAL_TIME).await;
+        return attempt(0).await.map(drop);
+    }
+    first
+}
+
+/// Sends empty datagrams. Only an ICMP error is a failure.
+async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
+    if is_suspect {
+        sleep(REFUSAL_TIME).await;
+    }
+    let socket = UdpSocket::bind(forwarding::unspecified(address.ip())).await?;
+    let options = SockRef::from(&socket);
+    // As for health checks, the balancers leave these packets alone.
+    let _ = options.set_priority(PROBE_PRIORITY);
+    if address.is_ipv4() {
+        options.set_ttl_v4(PROBE_TTL.into())?;
+        setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?;
+    } else {
+        options.set_unicast_hops_v6(PROBE_TTL.into())?;
+        setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?;
+    }
+    socket.connect(address).await?;
+    let end = Instant::now() + if is_suspect { UDP_TIMEOUT } else { UDP_REFUSAL_TIMEOUT };
+    while Instant::now() < end {
+        socket.send(&[]).await?;
+        let ready = socket.ready(Interest::READABLE | Interest::ERROR);
+        if timeout_at(end.min(Instant::now() + UDP_SPACING), ready).await.is_ok() {
+            break;
+        }
+    }
+    socket.take_error()?.map_or(Ok(()), Err)
+}

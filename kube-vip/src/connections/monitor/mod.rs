@@ -1,0 +1,131 @@
+//! The agent's handle to the task that counts and probes.
+
+mod task;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+use self::task::Task;
+use super::counts::Counts;
+use super::{Inputs, Port, Verdicts};
+use crate::config::TransportAddr;
+use crate::dataplane::HandshakeCounters;
+use crate::peers::Bulletin;
+use crate::plan::DataPlane;
+use crate::publish::{Finding, HandshakeStatus};
+use crate::source::links::Links;
+use crate::view::View;
+
+/// Concurrent runs of `doctor` on one host.
+const MAX_REQUESTS: usize = 4;
+
+#[derive(Clone)]
+pub(crate) struct Monitor {
+    shared: Arc<Shared>,
+    requests: mpsc::Sender<Request>,
+}
+
+struct Shared {
+    inputs: watch::Sender<Arc<Inputs>>,
+    verdicts: watch::Sender<Arc<Verdicts>>,
+    /// Notified when the verdicts call for another plan.
+    changed: Notify,
+    counts: Mutex<Counts>,
+}
+
+struct Request {
+    ports: Vec<Port>,
+    /// The peers to wait for.
+    peers: BTreeSet<String>,
+    reply: oneshot::Sender<Arc<Verdicts>>,
+}
+
+impl Shared {
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Monitor {
+    /// Returns the handle, and the task for the caller to spawn.
+    pub(crate) fn new(
+        view: &View,
+        links: watch::Receiver<Links>,
+        counters: Option<Arc<HandshakeCounters>>,
+        bulletin: Option<Bulletin>,
+    ) -> (Self, impl Future<Output = ()> + use<>) {
+        let inputs = Inputs::new(view, &DataPlane::default(), bulletin.is_some());
+        let shared = Arc::new(Shared {
+            inputs: watch::Sender::new(Arc::new(inputs)),
+            verdicts: watch::Sender::default(),
+            changed: Notify::new(),
+            counts: Mutex::default(),
+        });
+        let (requests, received) = mpsc::channel(MAX_REQUESTS);
+        let task = Task::new(Arc::clone(&shared), links, counters, bulletin);
+        (Self { shared, requests }, task.run(received))
+    }
+
+    /// Follows a new plan, and takes failing backends and paths out of it.
+    pub(crate) fn adjust(&self, view: &View, plan: &mut DataPlane) {
+        let inputs = Inputs::new(view, plan, self.inputs().has_peers);
+        plan.frontends = self.verdicts().apply(&inputs);
+        self.shared.inputs.send_replace(Arc::new(inputs));
+    }
+
+    pub(crate) fn inputs(&self) -> Arc<Inputs> {
+        Arc::clone(&self.shared.inputs.borrow())
+    }
+
+    pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
+        Arc::clone(&self.shared.verdicts.borrow())
+    }
+
+    /// Waits until the verdicts call for another plan. Cancel safe.
+    pub(crate) async fn changed(&self) {
+        self.shared.changed.notified().await;
+    }
+
+    /// `None` unless this host has delivered a connection to the backend.
+    pub(crate) fn handshakes(&self, backend: &TransportAddr) -> Option<HandshakeStatus> {
+        self.shared.counts().totals(backend)
+    }
+
+    /// Why this node forwards to no Pod.
+    pub(crate) fn node_fault(&self) -> Option<Finding> {
+        let inputs = self.inputs();
+        Some(self.verdicts().faulty_nodes.get(inputs.host())?.of_node(inputs.host()))
+    }
+
+    pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Finding> {
+        let streak = self.shared.counts().streak(&port.with(backend));
+        self.verdicts().problem(&self.inputs(), port, backend, streak)
+    }
+
+    /// The problems of all nodes and backends.
+    pub(crate) fn problems(&self) -> Vec<Finding> {
+        let (inputs, verdicts) = (self.inputs(), self.verdicts());
+        let mut targets = match self.shared.counts() {
+            counts if counts.has_streaks() => {
+                inputs.targets(|backend| counts.streak(backend).is_some())
+            }
+            _ => Vec::new(),
+        };
+        for port in verdicts.ports() {
+            targets.extend(verdicts.of(port).map(|(backend, _)| (port, backend)));
+        }
+        let nodes = verdicts.faulty_nodes.iter().map(|(host, fault)| fault.of_node(host));
+        nodes.chain(targets.into_iter().filter_map(|(port, it)| self.problem(port, it))).collect()
+    }
+
+    /// Has this host and `peers` probe their backends of these frontends. That alone changes no table.
+    pub(crate) async fn examine(&self, ports: Vec<Port>, peers: BTreeSet<String>) -> Arc<Verdicts> {
+        let (reply, verdicts) = oneshot::channel();
+        // Without the task, the agent is shutting down.
+        let _ = self.requests.send(Request { ports, peers, reply }).await;
+        verdicts.await.unwrap_or_default()
+    }
+}

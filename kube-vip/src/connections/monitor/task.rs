@@ -1,0 +1,320 @@
+//! Reads the counters, runs the probes that are due, and exchanges reports with the peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tracing::debug;
+
+use super::{MAX_REQUESTS, Request, Shared};
+use crate::connections::counts::{INTERVAL, Sign};
+use crate::connections::path::Tracer;
+use crate::connections::report::{Report, Target};
+use crate::connections::schedule::{Reason, Schedule};
+use crate::connections::{Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener};
+use crate::dataplane::HandshakeCounters;
+use crate::peers::Bulletin;
+use crate::source::links::Links;
+
+/// A report is repeated while it has content, and expires when its agent stops.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_LIFETIME: Duration = Duration::from_millis(3500);
+
+/// Results that arrive within this time are handled together.
+const BATCH_WINDOW: Duration = Duration::from_millis(20);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_LISTENER_PROBES: usize = 128;
+const MAX_TRACED_BACKENDS: usize = 128;
+const TRACE_PAUSE: Duration = Duration::from_millis(250);
+
+/// The working backends that a host probes for an alarm, and the Pods that stand for its forwarding.
+const WITNESSES: usize = 2;
+const FORWARDING_SAMPLES: usize = 8;
+
+/// The entries of removed backends are deleted after at most this many readings.
+const AUDIT_INTERVALS: u32 = 40;
+
+pub(super) struct Task {
+    shared: Arc<Shared>,
+    links: watch::Receiver<Links>,
+    counters: Option<Arc<HandshakeCounters>>,
+    bulletin: Option<Bulletin>,
+    schedule: Schedule,
+    listeners: JoinSet<(Target, Result<(), Fault>)>,
+    /// At most one, because all use the same table.
+    traces: JoinSet<Vec<(Target, Verdict)>>,
+    next_trace: Instant,
+    /// The peers' reports, with their arrival.
+    reports: BTreeMap<String, (Report, Instant)>,
+    sent: (Report, Instant),
+    own_requests: BTreeMap<u32, Request>,
+    /// When each run of `doctor` became known here.
+    request_times: BTreeMap<u32, Instant>,
+    /// The last results of [`Self::check_forwarding`].
+    fault: Option<Fault>,
+    forwards: bool,
+}
+
+impl Task {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        links: watch::Receiver<Links>,
+        counters: Option<Arc<HandshakeCounters>>,
+        bulletin: Option<Bulletin>,
+    ) -> Self {
+        Self {
+            shared,
+            links,
+            counters,
+            bulletin,
+            schedule: Schedule::default(),
+            listeners: JoinSet::new(),
+            traces: JoinSet::new(),
+            next_trace: Instant::now(),
+            reports: BTreeMap::new(),
+            sent: (Report::default(), Instant::now()),
+            own_requests: BTreeMap::new(),
+            request_times: BTreeMap::new(),
+            fault: None,
+            forwards: false,
+        }
+    }
+
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
+        let mut tick = interval(INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut ticks, mut due) = (0, None);
+        loop {
+            let bulletin = OptionFuture::from(self.bulletin.as_mut().map(Bulletin::receive));
+            tokio::select! {
+                _ = tick.tick() => {
+                    ticks = (ticks + 1) % AUDIT_INTERVALS;
+                    self.read_counters(ticks == 0);
+                    if ticks % 2 == 0 {
+                        self.check_forwarding();
+                    }
+                    self.step();
+                    continue;
+                }
+                Some(()) = OptionFuture::from(due.map(sleep_until)) => {
+                    due = None;
+                    self.step();
+                    continue;
+                }
+                Some(Ok((target, result))) = self.listeners.join_next() => {
+                    self.schedule.finish_listener(target, result, Instant::now());
+                }
+                Some(Ok(verdicts)) = self.traces.join_next() => {
+                    self.next_trace = Instant::now() + TRACE_PAUSE;
+                    for (target, verdict) in verdicts {
+                        self.schedule.finish_trace(target, verdict, Instant::now());
+                    }
+                }
+                Some(Some((host, body))) = bulletin => {
+                    if !self.receive(host, &body) {
+                        continue;
+                    }
+                }
+                Some(request) = requests.recv(), if self.own_requests.len() < MAX_REQUESTS => {
+                    self.own_requests.insert(RandomState::new().hash_one(0) as u32, request);
+                }
+            }
+            due.get_or_insert(Instant::now() + BATCH_WINDOW);
+        }
+    }
+
+    fn inputs(&self) -> Arc<Inputs> {
+        Arc::clone(&self.shared.inputs.borrow())
+    }
+
+    /// Returns whether the peer's report has changed.
+    fn receive(&mut self, host: String, body: &[u8]) -> bool {
+        let log = |error: &_| debug!(host, %error, "failed to decode a peer's probe results");
+        let report: Report = serde_json::from_slice(body).inspect_err(log).unwrap_or_default();
+        let has_changed = self.reports.get(&host).is_none_or(|(last, _)| *last != report);
+        self.reports.insert(host, (report, Instant::now()));
+        has_changed
+    }
+
+    fn read_counters(&mut self, is_audit: bool) {
+        let (Some(counters), now) = (&self.counters, Instant::now()) else { return };
+        let reading = match counters.read() {
+            Ok(reading) => reading,
+            Err(error) => return debug!(%error, "failed to read the handshake counters"),
+        };
+        let resolve = |id| {
+            let backend = counters.backend(id);
+            if backend.is_none() {
+                counters.remove(id);
+            }
+            backend
+        };
+        let mut signs = self.shared.counts().update(reading, resolve, is_audit, now);
+        self.schedule.acquit(|(port, it)| signs.get(&port.with(it)) == Some(&Sign::Answers), now);
+        signs.retain(|_, sign| *sign != Sign::Answers);
+        if signs.is_empty() {
+            return;
+        }
+        let inputs = self.inputs();
+        let targets = inputs.targets(|backend| signs.contains_key(backend));
+        for port in BTreeSet::from_iter(targets.into_iter().map(|(port, _)| port)) {
+            for backend in inputs.own_backends(port) {
+                if let Some(sign) = signs.get(&port.with(backend.address)) {
+                    self.schedule.want(port, backend, Reason::Counts(*sign), now);
+                }
+            }
+        }
+    }
+
+    /// Finds out whether this node forwards at all, if there is a reason to doubt it or a peer does not.
+    fn check_forwarding(&mut self) {
+        let inputs = self.inputs();
+        if let Some(sysctl) = forwarding::disabled_for_all(&inputs) {
+            self.fault = forwarding::pods(&inputs).next().map(|_| sysctl);
+            self.forwards = false;
+            return;
+        }
+        let firewall = |verdict| match verdict {
+            Some(Verdict::Fails(fault @ Fault::Firewall(_))) => Some(fault),
+            _ => None,
+        };
+        let mut alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
+        let is_doubtful = alarms.any(|(_, entry)| firewall(entry.verdict()).is_some());
+        drop(alarms);
+        let is_asked = self.reports.values().any(|(report, _)| report.fault.is_some());
+        if !is_doubtful && !is_asked {
+            (self.fault, self.forwards) = (None, false);
+            return;
+        }
+        // One port that the firewall does not know must not stand for the node.
+        let mut ports = BTreeSet::new();
+        let samples = forwarding::pods(&inputs).filter(|(port, pod)| {
+            pod.route == Route::Local
+                && ports.insert((inputs.name(*port), port.is_udp(), pod.address.port()))
+        });
+        let (mut is_complete, mut faults) = (true, Vec::new());
+        for (port, pod) in samples.take(FORWARDING_SAMPLES) {
+            is_complete &= self.schedule.want(port, pod, Reason::Forwarding, Instant::now());
+            faults.push(self.schedule.get(port, &pod).and_then(|entry| firewall(entry.verdict())));
+        }
+        if is_complete {
+            let common =
+                faults.into_iter().collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
+            self.forwards = is_asked && common.is_none() && !inputs.is_drained;
+            self.fault = common.filter(|_| is_doubtful);
+        }
+    }
+
+    fn step(&mut self) {
+        let (inputs, now) = (self.inputs(), Instant::now());
+        self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
+        let (requested, finished) = self.serve_requests(&inputs, now);
+        self.schedule.review(&inputs, now);
+        let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
+        let mut report = Report {
+            verdicts: self.schedule.verdicts(),
+            alarms: BTreeSet::from_iter(alarms.map(|(port, _)| port)).into_iter().collect(),
+            fault: self.fault.clone(),
+            forwards: self.forwards,
+            requests: self.own_requests.iter().map(|(id, it)| (*id, it.ports.clone())).collect(),
+            finished,
+        };
+        let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
+        let verdicts = Arc::new(Verdicts::merge(&inputs, peers.chain([(inputs.host(), &report)])));
+        if self.shared.verdicts.send_replace(Arc::clone(&verdicts)).effects() != verdicts.effects()
+        {
+            self.shared.changed.notify_one();
+        }
+        self.answer_requests(&report, &verdicts, now);
+
+        let mut shared_ports = requested;
+        for (port, traces) in verdicts.alarms() {
+            shared_ports.insert(port);
+            let is_alarm =
+                |backend: &_| self.schedule.get(port, backend).is_some_and(|it| it.is_alarm());
+            let witnesses: Vec<_> =
+                inputs.own_backends(port).filter(|it| !is_alarm(it)).take(WITNESSES).collect();
+            for backend in witnesses {
+                self.schedule.want(port, backend, Reason::Alarm { traces }, now);
+            }
+        }
+        report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
+        self.send(report, now);
+        self.start_probes(&inputs, now);
+    }
+
+    /// Schedules the probes for all runs of `doctor`. Returns their frontends, and the runs that are finished.
+    fn serve_requests(&mut self, inputs: &Inputs, now: Instant) -> (BTreeSet<Port>, Vec<u32>) {
+        let own = self.own_requests.iter().map(|(id, request)| (id, &request.ports));
+        let peers = self.reports.values().flat_map(|(report, _)| &report.requests);
+        let known = std::mem::take(&mut self.request_times);
+        let (mut requested, mut finished) = (BTreeSet::new(), Vec::new());
+        for (id, ports) in own.chain(peers.map(|(id, ports)| (id, ports))) {
+            let since = known.get(id).copied().unwrap_or(now);
+            self.request_times.insert(*id, since);
+            let mut is_finished = true;
+            for port in ports {
+                for backend in inputs.own_backends(*port).take(MAX_TRACED_BACKENDS / ports.len()) {
+                    is_finished &= self.schedule.want(*port, backend, Reason::Request(since), now);
+                }
+            }
+            requested.extend(ports);
+            finished.extend(is_finished.then_some(*id));
+        }
+        (requested, finished)
+    }
+
+    fn answer_requests(&mut self, own: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
+        let is_over = |id: &u32, request: &mut Request| {
+            let has_finished =
+                |peer| self.reports.get(peer).is_some_and(|(it, _)| it.finished.contains(id));
+            own.finished.contains(id) && request.peers.iter().all(has_finished)
+                || self.request_times.get(id).is_some_and(|since| *since + REQUEST_TIMEOUT <= now)
+        };
+        for (_, request) in self.own_requests.extract_if(.., is_over) {
+            // The caller may have given up.
+            let _ = request.reply.send(Arc::clone(verdicts));
+        }
+    }
+
+    fn send(&mut self, report: Report, now: Instant) {
+        let (last, time) = &self.sent;
+        let is_due =
+            report != *last || report != Report::default() && *time + REPEAT_INTERVAL <= now;
+        if let Some(bulletin) = self.bulletin.as_mut().filter(|_| is_due) {
+            bulletin.send(report.clone().encode());
+            self.sent = (report, now);
+        }
+    }
+
+    fn start_probes(&mut self, inputs: &Arc<Inputs>, now: Instant) {
+        let room = MAX_LISTENER_PROBES - self.listeners.len();
+        for (port, backend, is_suspect) in self.schedule.start_listeners(room) {
+            let inputs = Arc::clone(inputs);
+            self.listeners.spawn(async move {
+                ((port, backend.address), listener::probe(&inputs, port, backend, is_suspect).await)
+            });
+        }
+        let is_free = self.traces.is_empty() && self.next_trace <= now;
+        let backends = self.schedule.start_traces(if is_free { MAX_TRACED_BACKENDS } else { 0 });
+        if backends.is_empty() {
+            return;
+        }
+        let (inputs, links) = (Arc::clone(inputs), self.links.borrow().clone());
+        let counters = self.counters.clone();
+        self.traces.spawn_blocking(move || {
+            let tracer = Tracer { inputs: &inputs, links: &links, counters: counters.as_deref() };
+            let verdicts = tracer.judge(&backends).unwrap_or_else(|error| {
+                debug!("failed to trace connections: {error:#}");
+                vec![Verdict::Listens; backends.len()]
+            });
+            backends.iter().map(|(port, backend)| (*port, backend.address)).zip(verdicts).collect()
+        });
+    }
+}

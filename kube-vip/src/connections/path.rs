@@ -1,0 +1,228 @@
+//! Judges the clients' path through this host, by tracing connections from stand-ins for clients.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use anyhow::Result;
+use ipnet::IpNet;
+
+use super::fault::Rule;
+use super::trace::{self, Attempt, Fate};
+use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
+use crate::config::{is_link_local, is_network};
+use crate::dataplane::{HandshakeCounters, trace_table};
+use crate::netfilter::{Filter, ListedRule, ListedTable};
+use crate::observe::reverse_path;
+use crate::source::firewall::is_managed;
+use crate::source::links::Links;
+use crate::view::{Link, Mac};
+
+/// Clients behind a router that no host is: the dummy address (RFC 7600) and the discard prefix (RFC 6666).
+const REMOTE4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
+const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
+
+/// The service proxy picks a Pod at random. With this many attempts for each, it misses a given one once in 3,000 times.
+const ATTEMPTS_PER_POD: usize = 8;
+const MAX_PROXY_ATTEMPTS: usize = 128;
+
+pub(super) struct Tracer<'a> {
+    pub(super) inputs: &'a Inputs,
+    pub(super) links: &'a Links,
+    pub(super) counters: Option<&'a HandshakeCounters>,
+}
+
+/// One backend, and what is known about it so far.
+struct Case<'a> {
+    port: Port,
+    backend: Backend,
+    uplink: Option<(&'a String, &'a Link)>,
+    clients: Vec<IpAddr>,
+    verdict: Verdict,
+}
+
+impl Tracer<'_> {
+    /// Returns a verdict for each backend. Blocks.
+    pub(super) fn judge(&self, backends: &[(Port, Backend)]) -> Result<Vec<Verdict>> {
+        let mut cases: Vec<_> = backends.iter().map(|(port, it)| self.case(*port, *it)).collect();
+        let is_blocked =
+            |case: &Case<'_>| matches!(case.verdict, Verdict::Fails(Fault::Firewall(_)));
+        self.round(
+            &mut cases,
+            |case| case.clients.iter().map(|client| self.direct(case, *client)).collect(),
+            |case, fates| Some(self.verdict(case, fates)),
+        )?;
+        // A firewall may admit only the real clients.
+        self.round(
+            &mut cases,
+            |case| {
+                let counters = self.counters.filter(|_| is_blocked(case));
+                let client = counters.and_then(|it| it.last_client(case.backend.address));
+                client.map(|client| self.direct(case, client)).into_iter().collect()
+            },
+            |_, fates| fates.iter().any(has_passed).then_some(Verdict::Listens),
+        )?;
+        // Filter chains see the same addresses on both paths, so no NetworkPolicy tells them apart.
+        self.round(
+            &mut cases,
+            |case| if is_blocked(case) { self.through_proxy(case) } else { Vec::new() },
+            |case, fates| {
+                let reaches = |fate: &Fate| {
+                    matches!(fate, Fate::Answered(to, _) | Fate::Passed(to) if *to == case.backend.address)
+                };
+                let fault = case.verdict.failure().filter(|_| fates.iter().any(reaches));
+                fault.cloned().map(Verdict::NeedsProxy)
+            },
+        )?;
+        Ok(cases.into_iter().map(|case| case.verdict).collect())
+    }
+
+    /// Traces the attempts of all cases together, and revises their verdicts.
+    fn round(
+        &self,
+        cases: &mut [Case<'_>],
+        attempts: impl Fn(&Case<'_>) -> Vec<Attempt>,
+        revise: impl Fn(&Case<'_>, &[Fate]) -> Option<Verdict>,
+    ) -> Result<()> {
+        let attempts: Vec<_> = cases.iter().map(attempts).collect();
+        let local = cases.iter().filter(|case| case.backend.route == Route::Local);
+        let local: Vec<_> = local.map(|case| case.backend.address.ip()).collect();
+        let table = trace_table(&self.inputs.config.instance);
+        let mut fates = trace::run(&table, &attempts.concat(), &local)?.into_iter();
+        for (case, attempts) in cases.iter_mut().zip(&attempts) {
+            let fates: Vec<_> = fates.by_ref().take(attempts.len()).collect();
+            if let Some(verdict) = revise(case, &fates) {
+                case.verdict = verdict;
+            }
+        }
+        Ok(())
+    }
+
+    fn case(&self, port: Port, backend: Backend) -> Case<'_> {
+        let (config, vip) = (&self.inputs.config, port.address().ip());
+        let names = config.interface_of(&vip).into_iter().chain(config.interfaces());
+        let mut uplinks = names.filter_map(|name| self.links.get_key_value(name));
+        let uplink =
+            uplinks.find(|(_, link)| link.mac != Mac::default() && config.wireguard.is_none());
+        let clients = uplink.map(|(_, link)| self.clients(port, link)).unwrap_or_default();
+        Case { port, backend, uplink, clients, verdict: Verdict::Listens }
+    }
+
+    fn source_ranges(&self, port: Port) -> Option<Vec<IpNet>> {
+        match self.inputs.ports.get(&port.key()) {
+            Some(service) => service.source_ranges.clone(),
+            None => self.inputs.frontends.get(&port.key())?.sources.clone().map(Vec::from_iter),
+        }
+    }
+
+    /// A client on the link and one behind a router, or else two from the source ranges.
+    fn clients(&self, port: Port, uplink: &Link) -> Vec<IpAddr> {
+        let is_usable = |client: &IpAddr| {
+            client.is_ipv4() == port.address().is_ipv4()
+                && !self.inputs.config.vips.contains(client)
+                && forwarding::source_for(*client).is_some_and(|own| own != *client)
+        };
+        let host_of = |network: &IpNet| network.hosts().rev().take(8).find(is_usable);
+        let networks =
+            uplink.addresses.iter().filter(|it| is_network(it) && !is_link_local(it.addr()));
+        let remote = [REMOTE4, REMOTE6].into_iter().filter(is_usable);
+        let usual = networks.filter_map(host_of).take(1).chain(remote);
+        let Some(ranges) = self.source_ranges(port) else { return usual.collect() };
+        let admitted = usual.filter(|client| ranges.iter().any(|range| range.contains(client)));
+        admitted.chain(ranges.iter().take(8).filter_map(host_of)).take(2).collect()
+    }
+
+    /// A packet as the balancer passes it to the kernel.
+    fn direct(&self, case: &Case<'_>, client: IpAddr) -> Attempt {
+        let protocol = if case.port.is_udp() { Port::Udp } else { Port::Tcp };
+        let uplink = case.uplink.filter(|_| self.inputs.has_programs);
+        let uplink = uplink.map(|(_, link)| (link.index, link.mac));
+        Attempt { client, destination: protocol(case.backend.address), uplink }
+    }
+
+    fn through_proxy(&self, case: &Case<'_>) -> Vec<Attempt> {
+        let client =
+            case.clients.first().filter(|_| self.inputs.has_service_proxy && case.backend.is_pod);
+        let Some(client) = client else { return Vec::new() };
+        let count = ATTEMPTS_PER_POD * self.inputs.backends(case.port).len();
+        vec![
+            Attempt { destination: case.port, ..self.direct(case, *client) };
+            count.min(MAX_PROXY_ATTEMPTS)
+        ]
+    }
+
+    fn verdict(&self, case: &Case<'_>, fates: &[Fate]) -> Verdict {
+        let is_proxy = case.backend.route == Route::Proxy;
+        if fates.iter().any(has_passed) {
+            return self.remote_fault(case, fates).map_or(Verdict::Works, Verdict::OnLinkOnly);
+        }
+        match fates.first() {
+            Some(Fate::Dropped { table, chain, .. }) if is_managed(&table.name, chain) => {
+                match is_proxy {
+                    true => Verdict::Listens,
+                    false => Verdict::Restricted(Fault::Policy),
+                }
+            }
+            Some(Fate::Dropped { table, chain, rule, is_reply }) => {
+                let fault = Fault::Firewall(Rule {
+                    chain: format!("{} {} {chain}", table.family, table.name),
+                    handle: *rule,
+                    drops_replies: *is_reply,
+                });
+                match self.may_admit_clients(case, table, *rule) {
+                    true => Verdict::Restricted(fault),
+                    false => Verdict::Fails(fault),
+                }
+            }
+            Some(Fate::Reset(from)) if is_proxy && !self.inputs.has_service_proxy => {
+                match *from == case.backend.address {
+                    true => Verdict::Fails(Fault::NoProxy),
+                    false => Verdict::Listens,
+                }
+            }
+            Some(Fate::Lost) if is_proxy => {
+                let sysctl = forwarding::disabled(self.inputs, case.port.address().ip());
+                sysctl.map_or(Verdict::Listens, Verdict::Fails)
+            }
+            Some(Fate::Lost) => Verdict::Restricted(Fault::Lost),
+            Some(Fate::Queued | Fate::Unanswered | Fate::Reset(_)) if !is_proxy => {
+                Verdict::Restricted(Fault::Policy)
+            }
+            _ => Verdict::Listens,
+        }
+    }
+
+    /// Whether a drop may be a NetworkPolicy of an unknown plugin, or due to the probe's arrival on `lo`.
+    fn may_admit_clients(&self, case: &Case<'_>, table: &ListedTable, handle: Option<u64>) -> bool {
+        let may_have_policy =
+            case.backend.route == Route::Proxy || forwarding::is_forwarded(&case.backend);
+        let mut may_admit = false;
+        let inspect = |rule: ListedRule<'_>| {
+            may_admit |= may_have_policy && Some(rule.handle) == handle && rule.is_conditional()
+                || !self.inputs.has_programs
+                    && case.uplink.is_some_and(|(name, _)| rule.names(name));
+        };
+        Filter::open().and_then(|filter| filter.rules(table, inspect)).is_err() || may_admit
+    }
+
+    fn remote_fault(&self, case: &Case<'_>, fates: &[Fate]) -> Option<Fault> {
+        if case.backend.route != Route::Local || self.source_ranges(case.port).is_some() {
+            return None;
+        }
+        let mut all = case.clients.iter().zip(fates);
+        match all.find(|(client, _)| [REMOTE4, REMOTE6].contains(client)) {
+            None => Some(Fault::NoDefaultRoute),
+            Some((_, Fate::Answered(_, index))) if !self.inputs.reply_devices.contains(index) => {
+                let (name, _) = self.links.iter().find(|(_, link)| link.index == *index)?;
+                Some(Fault::Untranslated(name.clone()))
+            }
+            Some((IpAddr::V4(_), Fate::Lost)) => {
+                let strict = reverse_path::strict(case.uplink.map(|(name, _)| name).into_iter());
+                strict.first().map(|name| Fault::ReversePath((*name).clone()))
+            }
+            Some(_) => None,
+        }
+    }
+}
+
+fn has_passed(fate: &Fate) -> bool {
+    matches!(fate, Fate::Answered(..) | Fate::Passed(_))
+}

@@ -1,0 +1,113 @@
+//! What a host tells its peers about its probes.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use kube_vip_quorum::transport::MAX_APP_MESSAGE;
+use serde::{Deserialize, Serialize};
+
+use super::Fault;
+use crate::config::{Protocol, TransportAddr};
+
+/// A frontend whose backends can be probed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Port {
+    Tcp(SocketAddr),
+    Udp(SocketAddr),
+}
+
+/// A frontend and one of its backends.
+pub(super) type Target = (Port, SocketAddr);
+
+/// The result of probing a backend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Verdict {
+    /// It accepts its own host's connections. The clients' path is unknown.
+    Listens,
+    Works,
+    /// It works for clients on the link, but not for those behind a router.
+    OnLinkOnly(Fault),
+    /// Something that may be deliberate, such as a NetworkPolicy, stops the probe.
+    Restricted(Fault),
+    /// The host's firewall admits only what the service proxy has translated.
+    NeedsProxy(Fault),
+    Fails(Fault),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    /// The most important first.
+    pub(super) verdicts: Vec<(Target, Verdict)>,
+    /// The frontends where both clients and a probe have failed. Peers then probe their own backends.
+    pub(super) alarms: Vec<Port>,
+    /// Why the host forwards to no Pod.
+    pub(super) fault: Option<Fault>,
+    /// The answer to a peer's `fault`.
+    pub(super) forwards: bool,
+    /// The frontends that each run of `doctor` wants probed, and the runs for which this host has finished.
+    pub(super) requests: Vec<(u32, Vec<Port>)>,
+    pub(super) finished: Vec<u32>,
+}
+
+impl Port {
+    /// `None` for SCTP, because a probe would load a kernel module.
+    pub(crate) fn of(&(address, port, protocol): &TransportAddr) -> Option<Self> {
+        match protocol {
+            Protocol::Tcp => Some(Self::Tcp((address, port).into())),
+            Protocol::Udp => Some(Self::Udp((address, port).into())),
+            Protocol::Sctp => None,
+        }
+    }
+
+    pub(crate) fn address(self) -> SocketAddr {
+        let (Self::Tcp(address) | Self::Udp(address)) = self;
+        address
+    }
+
+    pub(crate) fn is_udp(self) -> bool {
+        matches!(self, Self::Udp(_))
+    }
+
+    pub(crate) fn key(self) -> TransportAddr {
+        self.with(self.address())
+    }
+
+    /// A backend with this frontend's protocol.
+    pub(crate) fn with(self, backend: SocketAddr) -> TransportAddr {
+        (backend.ip(), backend.port(), if self.is_udp() { Protocol::Udp } else { Protocol::Tcp })
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address(), self.key().2.name())
+    }
+}
+
+impl Verdict {
+    /// What keeps all clients from the backend on kube-vip's own path.
+    pub(crate) fn failure(&self) -> Option<&Fault> {
+        match self {
+            Self::Fails(fault) | Self::NeedsProxy(fault) => Some(fault),
+            _ => None,
+        }
+    }
+}
+
+impl Report {
+    /// Encodes as much as fits into one message.
+    pub(super) fn encode(mut self) -> Vec<u8> {
+        const HEADER: usize = 2;
+        loop {
+            let json = serde_json::to_vec(&self).unwrap_or_default();
+            if HEADER + json.len() <= MAX_APP_MESSAGE || self.verdicts.is_empty() {
+                return json;
+            }
+            self.verdicts.truncate(self.verdicts.len() * 3 / 4);
+            self.alarms.retain(|port| self.verdicts.iter().any(|(target, _)| target.0 == *port));
+        }
+    }
+}

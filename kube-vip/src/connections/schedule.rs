@@ -1,0 +1,294 @@
+//! Decides which backends this host probes and when, and keeps the results. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::counts::{MEMORY, Sign};
+use super::report::Target;
+use super::{Backend, Fault, Inputs, Port, Route, Verdict};
+
+/// The pause between probes of a listener that fails or is suspected to.
+const LISTENER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A trace changes the ruleset, so the pause between two grows while their result stays the same.
+const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long a result outlives the need for it.
+const LINGER: Duration = Duration::from_secs(1);
+
+const MAX_BACKENDS: usize = 1024;
+const MAX_BACKENDS_PER_PORT: usize = 32;
+
+/// Why a backend is probed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reason {
+    Counts(Sign),
+    /// Another backend of its frontend fails. It is probed once, in the same way.
+    Alarm {
+        traces: bool,
+    },
+    /// A node's forwarding is in question. It is probed once.
+    Forwarding,
+    /// `doctor` wants a result that is newer than this.
+    Request(Instant),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    Due(Instant),
+    Running,
+}
+
+#[derive(Debug)]
+struct Probe<T> {
+    phase: Phase,
+    result: Option<T>,
+    /// When the result last changed, and when it was last confirmed.
+    changed: Instant,
+    finished: Instant,
+}
+
+impl<T: PartialEq> Probe<T> {
+    fn new(now: Instant) -> Self {
+        Self { phase: Phase::Idle, result: None, changed: now, finished: now }
+    }
+
+    /// Asks for a run, unless the result is younger than `max_age`.
+    fn refresh(&mut self, max_age: Duration, now: Instant) {
+        if self.phase == Phase::Idle && (self.result.is_none() || now - self.finished > max_age) {
+            self.phase = Phase::Due(now);
+        }
+    }
+
+    fn finish(&mut self, result: T, now: Instant) {
+        if self.result.replace(result) != self.result {
+            self.changed = now;
+        }
+        (self.phase, self.finished) = (Phase::Idle, now);
+    }
+
+    fn backoff(&self) -> Duration {
+        ((self.finished - self.changed) / 2).clamp(MIN_TRACE_INTERVAL, MAX_TRACE_INTERVAL)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) backend: Backend,
+    expires: Instant,
+    /// Clients of its frontend have failed. Otherwise a failed probe is only reported.
+    affects_clients: bool,
+    has_refused: bool,
+    /// It has answered clients since it was last suspected, so earlier results say nothing.
+    has_answered: bool,
+    listener: Probe<Result<(), Fault>>,
+    path: Probe<Verdict>,
+}
+
+impl Entry {
+    pub(super) fn verdict(&self) -> Option<Verdict> {
+        match (&self.listener.result, &self.path.result) {
+            (Some(Err(fault)), _) => Some(Verdict::Fails(fault.clone())),
+            (None, path) if self.listener.phase != Phase::Idle => {
+                path.clone().filter(|it| it.failure().is_some())
+            }
+            (Some(Ok(())), None) if self.backend.route == Route::Nat => Some(Verdict::Works),
+            (Some(Ok(())), None) => Some(Verdict::Listens),
+            (_, path) => path.clone(),
+        }
+    }
+
+    pub(super) fn fails(&self) -> bool {
+        self.verdict().is_some_and(|verdict| verdict.failure().is_some())
+    }
+
+    pub(super) fn is_alarm(&self) -> bool {
+        self.affects_clients && self.fails()
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        self.listener.phase != Phase::Idle || self.may_trace() && self.path.phase != Phase::Idle
+    }
+
+    /// When the probe that has failed last ran.
+    fn failure_time(&self) -> Instant {
+        match self.listener.result {
+            Some(Err(_)) => self.listener.finished,
+            _ => self.path.finished,
+        }
+    }
+
+    fn may_trace(&self) -> bool {
+        matches!(self.backend.route, Route::Local | Route::Proxy)
+            && self.listener.phase == Phase::Idle
+            && !matches!(self.listener.result, Some(Err(_)))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Schedule(BTreeMap<Target, Entry>);
+
+impl Schedule {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (Port, &Entry)> + Clone {
+        self.0.iter().map(|((port, _), entry)| (*port, entry))
+    }
+
+    pub(super) fn get(&self, port: Port, backend: &Backend) -> Option<&Entry> {
+        self.0.get(&(port, backend.address))
+    }
+
+    /// Schedules the probes that `reason` calls for. Returns whether their results are there.
+    pub(super) fn want(
+        &mut self,
+        port: Port,
+        backend: Backend,
+        reason: Reason,
+        now: Instant,
+    ) -> bool {
+        if self.get(port, &backend).is_none() && self.is_full(port) {
+            return true;
+        }
+        let entry = self.0.entry((port, backend.address)).or_insert_with(|| Entry {
+            backend,
+            expires: now,
+            affects_clients: false,
+            has_refused: false,
+            has_answered: true,
+            listener: Probe::new(now),
+            path: Probe::new(now),
+        });
+        let (listener, path) = match reason {
+            // A datagram needs no reply, and an empty one would only disturb the server.
+            Reason::Counts(Sign::Ignores) if port.is_udp() => (None, Some(entry.path.backoff())),
+            Reason::Counts(_) if entry.has_answered => {
+                (Some(Duration::ZERO), Some(entry.path.backoff()))
+            }
+            Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(entry.path.backoff())),
+            Reason::Alarm { traces } => (Some(Duration::MAX), traces.then_some(Duration::MAX)),
+            Reason::Forwarding => (Some(Duration::MAX), Some(MAX_TRACE_INTERVAL)),
+            Reason::Request(since) => (Some(now - since), Some(now - since)),
+        };
+        if let Some(max_age) = listener.filter(|_| backend.route != Route::Proxy) {
+            entry.listener.refresh(max_age, now);
+        }
+        if let Some(max_age) = path {
+            entry.path.refresh(max_age, now);
+        }
+        let is_suspect = matches!(reason, Reason::Counts(_));
+        entry.expires = entry.expires.max(now + if is_suspect { MEMORY } else { LINGER });
+        entry.affects_clients |= is_suspect || matches!(reason, Reason::Alarm { .. });
+        entry.has_answered &= !is_suspect;
+        entry.has_refused |= reason == Reason::Counts(Sign::Refuses);
+        match reason {
+            Reason::Request(since) if entry.is_alarm() => since <= entry.failure_time(),
+            _ => !entry.is_pending() || entry.is_alarm(),
+        }
+    }
+
+    fn is_full(&self, port: Port) -> bool {
+        let of_port = self.0.keys().filter(|target| target.0 == port);
+        self.0.len() >= MAX_BACKENDS || of_port.count() >= MAX_BACKENDS_PER_PORT
+    }
+
+    /// Withdraws the failures of backends that answer clients, which is better evidence than a probe.
+    pub(super) fn acquit(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
+        for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
+            (entry.has_refused, entry.has_answered) = (false, true);
+            entry.listener.finish(Ok(()), now);
+            if matches!(entry.path.result, Some(Verdict::Fails(_))) {
+                entry.path.finish(Verdict::Listens, now);
+            }
+        }
+    }
+
+    /// Repeats failed probes, and forgets what is no longer needed.
+    pub(super) fn review(&mut self, inputs: &Inputs, now: Instant) {
+        let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
+        let own = ports.into_iter().flat_map(|port| {
+            inputs.own_backends(port).map(move |backend| ((port, backend.address), backend))
+        });
+        let own: BTreeMap<Target, Backend> = own.collect();
+        self.0.retain(|target, entry| {
+            own.get(target) == Some(&entry.backend) && (now < entry.expires || entry.is_alarm())
+        });
+        for entry in self.0.values_mut().filter(|entry| entry.is_alarm()) {
+            match entry.listener.result {
+                Some(Err(_)) => entry.listener.refresh(LISTENER_INTERVAL, now),
+                _ => entry.path.refresh(entry.path.backoff(), now),
+            }
+        }
+    }
+
+    /// Starts up to `limit` probes of listeners, first ones first. Each comes with whether it is expected to fail.
+    pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
+        let order = |entry: &Entry| match entry.listener.phase {
+            Phase::Due(since) => Some((entry.listener.result.is_some(), since)),
+            _ => None,
+        };
+        let start = |(port, entry): (Port, &mut Entry)| {
+            entry.listener.phase = Phase::Running;
+            let has_failed = matches!(entry.listener.result, Some(Err(_)));
+            (port, entry.backend, std::mem::take(&mut entry.has_refused) || has_failed)
+        };
+        self.due(order, limit).map(start).collect()
+    }
+
+    pub(super) fn start_traces(&mut self, limit: usize) -> Vec<(Port, Backend)> {
+        let order = |entry: &Entry| match entry.path.phase {
+            Phase::Due(since) if entry.may_trace() => Some((entry.path.result.is_some(), since)),
+            _ => None,
+        };
+        let start = |(port, entry): (Port, &mut Entry)| {
+            entry.path.phase = Phase::Running;
+            (port, entry.backend)
+        };
+        self.due(order, limit).map(start).collect()
+    }
+
+    fn due<K: Ord>(
+        &mut self,
+        order: impl Fn(&Entry) -> Option<K>,
+        limit: usize,
+    ) -> impl Iterator<Item = (Port, &mut Entry)> {
+        let mut due: Vec<_> =
+            self.0.iter_mut().filter(|(_, entry)| order(entry).is_some()).collect();
+        due.sort_by_key(|(_, entry)| order(entry));
+        due.into_iter().take(limit).map(|((port, _), entry)| (*port, entry))
+    }
+
+    pub(super) fn finish_listener(
+        &mut self,
+        target: Target,
+        result: Result<(), Fault>,
+        now: Instant,
+    ) {
+        if let Some(entry) =
+            self.0.get_mut(&target).filter(|it| it.listener.phase == Phase::Running)
+        {
+            entry.listener.finish(result, now);
+        }
+    }
+
+    pub(super) fn finish_trace(&mut self, target: Target, verdict: Verdict, now: Instant) {
+        if let Some(entry) = self.0.get_mut(&target).filter(|it| it.path.phase == Phase::Running) {
+            entry.path.finish(verdict, now);
+        }
+    }
+
+    /// All verdicts. Frontends take turns, so that one of them cannot crowd the others out of a message.
+    pub(super) fn verdicts(&self) -> Vec<(Target, Verdict)> {
+        let mut turns = BTreeMap::<(Port, bool), usize>::new();
+        let ranked = self.0.iter().filter_map(|(target, entry)| {
+            let turn = turns.entry((target.0, entry.fails())).or_default();
+            *turn += 1;
+            Some(((*turn, *target), entry.verdict()?))
+        });
+        let ranked: BTreeMap<_, _> = ranked.collect();
+        ranked.into_iter().map(|((_, target), verdict)| (target, verdict)).collect()
+    }
+}

@@ -1,0 +1,137 @@
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kube_vip_common::handshake::Handshakes;
+use kube_vip_quorum::transport::MAX_APP_MESSAGE;
+use tokio::time::Instant;
+
+use super::counts::{Counts, Sign};
+use super::report::Report;
+use super::schedule::{Reason, Schedule};
+use super::{Fault, Inputs, Port, Verdict, Verdicts};
+use crate::config::{Config, ServicePorts};
+use crate::plan::{Backend, DataPlane, ForwardingPath, Frontend};
+use crate::source::links::Links;
+use crate::view::View;
+
+const HOSTS: [&str; 4] = ["n0", "n1", "n2", "n3"];
+const REFUSED: Verdict = Verdict::Fails(Fault::Refused);
+
+fn port() -> Port {
+    Port::Tcp(([10, 0, 0, 9], 80).into())
+}
+
+fn address(host: usize) -> SocketAddr {
+    ([10, 0, 1, host as u8], 8080).into()
+}
+
+/// As n0 sees a frontend with a backend on each host.
+fn inputs() -> Inputs {
+    let text = "localPeer: {id: n0, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n";
+    let config = Arc::new(Config::parse(text, "test", "n0").unwrap());
+    let backend = |(index, host): (usize, &str)| {
+        let path = if index == 0 { ForwardingPath::Here } else { ForwardingPath::Peer };
+        (address(index), Backend::new(Some(host.into()), 1, path))
+    };
+    let backends = HOSTS.into_iter().enumerate().map(backend).collect();
+    let frontends = [(port().key(), Arc::new(Frontend { backends, ..Frontend::default() }))].into();
+    let view = View::beginning(config, ServicePorts::default(), Links::new());
+    Inputs::new(&view, &DataPlane { frontends, ..DataPlane::default() }, true)
+}
+
+/// The backends that are excluded after reports of the form (reporting host, backend, verdict).
+fn excluded(has_alarm: bool, verdicts: &[(usize, usize, Verdict)]) -> Vec<usize> {
+    let report = |(host, backend, verdict): &(usize, usize, Verdict)| {
+        let verdicts = vec![((port(), address(*backend)), verdict.clone())];
+        (
+            HOSTS[*host],
+            Report { verdicts, alarms: Vec::from_iter(has_alarm.then(port)), ..Report::default() },
+        )
+    };
+    let (inputs, reports): (_, Vec<_>) = (inputs(), verdicts.iter().map(report).collect());
+    let frontends =
+        Verdicts::merge(&inputs, reports.iter().map(|(host, it)| (*host, it))).apply(&inputs);
+    (0..HOSTS.len())
+        .filter(|it| frontends[&port().key()].backends[&address(*it)].excluded)
+        .collect()
+}
+
+#[test]
+fn exclusion_needs_failing_clients_and_a_backend_that_passes_the_same_probe() {
+    assert_eq!(excluded(true, &[(1, 1, REFUSED), (2, 2, Verdict::Listens)]), [1]);
+    assert!(excluded(false, &[(1, 1, REFUSED), (2, 2, Verdict::Listens)]).is_empty());
+    assert!(excluded(true, &[(1, 1, REFUSED)]).is_empty());
+    let dropped = || (1, 1, Verdict::Fails(Fault::Lost));
+    assert!(excluded(true, &[dropped(), (2, 2, Verdict::Listens)]).is_empty());
+    assert_eq!(excluded(true, &[dropped(), (2, 2, Verdict::Works)]), [1]);
+}
+
+#[test]
+fn the_same_half_is_excluded_in_any_order() {
+    let mut reports = [(0, 0, Verdict::Works), (1, 1, REFUSED), (2, 2, REFUSED), (3, 3, REFUSED)];
+    for _ in 0..reports.len() {
+        reports.rotate_left(1);
+        assert_eq!(excluded(true, &reports), [1, 2]);
+    }
+}
+
+#[test]
+fn a_host_cannot_judge_the_backend_of_another() {
+    assert!(excluded(true, &[(3, 1, REFUSED), (2, 2, Verdict::Works)]).is_empty());
+}
+
+#[test]
+fn a_long_report_is_cut_to_one_message() {
+    let report =
+        Report { verdicts: vec![((port(), address(0)), REFUSED); 5000], ..Report::default() };
+    let json = report.encode();
+    assert!(json.len() < MAX_APP_MESSAGE);
+    assert!(serde_json::from_slice::<Report>(&json).unwrap().verdicts.len() > 400);
+}
+
+#[test]
+fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
+    let (inputs, mut schedule, mut now) = (inputs(), Schedule::default(), Instant::now());
+    let backend = inputs.backends(port())[&address(0)];
+    schedule.want(port(), backend, Reason::Counts(Sign::Refuses), now);
+    assert!(schedule.verdicts().is_empty());
+    for _ in 0..100 {
+        assert_eq!((schedule.start_listeners(8).len(), schedule.start_traces(8).len()), (1, 0));
+        schedule.finish_listener((port(), address(0)), Err(Fault::Refused), now);
+        now += std::time::Duration::from_secs(2);
+        schedule.review(&inputs, now);
+    }
+    schedule.acquit(|_| true, now);
+    schedule.review(&inputs, now);
+    assert!(schedule.verdicts().is_empty());
+}
+
+/// Feeds increments of opened, answered, completed and refused to counters that are about to wrap.
+fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
+    let (backend, mut counts, mut raw) =
+        (port().with(address(0)), Counts::default(), Handshakes::default());
+    let mut read = |increments: &[u32; 4]| {
+        let fields = [&mut raw.opened, &mut raw.answered, &mut raw.completed, &mut raw.refused];
+        fields.into_iter().zip(increments).for_each(|(field, it)| *field = field.wrapping_add(*it));
+        counts.update(vec![(1, raw)], |_| Some(backend), false, Instant::now()).remove(&backend)
+    };
+    assert_eq!(read(&[u32::MAX - 1; 4]), None);
+    let signs = increments.iter().map(&mut read).collect();
+    for _ in 0..4 {
+        read(&[0; 4]);
+    }
+    (signs, counts.totals(&backend).unwrap().outcomes().map(|(_, count)| count))
+}
+
+#[test]
+fn a_handshake_in_flight_is_no_failure() {
+    let (signs, totals) = count(&[[5, 0, 0, 0], [0, 5, 0, 0], [0, 0, 5, 0]]);
+    assert_eq!((signs, totals), (vec![None, Some(Sign::Answers), None], [5, 0, 0, 0]));
+}
+
+#[test]
+fn only_a_majority_of_failures_raises_a_suspicion() {
+    assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Sign::Answers)], [2, 1, 2, 4]));
+    assert_eq!(count(&[[9, 4, 4, 5]]).0, [Some(Sign::Refuses)]);
+    assert_eq!(count(&[[9, 1, 1, 0], [0; 4]]).0, [None, Some(Sign::Ignores)]);
+}

@@ -1,0 +1,88 @@
+//! Reads `HANDSHAKES`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+
+use aya::Ebpf;
+use kube_vip_common::backend::{Backend, IN_USE};
+use kube_vip_common::growth::Group;
+use kube_vip_common::handshake::Handshakes;
+
+use super::flow_tables::FlowTables;
+use super::maps::owned_fd;
+use super::object::LoadError;
+use super::records::ip_version::{V4, V6, Version};
+use super::sys::{self, RawMap, SysError};
+use crate::config::{Protocol, TransportAddr};
+
+pub(super) const NAME: &str = "HANDSHAKES";
+
+pub(crate) struct HandshakeCounters {
+    counters: RawMap,
+    backends: OwnedFd,
+    flows: Arc<FlowTables>,
+}
+
+impl HandshakeCounters {
+    pub(super) fn new(programs: &Ebpf, flows: Arc<FlowTables>) -> Result<Self, LoadError> {
+        let counters = RawMap::of(owned_fd(programs, NAME)?, NAME)?;
+        Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, flows })
+    }
+
+    /// The counts by backend id, summed over all CPUs.
+    pub(crate) fn read(&self) -> Result<Vec<(u32, Handshakes)>, SysError> {
+        let mut all = Vec::new();
+        self.counters.read(|keys, values| {
+            let ids = keys.as_chunks().0.iter().copied().map(u32::from_ne_bytes);
+            all.extend(ids.zip(values.chunks(self.counters.sizes().1).map(sum)));
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// The backend that has this id now.
+    pub(crate) fn backend(&self, id: u32) -> Option<TransportAddr> {
+        let backend: Backend = sys::lookup(self.backends.as_fd(), "BACKENDS", &id).ok()??;
+        let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
+        let protocol = protocols.find(|protocol| *protocol as u8 == backend.protocol)?;
+        (backend.flags & IN_USE != 0).then(|| (backend.address.to_ip(), backend.port, protocol))
+    }
+
+    /// Removes the counts of an id that is no longer used. A failure only wastes an entry.
+    pub(crate) fn remove(&self, id: u32) {
+        let _ = self.counters.remove(&id.to_ne_bytes());
+    }
+
+    /// The client of the newest connection that a local backend has accepted. Reads a whole flow table.
+    pub(crate) fn last_client(&self, backend: SocketAddr) -> Option<IpAddr> {
+        match backend {
+            SocketAddr::V4(_) => self.last_client_in::<V4>(Group::Flows4, backend),
+            SocketAddr::V6(_) => self.last_client_in::<V6>(Group::Flows6, backend),
+        }
+    }
+
+    fn last_client_in<V: Version>(&self, group: Group, backend: SocketAddr) -> Option<IpAddr> {
+        let mut newest = None;
+        let visit = |flows: &[V::Tuple], endpoints: &[V::Endpoint]| {
+            for (flow, (server, time)) in flows.iter().zip(endpoints.iter().map(V::server)) {
+                if server == backend {
+                    newest = newest.max(Some((time, V::parts(flow).0.ip())));
+                }
+            }
+        };
+        self.flows.of(group).first()?.read_batches(visit).ok()?;
+        newest.map(|(_, client)| client)
+    }
+}
+
+fn sum(per_cpu: &[u8]) -> Handshakes {
+    let mut sum = Handshakes::default();
+    for counts in per_cpu.chunks(size_of::<Handshakes>()).filter_map(sys::read::<Handshakes>) {
+        sum.opened = sum.opened.wrapping_add(counts.opened);
+        sum.answered = sum.answered.wrapping_add(counts.answered);
+        sum.completed = sum.completed.wrapping_add(counts.completed);
+        sum.refused = sum.refused.wrapping_add(counts.refused);
+    }
+    sum
+}

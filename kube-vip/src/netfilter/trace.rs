@@ -1,0 +1,114 @@
+//! Receives the events of packets that have `meta nftrace` set (`net/netfilter/nf_tables_trace.c`).
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
+
+use super::attributes::{find, number, text};
+use super::{Filter, ListedTable, NetfilterError};
+
+/// `NFNLGRP_NFTRACE`.
+const GROUP: u32 = 9;
+const BUFFER_BYTES: usize = 4 << 20;
+
+/// `enum nft_trace_attributes`.
+const TABLE: u16 = 1;
+const CHAIN: u16 = 2;
+const RULE: u16 = 3;
+const VERDICT: u16 = 5;
+const ID: u16 = 6;
+const NETWORK_HEADER: u16 = 8;
+const TRANSPORT_HEADER: u16 = 9;
+const OUTPUT_INTERFACE: u16 = 12;
+const POLICY: u16 = 16;
+
+/// A subscription to the events of all traced packets in this network namespace.
+pub(crate) struct TraceEvents(Filter);
+
+/// A packet has matched a rule or reached the end of a chain.
+pub(crate) struct TraceEvent {
+    /// The same for all events of a packet. A later packet may reuse it.
+    pub(crate) id: u32,
+    /// Present in the first event of each base chain.
+    pub(crate) packet: Option<TracedPacket>,
+    pub(crate) table: ListedTable,
+    pub(crate) chain: String,
+    /// The rule's handle; `None` for the chain's policy.
+    pub(crate) rule: Option<u64>,
+    pub(crate) is_dropped: bool,
+    /// A process decides about the packet.
+    pub(crate) is_queued: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct TracedPacket {
+    pub(crate) source: SocketAddr,
+    pub(crate) destination: SocketAddr,
+    pub(crate) tcp_flags: u8,
+    /// 0 before routing.
+    pub(crate) output_interface: u32,
+}
+
+impl TraceEvents {
+    pub(crate) fn open() -> Result<Self, NetfilterError> {
+        let filter = Filter::open()?;
+        filter.0.add_membership(GROUP).map_err(NetfilterError::Reach)?;
+        // With the default size, an overrun is reported by `receive`.
+        let _ = setsockopt(&filter.0, RcvBufForce, &BUFFER_BYTES);
+        Ok(Self(filter))
+    }
+
+    /// Whether an event arrives within `timeout`.
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
+        poll(&mut [PollFd::new(self.0.0.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
+    }
+
+    /// Reads one event; `None` if its family does not filter IP packets.
+    pub(crate) fn receive(&self) -> io::Result<Option<TraceEvent>> {
+        let mut message = Vec::with_capacity(2048);
+        self.0.0.recv(&mut message, libc::MSG_DONTWAIT)?;
+        Ok(parse(&message))
+    }
+}
+
+fn parse(message: &[u8]) -> Option<TraceEvent> {
+    // `struct nlmsghdr`, then `struct nfgenmsg`, which begins with the family.
+    let (family, attributes) = (*message.get(16)?, message.get(20..)?);
+    let policy = number(attributes, POLICY);
+    let verdict = policy.or_else(|| number(find(attributes, VERDICT)?, 1))?;
+    let is = |wanted: libc::c_int| (verdict & 0xff).cast_signed() == wanted;
+    let handle = find(attributes, RULE).and_then(<[u8]>::first_chunk).filter(|_| policy.is_none());
+    Some(TraceEvent {
+        id: number(attributes, ID)?,
+        packet: packet(attributes),
+        table: ListedTable::new(family, text(attributes, TABLE)?)?,
+        chain: text(attributes, CHAIN)?.to_owned(),
+        rule: handle.copied().map(u64::from_be_bytes),
+        is_dropped: is(libc::NF_DROP),
+        is_queued: is(libc::NF_QUEUE),
+    })
+}
+
+fn packet(attributes: &[u8]) -> Option<TracedPacket> {
+    let network = find(attributes, NETWORK_HEADER)?;
+    let transport = find(attributes, TRANSPORT_HEADER)?;
+    let endpoint = |index: usize| {
+        let address = match network.first()? >> 4 {
+            4 => IpAddr::from(*network.get(12 + 4 * index..)?.first_chunk::<4>()?),
+            _ => IpAddr::from(*network.get(8 + 16 * index..)?.first_chunk::<16>()?),
+        };
+        let port = u16::from_be_bytes(*transport.get(2 * index..)?.first_chunk()?);
+        Some(SocketAddr::new(address, port))
+    };
+    Some(TracedPacket {
+        source: endpoint(0)?,
+        destination: endpoint(1)?,
+        tcp_flags: transport.get(13).copied().unwrap_or(0),
+        output_interface: number(attributes, OUTPUT_INTERFACE).unwrap_or(0),
+    })
+}

@@ -1,0 +1,75 @@
+//! Broadcasts that need no queue, because their sender repeats its whole state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube_vip_quorum::cluster::NodeId;
+use kube_vip_quorum::messaging::Messenger;
+use tokio::sync::{broadcast, watch};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::Peers;
+use super::message::{Message, Outcome, Response};
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An older agent logs each message that it does not know.
+const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(30);
+
+/// One message from each possible peer.
+pub(super) const QUEUE_LEN: usize = 256;
+
+pub(crate) struct Bulletin {
+    messenger: watch::Receiver<Option<Messenger>>,
+    received: broadcast::Receiver<(String, Vec<u8>)>,
+    latest: watch::Sender<Vec<u8>>,
+    senders: BTreeMap<NodeId, JoinHandle<()>>,
+}
+
+impl Peers {
+    pub(crate) fn bulletin(&self) -> Bulletin {
+        Bulletin {
+            messenger: self.shared.post.clone(),
+            received: self.shared.bulletins.subscribe(),
+            latest: watch::Sender::default(),
+            senders: BTreeMap::new(),
+        }
+    }
+}
+
+impl Bulletin {
+    /// Sends `body` to all peers. A slow one gets only the latest.
+    pub(crate) fn send(&mut self, body: Vec<u8>) {
+        let hosts = self.messenger.borrow().as_ref().map(Messenger::hosts).unwrap_or_default();
+        let departed = self.senders.extract_if(.., |node, _| !hosts.contains_key(node));
+        departed.for_each(|(_, sender)| sender.abort());
+        for node in hosts.into_keys() {
+            self.senders.entry(node).or_insert_with(|| {
+                tokio::spawn(send_to(node, self.messenger.clone(), self.latest.subscribe()))
+            });
+        }
+        self.latest.send_replace(Message::Bulletin(body).encode());
+    }
+
+    /// The next message and its sender's name. Cancel safe.
+    pub(crate) async fn receive(&mut self) -> Option<(String, Vec<u8>)> {
+        self.received.recv().await.ok()
+    }
+}
+
+async fn send_to(
+    node: NodeId,
+    messenger: watch::Receiver<Option<Messenger>>,
+    mut latest: watch::Receiver<Vec<u8>>,
+) {
+    while latest.changed().await.is_ok() {
+        let Some(messenger) = messenger.borrow().clone() else { continue };
+        let message = latest.borrow_and_update().clone();
+        let response = messenger.send(node, message, TIMEOUT).await.unwrap_or_default();
+        drop(messenger);
+        if Response::decode(&response).is_some_and(|it| it.outcome == Outcome::Unsupported) {
+            sleep(UNSUPPORTED_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! How the new connections of a backend fare.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::columns::{Cell, Style, Table};
+use super::{Finding, FrontendStatus};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ConnectionStatus {
+    /// `None` unless this host has delivered a connection to the backend, or translated one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handshakes: Option<HandshakeStatus>,
+    /// Other frontends have this backend too, and add to all of its counters.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<Finding>,
+}
+
+/// The outcomes of handshakes since the agent started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HandshakeStatus {
+    /// Completed handshakes, and UDP flows with a reply.
+    pub accepted: u64,
+    /// Resets of a SYN, and ICMP errors for an unreachable port or host.
+    pub refused: u64,
+    /// SYNs without an answer after a second.
+    pub unanswered: u64,
+    /// Answers that the client had not acknowledged after a second.
+    pub incomplete: u64,
+}
+
+impl ConnectionStatus {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl HandshakeStatus {
+    pub(crate) fn outcomes(self) -> [(&'static str, u64); 4] {
+        let Self { accepted, refused, unanswered, incomplete } = self;
+        [
+            ("accepted", accepted),
+            ("refused", refused),
+            ("unanswered", unanswered),
+            ("incomplete", incomplete),
+        ]
+    }
+}
+
+/// Renders a row for each backend with failed handshakes; in wide style, with any.
+pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Style) {
+    let mut table = Table::new(&["HANDSHAKES", "ACCEPTED", "REFUSED", "UNANSWERED", "INCOMPLETE"]);
+    let mut listed = BTreeSet::new();
+    for frontend in frontends {
+        for backend in &frontend.backends {
+            let Some(counts) = backend.connections.handshakes else { continue };
+            let name =
+                format!("{}/{}", SocketAddr::new(backend.address, backend.port), frontend.protocol);
+            let has_failed = counts.refused + counts.unanswered + counts.incomplete > 0;
+            if (style.wide || has_failed) && listed.insert(name.clone()) {
+                let counts = counts.outcomes().map(|(_, count)| Cell::right(&count));
+                table.row([Cell::plain(name)].into_iter().chain(counts));
+            }
+        }
+    }
+    table.print(out, style);
+}

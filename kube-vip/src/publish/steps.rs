@@ -1,0 +1,73 @@
+//! The steps of a connection, as `kube-vip doctor NAME` prints them.
+
+use std::fmt::Write as _;
+
+use serde::{Deserialize, Serialize};
+
+use super::columns::{Style, ready};
+use super::{Finding, Severity};
+use crate::text::words::printable;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    /// A Service, address or port.
+    pub(crate) subject: String,
+    pub(crate) step: String,
+    #[serde(flatten)]
+    pub(crate) outcome: Outcome,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Outcome {
+    Passed(String),
+    /// Why the step was not checked.
+    Skipped(String),
+    Finding(Finding),
+}
+
+/// The request for the steps of a Service or load balancer. It is no [`Request`](super::Request), because released
+/// callers match on all of those.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StepsRequest {
+    pub(super) steps: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum StepsResponse {
+    Steps(Vec<Step>),
+    Refused(String),
+}
+
+impl Step {
+    pub(crate) fn finding(&self) -> Option<&Finding> {
+        match &self.outcome {
+            Outcome::Finding(finding) => Some(finding),
+            Outcome::Passed(_) | Outcome::Skipped(_) => None,
+        }
+    }
+
+    pub(crate) fn fails(&self) -> bool {
+        self.finding().is_some_and(|finding| finding.severity == Severity::Error)
+    }
+}
+
+pub(crate) fn render(steps: &[Step], style: Style) -> String {
+    let mut out = String::new();
+    for steps in steps.chunk_by(|one, next| one.subject == next.subject) {
+        let _ = writeln!(out, "{}", printable(&steps[0].subject));
+        for step in steps {
+            let (label, text) = match &step.outcome {
+                Outcome::Passed(text) => (ready("ok     ").paint(style), text),
+                Outcome::Skipped(text) => ("skipped".to_owned(), text),
+                Outcome::Finding(finding) => (finding.severity.label(style), &finding.evidence),
+            };
+            let _ = writeln!(out, "  {label}  {:<11} {}", printable(&step.step), printable(text));
+            if let Some(finding) = step.finding() {
+                let _ = writeln!(out, "{:23}fix: {}", "", printable(&finding.fix));
+            }
+        }
+    }
+    out
+}

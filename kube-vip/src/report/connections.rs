@@ -1,0 +1,95 @@
+//! Failing connections, as log lines and events of their Services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::events::{Event, Subject};
+use kube_vip_kubernetes::services::Name;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::config::Config;
+use crate::connections::Monitor;
+use crate::plan::Desired;
+
+/// By then all hosts have probed, and a Pod that was being replaced is gone.
+const SETTLE: Duration = Duration::from_secs(3);
+
+/// After this long an event is taken to have been sent by an earlier owner.
+const EVENT_WINDOW: Duration = Duration::from_secs(15);
+
+/// Failures with shorter gaps are reported once.
+const EPISODE_GAP: Duration = Duration::from_secs(60);
+
+struct Episode {
+    since: Instant,
+    last: Instant,
+    has_event: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct ConnectionEvents {
+    /// By the Service's UID and the event's reason.
+    episodes: BTreeMap<(Arc<str>, &'static str), Episode>,
+    /// The last logged message, by frontend name. The node's own fault has an empty name.
+    logged: BTreeMap<String, String>,
+}
+
+impl ConnectionEvents {
+    /// Logs changes, and returns the events that are due.
+    pub(crate) fn follow(
+        &mut self,
+        monitor: &Monitor,
+        config: &Config,
+        desired: &Desired,
+    ) -> Vec<Event> {
+        let (inputs, verdicts, now) = (monitor.inputs(), monitor.verdicts(), Instant::now());
+        let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
+        for (port, _) in verdicts.alarms() {
+            by_name.entry(inputs.name(port)).or_default().insert(port);
+        }
+        let mut messages =
+            BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.message())));
+        let mut events = Vec::new();
+        for (name, ports) in by_name {
+            let Some((reason, note)) = verdicts.condition(&inputs, ports.into_iter()) else {
+                continue;
+            };
+            messages.insert(name.to_owned(), note.clone());
+            let name = name
+                .split_once('/')
+                .map(|(namespace, name)| Name { namespace: namespace.into(), name: name.into() });
+            let Some(service) = name.and_then(|name| config.services.get(&name)) else { continue };
+            let episode = self.episodes.entry((Arc::clone(&service.uid), reason));
+            let episode = episode.or_insert(Episode { since: now, last: now, has_event: false });
+            episode.last = now;
+            let is_due = (SETTLE..EVENT_WINDOW).contains(&(now - episode.since));
+            if is_due
+                && desired.news.contains_key(&service.name)
+                && !std::mem::replace(&mut episode.has_event, true)
+            {
+                let about =
+                    Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
+                events.push(Event { about, warning: true, reason, action: "Forward", note });
+            }
+        }
+        self.episodes.retain(|_, it| it.last == now || it.has_event && now < it.last + EPISODE_GAP);
+        self.log(messages);
+        events
+    }
+
+    fn log(&mut self, messages: BTreeMap<String, String>) {
+        for (_, message) in messages.iter().filter(|(name, it)| self.logged.get(*name) != Some(it))
+        {
+            warn!("{message}");
+        }
+        for name in self.logged.keys().filter(|name| !messages.contains_key(*name)) {
+            match name.as_str() {
+                "" => info!("forwarding to Pods no longer fails"),
+                frontend => info!(frontend, "no backend fails its probes any more"),
+            }
+        }
+        self.logged = messages;
+    }
+}
