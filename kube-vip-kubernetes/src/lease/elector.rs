@@ -254,7 +254,7 @@ impl LeaseProtocol {
             is_forbidden.then(|| {
                 format!(
                     "the API server forbids access to the Lease {lease}; apply `kube-vip manifest \
-                     rbac` with this agent's flags"
+                     rbac` with this agent's flags, or during `kubeadm init` give it super-admin.conf"
                 )
             })
         };

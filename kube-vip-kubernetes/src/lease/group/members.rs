@@ -48,6 +48,8 @@ struct Member {
     liveness: Liveness,
     /// It was heard while its kernel seemed down, so the probes are filtered.
     ignores_probes: bool,
+    /// It was down when it was last probed, and has not been heard since.
+    was_down: bool,
 }
 
 #[derive(Debug)]
@@ -65,7 +67,7 @@ impl Member {
     }
 
     fn is_live(&self, now: Duration, lifetime: Duration) -> bool {
-        self.heard.is_some_and(|heard| now < heard + lifetime) && !self.is_down()
+        self.heard.is_some_and(|heard| now < heard + lifetime) && !self.is_down() && !self.was_down
     }
 
     fn is_on(&self, links: &BTreeSet<u32>) -> bool {
@@ -111,6 +113,7 @@ impl Members {
         let lifetime = self.lifetime();
         let member = self.others.get_mut(from)?;
         let before = (member.is_live(now, lifetime), member.has_api, member.links.len());
+        member.was_down = false;
         member.ignores_probes |= member.liveness == Liveness::Down;
         if !before.0 {
             // Silence on all paths says nothing against a link.
@@ -125,6 +128,7 @@ impl Members {
     /// Returns the previous value if it differs.
     pub(super) fn set_liveness(&mut self, node: &str, liveness: Liveness) -> Option<Liveness> {
         let member = self.others.get_mut(node)?;
+        member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
         member.ignores_probes &= liveness == Liveness::Down;
         Some(std::mem::replace(&mut member.liveness, liveness)).filter(|it| *it != liveness)
     }
@@ -258,5 +262,23 @@ impl Members {
             Rule::Majority | Rule::UnverifiedLink => self.majority_heard(now),
             Rule::Strict(_) => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dead_host_stays_dead_when_it_is_no_longer_probed() {
+        let mut members = Members::new("n1".to_owned());
+        members.set([("n2".to_owned(), true)].into());
+        members.hear(Duration::ZERO, "n2", None, true);
+        for liveness in [Liveness::Down, Liveness::Unknown, Liveness::Unknown] {
+            members.set_liveness("n2", liveness);
+            assert!(!members.has_api(HEARTBEAT, None));
+        }
+        members.hear(HEARTBEAT, "n2", None, true);
+        assert!(members.has_api(HEARTBEAT, None));
     }
 }
