@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{GetParams, ListParams, PostParams};
@@ -100,6 +101,23 @@ pub async fn other_status_writers(
             token => page = page.continue_token(token),
         }
     }
+}
+
+/// The name and each `InternalIP` of the control plane's Nodes. Empty without permission to list Nodes.
+pub async fn control_plane_addresses(client: &Client) -> Result<Vec<(String, IpAddr)>> {
+    let page =
+        ListParams::default().labels("node-role.kubernetes.io/control-plane").limit(PAGE_SIZE);
+    let request = Request::new("/api/v1/nodes").list(&page);
+    let list: Value = match client.request(request.map_err(Error::BuildRequest)?).await {
+        Err(Error::Api(status)) if status.code == 403 => return Ok(Vec::new()),
+        result => result?,
+    };
+    let addresses = items(&list["items"]).flat_map(|node| {
+        let internal = items(&node["status"]["addresses"]).filter(|it| it["type"] == "InternalIP");
+        let name = text(&node["metadata"]["name"]);
+        internal.filter_map(move |it| Some((name.to_owned(), text(&it["address"]).parse().ok()?)))
+    });
+    Ok(addresses.collect())
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

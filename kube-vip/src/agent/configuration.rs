@@ -34,6 +34,7 @@ impl Agent {
     async fn follow_pods(&mut self, changed: Vec<(TransportAddr, Arc<LoadBalancer>)>) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
+        let applied = state.connections.revert(&mut state.desired.dataplane);
         let before = changed.iter().filter_map(|(place, _)| state.view.ports.get(place));
         let mut all = before.chain(changed.iter().map(|(_, balancer)| balancer));
         let follows = self.has_planned
@@ -41,12 +42,14 @@ impl Agent {
             && all.all(|it| plan::run_on_peers(&state.config, &it.backends))
             && plan::follow(&state.view, &mut state.desired, &changed);
         if !follows {
+            state.desired.dataplane.frontends = applied;
             let mut ports = state.view.ports.clone();
             ports.extend(changed);
             self.set_next_ports(state, &ports);
             return false;
         }
         state.view.ports.extend(changed);
+        state.connections.adjust(&state.view, &mut state.desired.dataplane);
         let awaits_ipv6 = self.awaits_ipv6(state);
         let result = state.drivers.follow(&state.desired, &state.config, awaits_ipv6);
         result

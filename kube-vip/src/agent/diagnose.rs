@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use tokio::sync::Mutex;
 
 use super::kubernetes::api;
@@ -22,7 +22,7 @@ use crate::text::quote;
 
 /// The running agent, with those of its addresses that are relevant.
 fn subject(state: &State, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
-    let addresses = |is_wanted: fn(&Vip) -> bool| {
+    let addresses = |is_wanted: &dyn Fn(&Vip) -> bool| {
         let vips = state.desired.dataplane.vips.iter();
         vips.filter(|(address, vip)| is_wanted(vip) && is_relevant(address))
             .map(|it| *it.0)
@@ -34,9 +34,12 @@ fn subject(state: &State, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
         links: state.view.links.clone(),
         kubernetes: state.cluster.as_ref().map(|it| (it.manager.clone(), api::access(&it.manager))),
         running: Some(Running {
-            owned: addresses(|vip| vip.grant.is_some()),
-            owned_elsewhere: addresses(|vip| {
-                vip.grant.is_none() && vip.owner.is_some() && !vip.routed && !vip.host_address
+            owned: addresses(&|vip| vip.grant.is_some()),
+            owned_elsewhere: addresses(&|vip| {
+                vip.grant.is_none()
+                    && (vip.owner.is_some() || !state.config.election.fails_over())
+                    && !vip.routed
+                    && !vip.host_address
             }),
             uplinks: status::uplinks(state),
             connections: state.connections.clone(),
@@ -55,10 +58,23 @@ pub(super) async fn steps(state: Arc<Mutex<State>>, name: String) -> StepsRespon
 async fn follow(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
     let select = |state: &State| match status::of_balancer(state, name) {
         Some(status) => Ok(status),
-        None if state.cluster.is_none() => {
-            bail!("unknown TCP or UDP load balancer {}; `kube-vip status` lists them", quote(name))
+        None if state.config.http_balancers.iter().any(|it| it.name == name) => {
+            bail!(
+                "{} is an HTTP proxy, whose backends `kube-vip doctor` tests without a name",
+                quote(name)
+            )
         }
-        None => status::of_service(state, name).map_err(anyhow::Error::msg),
+        None if state.cluster.is_none() => {
+            bail!("unknown load balancer {}; `kube-vip status` lists them", quote(name))
+        }
+        None => {
+            status::of_service(state, name).map_err(|error| match status::verdict(state).unready {
+                Some(cause) => {
+                    anyhow!("{} is not known, and the agent is not ready: {cause}", quote(name))
+                }
+                None => anyhow!(error),
+            })
+        }
     };
     let (subject, ports) = {
         let state = state.lock().await;

@@ -159,8 +159,7 @@ impl Agent {
         let state = &mut *self.state.lock().await;
         state.drivers.renew(&state.desired).await;
         state.drivers.tunnels.poll().await;
-        let events =
-            self.connection_events.follow(&state.connections, &state.config, &state.desired);
+        let events = self.connection_events.follow(&state.connections, &state.desired);
         if let Some(cluster) = &mut state.cluster {
             events.into_iter().for_each(|event| cluster.reporter.event(event));
             cluster.reporter.sessions(&state.drivers.sessions());

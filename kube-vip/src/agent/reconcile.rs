@@ -99,10 +99,8 @@ impl Agent {
         state.failures.is_empty()
     }
 
-    /// The planner reuses the frontends of its last result, so it must not see what the probes have changed in them.
     fn plan(&self, state: &mut State, view: &View) -> Desired {
-        let planned = state.connections.inputs().frontends.clone();
-        let applied = std::mem::replace(&mut state.desired.dataplane.frontends, planned);
+        let applied = state.connections.revert(&mut state.desired.dataplane);
         let last = PreviousPlan { view: &state.view, desired: &state.desired };
         let mut desired = plan::replan(view, self.has_planned.then_some(last));
         state.desired.dataplane.frontends = applied;

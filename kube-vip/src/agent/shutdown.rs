@@ -38,6 +38,7 @@ impl Agent {
         self.phase = Phase::Leaving;
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_eligibility(&state, &state.view);
+        state.connections.end_exclusions();
         drop(state);
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
         loop {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use kube_vip_common::handshake::Handshakes;
 use tokio::time::Instant;
 
+use super::report::{Amount, Traffic};
 use crate::config::{Protocol, TransportAddr};
 use crate::publish::HandshakeStatus;
 
@@ -27,18 +28,27 @@ pub(super) enum Sign {
 
 /// The handshakes that have failed since a backend last completed one.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Streak {
-    pub(super) unanswered: u64,
-    pub(super) incomplete: u64,
+struct Streak {
+    refused: u64,
+    unanswered: u64,
+    incomplete: u64,
     first: Instant,
     last: Instant,
 }
 
 impl Streak {
-    /// Whether there are more than clients would send who get no answer.
-    pub(super) fn is_flood(&self) -> bool {
-        const PER_SECOND: u64 = 100;
-        self.unanswered + self.incomplete > PER_SECOND * (1 + (self.last - self.first).as_secs())
+    fn traffic(self) -> Option<Traffic> {
+        /// Clients that get no answer do not retry this often.
+        const FLOOD_PER_SECOND: u64 = 100;
+        let flood = FLOOD_PER_SECOND * (1 + (self.last - self.first).as_secs());
+        let amount = |count| match count {
+            0..3 => None,
+            3..10 => Some(Amount::Few),
+            _ => Some(if count > flood { Amount::Flood } else { Amount::Many }),
+        };
+        let unanswered = amount(self.unanswered).map(Traffic::Unanswered);
+        let refused = amount(self.refused).map(|_| Traffic::Refused);
+        unanswered.or(refused).or(amount(self.incomplete).map(Traffic::Incomplete))
     }
 }
 
@@ -56,6 +66,9 @@ struct History {
     sums: [Sums; TIMEOUT_INTERVALS + 1],
     totals: HandshakeStatus,
     streak: Option<Streak>,
+    /// The last success and the last failure, within [`MEMORY`].
+    accepted: Option<Instant>,
+    failed: Option<Instant>,
 }
 
 /// The handshakes since the agent started.
@@ -98,8 +111,17 @@ impl Counts {
         self.backends.get(backend).map(|history| history.totals)
     }
 
-    pub(super) fn streak(&self, backend: &TransportAddr) -> Option<Streak> {
-        self.backends.get(backend)?.streak
+    pub(super) fn traffic(&self, backend: &TransportAddr) -> Option<Traffic> {
+        let History { streak, accepted, failed, .. } = self.backends.get(backend)?;
+        let is_flawless = accepted.is_some() && failed.is_none();
+        streak.and_then(Streak::traffic).or(is_flawless.then_some(Traffic::Accepted))
+    }
+
+    /// Forgets failures whose cause is gone.
+    pub(super) fn end_streak(&mut self, backend: &TransportAddr) {
+        if let Some(history) = self.backends.get_mut(backend) {
+            history.streak = None;
+        }
     }
 
     pub(super) fn has_streaks(&self) -> bool {
@@ -134,12 +156,19 @@ impl History {
 
         let unanswered = totals.unanswered - before.unanswered;
         let incomplete = totals.incomplete - before.incomplete;
-        if unanswered + incomplete > 0 {
-            let new = Streak { unanswered: 0, incomplete: 0, first: now, last: now };
+        let refused = totals.refused - before.refused;
+        if refused + unanswered + incomplete > 0 {
+            self.failed = Some(now);
+            let new = Streak { refused: 0, unanswered: 0, incomplete: 0, first: now, last: now };
             let streak = self.streak.get_or_insert(new);
+            streak.refused += refused;
             streak.unanswered += unanswered;
             streak.incomplete += incomplete;
             streak.last = now;
+        }
+        self.accepted = self.accepted.max((totals.accepted > before.accepted).then_some(now));
+        for time in [&mut self.accepted, &mut self.failed] {
+            time.take_if(|time| *time + MEMORY <= now);
         }
         self.streak.take_if(|streak| sums.completed > due.completed || streak.last + MEMORY <= now);
     }

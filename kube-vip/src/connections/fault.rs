@@ -1,10 +1,12 @@
 //! The causes of failing connections. Log, events, status and `doctor` all take their text from here.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Backend, Port, Route};
+use crate::netfilter::ListedTable;
 use crate::publish::{Finding, Topic};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +17,12 @@ pub(crate) enum Fault {
     NoRoute,
     Refused,
     Silent,
+    /// A NAT backend answers the host's own address, but not the VIP.
+    IgnoresVip,
+    /// The service proxy's node has no route to this Pod.
+    NoRouteTo(IpAddr),
+    /// The Pod does not answer this node, whose service proxy needs it.
+    UnreachableFrom(String),
     Firewall(Rule),
     /// A rule of the network plugin, or something between the host and the backend's socket.
     Policy,
@@ -32,16 +40,37 @@ pub(crate) enum Fault {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rule {
     /// Family, table and chain, as `nft` takes them.
-    pub(super) chain: String,
+    chain: String,
     /// `None` for the chain's policy.
-    pub(super) handle: Option<u64>,
-    pub(crate) drops_replies: bool,
+    handle: Option<u64>,
+    pub(crate) packets: Packets,
+}
+
+/// What a rule drops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Packets {
+    All,
+    /// Those of clients behind a router.
+    Routed,
+    Replies,
+}
+
+impl Rule {
+    pub(super) fn new(
+        table: &ListedTable,
+        chain: &str,
+        handle: Option<u64>,
+        packets: Packets,
+    ) -> Self {
+        Self { chain: format!("{} {} {chain}", table.family, table.name), handle, packets }
+    }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.handle {
-            Some(handle) => write!(f, "rule {handle} of chain `{}`", self.chain),
+            Some(handle) => write!(f, "the rule with handle {handle} in chain `{}`", self.chain),
             None => write!(f, "the policy of chain `{}`", self.chain),
         }
     }
@@ -50,7 +79,14 @@ impl fmt::Display for Rule {
 impl Fault {
     /// Whether only a trace of the clients' path shows it.
     pub(super) fn needs_trace(&self) -> bool {
-        !matches!(self, Self::NotForwarding(_) | Self::NoRoute | Self::Refused | Self::Silent)
+        !matches!(
+            self,
+            Self::NotForwarding(_)
+                | Self::NoRoute
+                | Self::Refused
+                | Self::Silent
+                | Self::IgnoresVip
+        )
     }
 
     /// Describes the fault of a node that forwards to no Pod.
@@ -80,17 +116,36 @@ impl Fault {
     ) -> Finding {
         let (address, number) = (backend.address.ip(), backend.address.port());
         let subject = match backend.route {
+            _ if name.is_empty() => address.to_string(),
             Route::Proxy => format!("{address} of {name}"),
             _ if backend.is_pod => format!("Pod {address} of {name}"),
             _ => format!("backend {address} of {name}"),
         };
         let target = format!("{}port {number}", if port.is_udp() { "UDP " } else { "" });
         let remote = format!("clients behind a router get no reply from {subject}");
+        let unless =
+            if backend.is_pod { "unless a NetworkPolicy is meant to do that, " } else { "" };
         match self {
-            Self::NotForwarding(_) => self.of_node(host),
+            Self::NotForwarding(_) if backend.is_pod => self.of_node(host),
+            Self::NotForwarding(sysctl) => Topic::Kernel.error(
+                format!("{sysctl} is 0 on {host}, which must forward the connections to {subject}"),
+                format!("sysctl -w {sysctl}=1"),
+            ),
+            Self::IgnoresVip => Topic::Backend.error(
+                format!("{subject} answers {host} at {target}, but not the NAT source {}", port.address().ip()),
+                "admit the VIP in its firewall, route it back, and remove it from the backend's own interfaces",
+            ),
+            Self::NoRouteTo(pod) => Topic::Backend.error(
+                format!("{host} has no route to Pod {pod} of {name}"),
+                format!("restart the network plugin there: ip route get {pod}"),
+            ),
+            Self::UnreachableFrom(node) => Topic::Backend.error(
+                format!("{subject} does not answer {node}, whose service proxy sends it clients at {target}"),
+                format!("admit the nodes in its NetworkPolicy, or check the network plugin: ip route get {address}"),
+            ),
             Self::NoRoute => Topic::Backend.error(
                 format!("{host} has no route to {target} of {subject}"),
-                format!("add one, or restart the network plugin: ip route get {address}"),
+                format!("add or restore one: ip route get {address}"),
             ),
             Self::Refused if backend.is_pod => Topic::Backend.error(
                 format!("{subject} refuses {target}"),
@@ -105,34 +160,39 @@ impl Fault {
                 format!("check that it runs, its firewall, and the route on {host}: ip route get {address}"),
             ),
             Self::Firewall(rule) => {
-                let packets = if rule.drops_replies { "replies from" } else { "connections to" };
+                let packets = match rule.packets {
+                    Packets::All => "connections to",
+                    Packets::Routed => "connections from other networks to",
+                    Packets::Replies => "replies from",
+                };
+                let ranges = if name.is_empty() { "" } else { ", or set source ranges to the clients that it admits" };
                 Topic::Firewall.error(
                     format!("{rule} on {host} drops {packets} {target} of {subject}"),
-                    format!("accept them there: nft -a list chain {}", rule.chain),
+                    format!("accept them earlier in the firewall{ranges}; `nft -a list chain {}` shows the rules", rule.chain),
                 )
             }
             Self::Policy => Topic::Backend.error(
                 format!("{subject} accepts its host at {target}, but not a client from outside"),
-                "normal if a NetworkPolicy admits only some clients, otherwise check its own firewall and routes",
+                format!("{unless}check its own firewall and its route to the clients"),
             ),
             Self::Lost => Topic::Firewall.error(
                 format!("{host} drops connections to {target} of {subject} outside nftables"),
-                "unless a NetworkPolicy does, check `iptables-legacy -vL` and `ip rule`",
+                format!("{unless}check `iptables-legacy -vL` and `ip rule`"),
             ),
             Self::NoProxy => Topic::Kernel.error(
-                format!("neither eBPF nor a service proxy on {host} balances {target} of {subject}"),
-                "run kube-proxy, or give the agent the capabilities BPF and PERFMON",
+                format!("neither kube-vip nor a service proxy on {host} balances {target} of {subject}"),
+                "start kube-proxy there or read its log; `kube-vip status -o wide` says why the port needs it",
             ),
             Self::NoDefaultRoute => Topic::Link.error(
-                format!("{host} has no default route, so {remote}"),
+                format!("{host} has no default route: {remote}"),
                 "give every host with backends a route to the clients",
             ),
             Self::ReversePath(device) => Topic::ReversePath.error(
-                format!("{device} on {host} has a strict rp_filter, so {remote}"),
+                format!("{device} on {host} has a strict rp_filter: {remote}"),
                 format!("sysctl -w net/ipv4/conf/{device}/rp_filter=2"),
             ),
             Self::Untranslated(device) => Topic::Configuration.error(
-                format!("replies through {device} on {host} are not translated, so {remote}"),
+                format!("replies through {device} on {host} are not translated: {remote}"),
                 "route the clients through an uplink or a reply device of `kube-vip status`",
             ),
         }

@@ -5,10 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, Symbol};
+use kube_vip_kubernetes::services::Name;
 
 use super::Port;
 use super::report::Target;
-use crate::config::{Config, ServicePorts, TransportAddr};
+use crate::config::{Config, Service, ServicePorts, TransportAddr};
 use crate::plan::{DataPlane, ForwardingPath, Frontend, Vip};
 use crate::view::View;
 
@@ -48,7 +49,7 @@ pub(crate) enum Route {
     /// Its host has no agent.
     Nat,
     Peer,
-    /// The service proxy itself, at the frontend's address.
+    /// The rules of the service proxy or of the nftables data plane, at the frontend's address.
     Proxy,
 }
 
@@ -99,6 +100,8 @@ impl Inputs {
             };
             (address, Backend { address, node, route, is_pod })
         };
+        let address = port.address();
+        let proxy = Backend { address, node: None, route: Route::Proxy, is_pod: false };
         let is_here = |node: Option<Symbol>| node.as_deref() == Some(self.host());
         if let Some(frontend) = self.frontends.get(&port.key()).filter(|it| it.delegated.is_none())
         {
@@ -112,15 +115,14 @@ impl Inputs {
                 }
                 _ => Some(backend(*address, it.node, false, false)),
             });
-            return ready.collect();
+            let by_netfilter = !self.has_programs && !frontend.host_address;
+            return ready.chain(by_netfilter.then_some((address, proxy))).collect();
         }
         let Some(service) = service else { return BTreeMap::new() };
-        let address = port.address();
         let ready = service.backends.iter();
         let ready = ready.filter(|it| it.weight > 0 && it.address.is_ipv4() == address.is_ipv4());
         let pods =
             ready.map(|it| backend((it.address, it.port).into(), it.node, is_here(it.node), true));
-        let proxy = Backend { address, node: None, route: Route::Proxy, is_pod: false };
         pods.chain([(address, proxy)]).collect()
     }
 
@@ -144,6 +146,26 @@ impl Inputs {
         self.config.outlier_detection
             && (self.has_peers || is_entry)
             && self.frontends.get(&port.key()).is_some_and(|frontend| frontend.delegated.is_none())
+    }
+
+    /// Whether NAT backends see the VIP as their client, and a socket of this host can use it too.
+    pub(super) fn translates_from_vip(&self, port: Port) -> bool {
+        let vip = self.vips.get(&port.address().ip());
+        self.has_programs
+            && vip.is_some_and(|vip| vip.grant.is_some() && vip.held && !vip.guarded && !vip.egress)
+            && self
+                .frontends
+                .get(&port.key())
+                .is_some_and(|it| !it.from_node && it.delegated.is_none())
+    }
+
+    pub(crate) fn service(&self, port: Port) -> Option<&Arc<Service>> {
+        let (namespace, name) = self.name(port).split_once('/')?;
+        self.config.services.get(&Name { namespace: namespace.into(), name: name.into() })
+    }
+
+    pub(super) fn has_local_policy(&self, port: Port) -> bool {
+        self.service(port).is_some_and(|service| service.policy == "Local")
     }
 
     /// The backends that this host probes.

@@ -1,10 +1,12 @@
 //! Probes a backend from this host's own address, which Kubernetes exempts from NetworkPolicies.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -13,7 +15,9 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::{Backend, Fault, Inputs, Port, forwarding};
+use super::report::Evidence;
+use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
+use crate::publish::{Finding, Severity};
 use crate::source::health::connect;
 
 /// A refusal must last this long. A Pod may stop at once, and the EndpointSlice controller take a second to notice.
@@ -24,7 +28,7 @@ const ATTEMPTS: u32 = 3;
 const SPACING: Duration = Duration::from_millis(300);
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 
-const UDP_REFUSAL_TIMEOUT: Duration = Duration::from_millis(150);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Linux sends one ICMP error per second, and gives up on a neighbour after three.
 const UDP_TIMEOUT: Duration = Duration::from_millis(3600);
@@ -42,7 +46,15 @@ pub(super) async fn probe(
         return Err(fault);
     }
     let result = match port {
-        Port::Tcp(_) => tcp(backend.address).await,
+        Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
+            match tcp(backend.address, Some(vip.ip())).await {
+                Err(error) if is_silence(&error) && answers(backend.address).await => {
+                    return Err(Fault::IgnoresVip);
+                }
+                result => result,
+            }
+        }
+        Port::Tcp(_) => tcp(backend.address, None).await,
         Port::Udp(_) => udp(backend.address, is_suspect).await,
     };
     let Err(error) = result else { return Ok(()) };
@@ -54,20 +66,74 @@ pub(super) async fn probe(
         {
             Err(Fault::NoRoute)
         }
-        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::ETIMEDOUT) => {
-            Err(Fault::Silent)
-        }
+        _ if is_silence(&error) => Err(Fault::Silent),
         // A shortage on this host says nothing about the backend.
         _ => Ok(()),
     }
 }
 
-async fn tcp(address: SocketAddr) -> io::Result<()> {
+fn is_silence(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::ETIMEDOUT)
+    )
+}
+
+async fn answers(address: SocketAddr) -> bool {
+    matches!(timeout(REPLY_TIMEOUT, connect(address, None)).await, Ok(Ok(_)))
+}
+
+/// Probes a backend whose own host's agent cannot be asked. Silence may then be due to a NetworkPolicy.
+pub(crate) async fn probe_remotely(
+    inputs: &Inputs,
+    port: Port,
+    backend: Backend,
+) -> Option<Finding> {
+    let fault = probe(inputs, port, backend, false).await.err()?;
+    let finding = fault.describe(inputs.name(port), port, &backend, inputs.host());
+    let is_certain = fault != Fault::Silent || !backend.is_pod;
+    Some(Finding {
+        severity: if is_certain { Severity::Error } else { Severity::Warning },
+        ..finding
+    })
+}
+
+/// Where a port takes the service proxy's path, probes what the trace cannot see: the way to other nodes' Pods.
+pub(super) async fn behind_proxy(
+    inputs: &Inputs,
+    port: Port,
+    backend: Backend,
+    verdict: Verdict,
+) -> Evidence {
+    const SAMPLES: usize = 4;
+    if verdict == Verdict::Fails(Fault::NoProxy) && answers(port.address()).await {
+        // The proxy works outside netfilter.
+        return Verdict::Listens.into();
+    }
+    let uses_proxy = backend.route == Route::Proxy || matches!(verdict, Verdict::NeedsProxy(_));
+    if !uses_proxy || port.is_udp() || inputs.has_local_policy(port) {
+        return verdict.into();
+    }
+    let remote =
+        inputs.backends(port).into_values().filter(|it| it.is_pod && it.route == Route::Peer);
+    let by_node: BTreeMap<_, _> = remote.rev().map(|pod| (pod.node, pod.address)).collect();
+    let unrouted = by_node.values().find(|pod| forwarding::source_for(pod.ip()).is_none());
+    if let Some(pod) = unrouted.filter(|_| verdict.failure().is_none()) {
+        return Verdict::Fails(Fault::NoRouteTo(pod.ip())).into();
+    }
+    let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None)).collect();
+    let results = by_node.into_values().zip(join_all(probes).await);
+    let silent = results.filter(|(_, result)| result.as_ref().is_err_and(is_silence));
+    Evidence { unreachable: silent.map(|(pod, _)| pod).collect(), ..verdict.into() }
+}
+
+async fn tcp(address: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
     let start = Instant::now();
     let attempt = |number: u32| async move {
         sleep(SPACING * number).await;
         // Each attempt has its own timeout, so that a pause of this process fails none that has not begun.
-        let result = timeout(TCP_TIMEOUT.saturating_sub(SPACING * number), connect(address)).await;
+        let result =
+            timeout(TCP_TIMEOUT.saturating_sub(SPACING * number), connect(address, source)).await;
         result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
     };
     let mut attempts: FuturesUnordered<_> = (0..ATTEMPTS).map(attempt).collect();
@@ -100,7 +166,7 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
         setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?;
     }
     socket.connect(address).await?;
-    let end = Instant::now() + if is_suspect { UDP_TIMEOUT } else { UDP_REFUSAL_TIMEOUT };
+    let end = Instant::now() + if is_suspect { UDP_TIMEOUT } else { REPLY_TIMEOUT };
     while Instant::now() < end {
         socket.send(&[]).await?;
         let ready = socket.ready(Interest::READABLE | Interest::ERROR);

@@ -5,13 +5,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::Result;
 use ipnet::IpNet;
 
-use super::fault::Rule;
+use super::fault::{Packets, Rule};
 use super::trace::{self, Attempt, Fate};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
 use crate::config::{is_link_local, is_network};
 use crate::dataplane::{HandshakeCounters, trace_table};
 use crate::netfilter::{Filter, ListedRule, ListedTable};
 use crate::observe::reverse_path;
+use crate::publish::{Finding, Severity};
 use crate::source::firewall::is_managed;
 use crate::source::links::Links;
 use crate::view::{Link, Mac};
@@ -39,6 +40,35 @@ struct Case<'a> {
     verdict: Verdict,
 }
 
+impl Case<'_> {
+    /// The attempts per client. Netfilter sends each to another backend.
+    fn repeats(&self) -> usize {
+        if self.backend.route == Route::Proxy { ATTEMPTS_PER_POD } else { 1 }
+    }
+}
+
+/// Traces connections to this host's own servers, and returns the rule that stops each, if any. Blocks.
+pub(crate) fn trace_servers(
+    inputs: &Inputs,
+    links: &Links,
+    ports: &[Port],
+) -> Result<Vec<Option<Finding>>> {
+    let server = |port: &Port| {
+        (*port, Backend { address: port.address(), node: None, route: Route::Local, is_pod: false })
+    };
+    let servers: Vec<_> = ports.iter().map(server).collect();
+    let verdicts = Tracer { inputs, links, counters: None }.judge(&servers)?;
+    let findings = servers.iter().zip(verdicts).map(|((port, server), verdict)| {
+        let (fault, severity) = match verdict {
+            Verdict::Fails(fault) => (fault, Severity::Error),
+            Verdict::Restricted(fault @ Fault::Firewall(_)) => (fault, Severity::Warning),
+            _ => return None,
+        };
+        Some(Finding { severity, ..fault.describe("", *port, server, inputs.host()) })
+    });
+    Ok(findings.collect())
+}
+
 impl Tracer<'_> {
     /// Returns a verdict for each backend. Blocks.
     pub(super) fn judge(&self, backends: &[(Port, Backend)]) -> Result<Vec<Verdict>> {
@@ -47,14 +77,31 @@ impl Tracer<'_> {
             |case: &Case<'_>| matches!(case.verdict, Verdict::Fails(Fault::Firewall(_)));
         self.round(
             &mut cases,
-            |case| case.clients.iter().map(|client| self.direct(case, *client)).collect(),
-            |case, fates| Some(self.verdict(case, fates)),
+            |case| {
+                let attempts = |client: &IpAddr| vec![self.direct(case, *client); case.repeats()];
+                case.clients.iter().flat_map(attempts).collect()
+            },
+            |case, fates| {
+                let worst = |all: &[Fate]| {
+                    all.iter()
+                        .min_by_key(|fate| {
+                            (!matches!(fate, Fate::Dropped { .. }), has_passed(fate))
+                        })
+                        .cloned()
+                };
+                let fates: Vec<_> = fates.chunks(case.repeats()).filter_map(worst).collect();
+                Some(match (case.backend.route, self.verdict(case, &fates)) {
+                    (Route::Translated, Verdict::Fails(fault)) => Verdict::MayBlockProxy(fault),
+                    (Route::Translated, _) => Verdict::Listens,
+                    (_, verdict) => verdict,
+                })
+            },
         )?;
         // A firewall may admit only the real clients.
         self.round(
             &mut cases,
             |case| {
-                let counters = self.counters.filter(|_| is_blocked(case));
+                let counters = self.counters.filter(|_| case.verdict.failure().is_some());
                 let client = counters.and_then(|it| it.last_client(case.backend.address));
                 client.map(|client| self.direct(case, client)).into_iter().collect()
             },
@@ -162,27 +209,28 @@ impl Tracer<'_> {
                 }
             }
             Some(Fate::Dropped { table, chain, rule, is_reply }) => {
-                let fault = Fault::Firewall(Rule {
-                    chain: format!("{} {} {chain}", table.family, table.name),
-                    handle: *rule,
-                    drops_replies: *is_reply,
-                });
+                let packets = if *is_reply { Packets::Replies } else { Packets::All };
+                let fault = Fault::Firewall(Rule::new(table, chain, *rule, packets));
                 match self.may_admit_clients(case, table, *rule) {
                     true => Verdict::Restricted(fault),
                     false => Verdict::Fails(fault),
                 }
             }
-            Some(Fate::Reset(from)) if is_proxy && !self.inputs.has_service_proxy => {
-                match *from == case.backend.address {
-                    true => Verdict::Fails(Fault::NoProxy),
-                    false => Verdict::Listens,
+            Some(Fate::Reset(from)) if is_proxy && *from == case.backend.address => self
+                .inputs
+                .service(case.port)
+                .map_or(Verdict::Listens, |_| Verdict::Fails(Fault::NoProxy)),
+            Some(Fate::Lost(destination)) => {
+                let is_forwarded = !case.clients.contains(destination)
+                    && forwarding::source_for(*destination) != Some(*destination);
+                match forwarding::disabled(self.inputs, case.port.address().ip()) {
+                    Some(sysctl) if is_forwarded => Verdict::Fails(sysctl),
+                    // `rp_filter` may drop what arrives on `lo`, and IPVS takes packets out of the chains.
+                    _ if is_proxy || !self.inputs.has_programs => Verdict::Listens,
+                    _ if self.may_have_policy(case) => Verdict::Restricted(Fault::Lost),
+                    _ => Verdict::Fails(Fault::Lost),
                 }
             }
-            Some(Fate::Lost) if is_proxy => {
-                let sysctl = forwarding::disabled(self.inputs, case.port.address().ip());
-                sysctl.map_or(Verdict::Listens, Verdict::Fails)
-            }
-            Some(Fate::Lost) => Verdict::Restricted(Fault::Lost),
             Some(Fate::Queued | Fate::Unanswered | Fate::Reset(_)) if !is_proxy => {
                 Verdict::Restricted(Fault::Policy)
             }
@@ -190,10 +238,14 @@ impl Tracer<'_> {
         }
     }
 
+    fn may_have_policy(&self, case: &Case<'_>) -> bool {
+        case.backend.route == Route::Proxy && self.inputs.service(case.port).is_some()
+            || forwarding::is_forwarded(&case.backend)
+    }
+
     /// Whether a drop may be a NetworkPolicy of an unknown plugin, or due to the probe's arrival on `lo`.
     fn may_admit_clients(&self, case: &Case<'_>, table: &ListedTable, handle: Option<u64>) -> bool {
-        let may_have_policy =
-            case.backend.route == Route::Proxy || forwarding::is_forwarded(&case.backend);
+        let may_have_policy = self.may_have_policy(case);
         let mut may_admit = false;
         let inspect = |rule: ListedRule<'_>| {
             may_admit |= may_have_policy && Some(rule.handle) == handle && rule.is_conditional()
@@ -214,7 +266,12 @@ impl Tracer<'_> {
                 let (name, _) = self.links.iter().find(|(_, link)| link.index == *index)?;
                 Some(Fault::Untranslated(name.clone()))
             }
-            Some((IpAddr::V4(_), Fate::Lost)) => {
+            Some((_, Fate::Dropped { table, chain, rule, .. }))
+                if !is_managed(&table.name, chain) =>
+            {
+                Some(Fault::Firewall(Rule::new(table, chain, *rule, Packets::Routed)))
+            }
+            Some((IpAddr::V4(_), Fate::Lost(_))) => {
                 let strict = reverse_path::strict(case.uplink.map(|(name, _)| name).into_iter());
                 strict.first().map(|name| Fault::ReversePath((*name).clone()))
             }

@@ -33,14 +33,68 @@ pub(crate) enum Verdict {
     Restricted(Fault),
     /// The host's firewall admits only what the service proxy has translated.
     NeedsProxy(Fault),
+    /// The firewall stops the probe, but clients arrive through another node's service proxy.
+    MayBlockProxy(Fault),
     Fails(Fault),
+}
+
+/// How real clients have fared lately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Traffic {
+    /// All handshakes were completed. The other variants mean that none was.
+    Accepted,
+    Refused,
+    Unanswered(Amount),
+    Incomplete(Amount),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Amount {
+    Few,
+    Many,
+    Flood,
+}
+
+/// What a host knows about one of its backends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Evidence {
+    pub(super) verdict: Verdict,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) traffic: Option<Traffic>,
+    /// The Pods on other nodes that this node's service proxy needs, and that do not answer it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) unreachable: Vec<SocketAddr>,
+}
+
+impl From<Verdict> for Evidence {
+    fn from(verdict: Verdict) -> Self {
+        Self { verdict, traffic: None, unreachable: Vec::new() }
+    }
+}
+
+impl Evidence {
+    pub(super) fn rejects_clients(&self) -> bool {
+        matches!(self.traffic, Some(Traffic::Refused | Traffic::Unanswered(_)))
+    }
+
+    /// What has stopped all probes, or some probes and all clients.
+    pub(super) fn obstacle(&self) -> Option<&Fault> {
+        match &self.verdict {
+            Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault) if self.rejects_clients() => {
+                Some(fault)
+            }
+            verdict => verdict.failure(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Report {
     /// The most important first.
-    pub(super) verdicts: Vec<(Target, Verdict)>,
+    pub(super) verdicts: Vec<(Target, Evidence)>,
     /// The frontends where both clients and a probe have failed. Peers then probe their own backends.
     pub(super) alarms: Vec<Port>,
     /// Why the host forwards to no Pod.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::counts::{MEMORY, Sign};
-use super::report::Target;
+use super::report::{Evidence, Target, Traffic};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict};
 
 /// The pause between probes of a listener that fails or is suspected to.
@@ -87,24 +87,34 @@ pub(super) struct Entry {
     /// It has answered clients since it was last suspected, so earlier results say nothing.
     has_answered: bool,
     listener: Probe<Result<(), Fault>>,
-    path: Probe<Verdict>,
+    path: Probe<Evidence>,
+    traffic: Option<Traffic>,
 }
 
 impl Entry {
-    pub(super) fn verdict(&self) -> Option<Verdict> {
-        match (&self.listener.result, &self.path.result) {
-            (Some(Err(fault)), _) => Some(Verdict::Fails(fault.clone())),
-            (None, path) if self.listener.phase != Phase::Idle => {
-                path.clone().filter(|it| it.failure().is_some())
-            }
-            (Some(Ok(())), None) if self.backend.route == Route::Nat => Some(Verdict::Works),
-            (Some(Ok(())), None) => Some(Verdict::Listens),
-            (_, path) => path.clone(),
-        }
+    fn evidence(&self) -> Option<Evidence> {
+        let path = self.path.result.clone();
+        let evidence = match &self.listener.result {
+            // A rule that stops the host's own connections too is the more precise cause.
+            Some(Err(fault)) => path
+                .filter(|it| {
+                    !self.backend.is_pod && matches!(it.verdict, Verdict::Fails(Fault::Firewall(_)))
+                })
+                .unwrap_or_else(|| Verdict::Fails(fault.clone()).into()),
+            Some(Ok(())) => path.unwrap_or(Verdict::Listens.into()),
+            None => path.filter(|it| {
+                self.listener.phase == Phase::Idle || it.verdict.failure().is_some()
+            })?,
+        };
+        Some(Evidence { traffic: self.traffic, ..evidence })
     }
 
-    pub(super) fn fails(&self) -> bool {
-        self.verdict().is_some_and(|verdict| verdict.failure().is_some())
+    pub(super) fn verdict(&self) -> Option<Verdict> {
+        self.evidence().map(|evidence| evidence.verdict)
+    }
+
+    fn fails(&self) -> bool {
+        self.evidence().is_some_and(|evidence| evidence.obstacle().is_some())
     }
 
     pub(super) fn is_alarm(&self) -> bool {
@@ -124,9 +134,14 @@ impl Entry {
     }
 
     fn may_trace(&self) -> bool {
-        matches!(self.backend.route, Route::Local | Route::Proxy)
-            && self.listener.phase == Phase::Idle
-            && !matches!(self.listener.result, Some(Err(_)))
+        let listens = !matches!(self.listener.result, Some(Err(_)));
+        self.listener.phase == Phase::Idle
+            && match self.backend.route {
+                Route::Local => listens || !self.backend.is_pod,
+                Route::Translated => listens && self.backend.is_pod,
+                Route::Proxy => true,
+                Route::Nat | Route::Peer => false,
+            }
     }
 }
 
@@ -161,12 +176,13 @@ impl Schedule {
             has_answered: true,
             listener: Probe::new(now),
             path: Probe::new(now),
+            traffic: None,
         });
         let (listener, path) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
             Reason::Counts(Sign::Ignores) if port.is_udp() => (None, Some(entry.path.backoff())),
             Reason::Counts(_) if entry.has_answered => {
-                (Some(Duration::ZERO), Some(entry.path.backoff()))
+                (Some(Duration::ZERO), Some(LISTENER_INTERVAL))
             }
             Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(entry.path.backoff())),
             Reason::Alarm { traces } => (Some(Duration::MAX), traces.then_some(Duration::MAX)),
@@ -200,10 +216,12 @@ impl Schedule {
         for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
             (entry.has_refused, entry.has_answered) = (false, true);
             entry.listener.finish(Ok(()), now);
-            if matches!(entry.path.result, Some(Verdict::Fails(_))) {
-                entry.path.finish(Verdict::Listens, now);
-            }
+            entry.path.result.take_if(|evidence| matches!(evidence.verdict, Verdict::Fails(_)));
         }
+    }
+
+    pub(super) fn set_traffic(&mut self, traffic: impl Fn(Target) -> Option<Traffic>) {
+        self.0.iter_mut().for_each(|(target, entry)| entry.traffic = traffic(*target));
     }
 
     /// Repeats failed probes, and forgets what is no longer needed.
@@ -261,32 +279,46 @@ impl Schedule {
         due.into_iter().take(limit).map(|((port, _), entry)| (*port, entry))
     }
 
+    /// Returns whether a failure has ended.
     pub(super) fn finish_listener(
         &mut self,
         target: Target,
         result: Result<(), Fault>,
         now: Instant,
-    ) {
-        if let Some(entry) =
-            self.0.get_mut(&target).filter(|it| it.listener.phase == Phase::Running)
-        {
-            entry.listener.finish(result, now);
+    ) -> bool {
+        let entry = self.0.get_mut(&target).filter(|entry| entry.listener.phase == Phase::Running);
+        let Some(entry) = entry else { return false };
+        let has_recovered = result.is_ok() && matches!(entry.listener.result, Some(Err(_)));
+        entry.listener.finish(result, now);
+        if has_recovered {
+            entry.path = Probe::new(now);
         }
+        has_recovered
     }
 
-    pub(super) fn finish_trace(&mut self, target: Target, verdict: Verdict, now: Instant) {
-        if let Some(entry) = self.0.get_mut(&target).filter(|it| it.path.phase == Phase::Running) {
-            entry.path.finish(verdict, now);
-        }
+    /// Returns whether a failure has ended.
+    pub(super) fn finish_trace(
+        &mut self,
+        target: Target,
+        evidence: Evidence,
+        now: Instant,
+    ) -> bool {
+        let entry = self.0.get_mut(&target).filter(|entry| entry.path.phase == Phase::Running);
+        let Some(entry) = entry else { return false };
+        let has_changed =
+            entry.path.result.as_ref().is_some_and(|last| last.verdict != evidence.verdict);
+        let has_recovered = has_changed && entry.fails();
+        entry.path.finish(evidence, now);
+        has_recovered
     }
 
     /// All verdicts. Frontends take turns, so that one of them cannot crowd the others out of a message.
-    pub(super) fn verdicts(&self) -> Vec<(Target, Verdict)> {
+    pub(super) fn verdicts(&self) -> Vec<(Target, Evidence)> {
         let mut turns = BTreeMap::<(Port, bool), usize>::new();
         let ranked = self.0.iter().filter_map(|(target, entry)| {
             let turn = turns.entry((target.0, entry.fails())).or_default();
             *turn += 1;
-            Some(((*turn, *target), entry.verdict()?))
+            Some(((*turn, *target), entry.evidence()?))
         });
         let ranked: BTreeMap<_, _> = ranked.collect();
         ranked.into_iter().map(|((_, target), verdict)| (target, verdict)).collect()

@@ -6,7 +6,7 @@ use kube_vip_quorum::transport::MAX_APP_MESSAGE;
 use tokio::time::Instant;
 
 use super::counts::{Counts, Sign};
-use super::report::Report;
+use super::report::{Amount, Evidence, Report, Traffic};
 use super::schedule::{Reason, Schedule};
 use super::{Fault, Inputs, Port, Verdict, Verdicts};
 use crate::config::{Config, ServicePorts};
@@ -40,9 +40,12 @@ fn inputs() -> Inputs {
 }
 
 /// The backends that are excluded after reports of the form (reporting host, backend, verdict).
-fn excluded(has_alarm: bool, verdicts: &[(usize, usize, Verdict)]) -> Vec<usize> {
-    let report = |(host, backend, verdict): &(usize, usize, Verdict)| {
-        let verdicts = vec![((port(), address(*backend)), verdict.clone())];
+fn excluded<V: Clone + Into<Evidence>>(
+    has_alarm: bool,
+    verdicts: &[(usize, usize, V)],
+) -> Vec<usize> {
+    let report = |(host, backend, verdict): &(usize, usize, V)| {
+        let verdicts = vec![((port(), address(*backend)), verdict.clone().into())];
         (
             HOSTS[*host],
             Report { verdicts, alarms: Vec::from_iter(has_alarm.then(port)), ..Report::default() },
@@ -67,6 +70,16 @@ fn exclusion_needs_failing_clients_and_a_backend_that_passes_the_same_probe() {
 }
 
 #[test]
+fn a_possible_policy_is_a_fault_if_it_stops_the_clients_of_only_one_backend() {
+    let restricted = |traffic| Evidence { traffic, ..Verdict::Restricted(Fault::Policy).into() };
+    let failing = || restricted(Some(Traffic::Unanswered(Amount::Many)));
+    let working = || Evidence::from(Verdict::Works);
+    assert_eq!(excluded(true, &[(1, 1, failing()), (2, 2, working())]), [1]);
+    assert!(excluded(true, &[(1, 1, failing()), (2, 2, failing())]).is_empty());
+    assert!(excluded(true, &[(1, 1, restricted(None)), (2, 2, working())]).is_empty());
+}
+
+#[test]
 fn the_same_half_is_excluded_in_any_order() {
     let mut reports = [(0, 0, Verdict::Works), (1, 1, REFUSED), (2, 2, REFUSED), (3, 3, REFUSED)];
     for _ in 0..reports.len() {
@@ -82,8 +95,10 @@ fn a_host_cannot_judge_the_backend_of_another() {
 
 #[test]
 fn a_long_report_is_cut_to_one_message() {
-    let report =
-        Report { verdicts: vec![((port(), address(0)), REFUSED); 5000], ..Report::default() };
+    let report = Report {
+        verdicts: vec![((port(), address(0)), REFUSED.into()); 5000],
+        ..Report::default()
+    };
     let json = report.encode();
     assert!(json.len() < MAX_APP_MESSAGE);
     assert!(serde_json::from_slice::<Report>(&json).unwrap().verdicts.len() > 400);
@@ -96,7 +111,7 @@ fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
     schedule.want(port(), backend, Reason::Counts(Sign::Refuses), now);
     assert!(schedule.verdicts().is_empty());
     for _ in 0..100 {
-        assert_eq!((schedule.start_listeners(8).len(), schedule.start_traces(8).len()), (1, 0));
+        assert_eq!(schedule.start_listeners(8).len(), 1);
         schedule.finish_listener((port(), address(0)), Err(Fault::Refused), now);
         now += std::time::Duration::from_secs(2);
         schedule.review(&inputs, now);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -26,11 +27,16 @@ use crate::view::Mac;
 /// Local backends answer within the sending system call, unless their address must be resolved first.
 const TIMEOUT: Duration = Duration::from_millis(300);
 
+static TABLE_IN_USE: Mutex<()> = Mutex::new(());
+
 const LOOPBACK_INDEX: u32 = 1;
 
-/// The chains that see a packet first, and those that see it last.
-const ENTRIES: [(&str, Hook<'_>); 2] =
-    [("prerouting", Hook::PreroutingFirst), ("output", Hook::OutputFirst)];
+/// The chains that see a packet first and after destination NAT, and those that see it last.
+const ENTRIES: [(&str, Hook<'_>); 3] = [
+    ("prerouting", Hook::PreroutingFirst),
+    ("translated", Hook::PreroutingLast),
+    ("output", Hook::OutputFirst),
+];
 const EXITS: [(&str, Hook<'_>); 2] =
     [("input", Hook::InputLast), ("postrouting", Hook::BeforeSourceNat)];
 
@@ -49,8 +55,8 @@ pub(super) enum Fate {
     /// It has not reached netfilter, as with an eBPF network plugin.
     #[default]
     Unseen,
-    /// It or its reply was last seen inside the host.
-    Lost,
+    /// It or its reply was last seen inside the host, on its way to this address.
+    Lost(IpAddr),
     Queued,
     Dropped {
         table: ListedTable,
@@ -71,6 +77,7 @@ pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Res
     if attempts.is_empty() {
         return Ok(Vec::new());
     }
+    let _table = TABLE_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
     let random = RandomState::new().hash_one(0);
     let mut trace = Trace {
         table,
@@ -171,7 +178,7 @@ impl Trace<'_> {
         }
         let end = Instant::now() + TIMEOUT;
         let is_open = |fate: &Fate| {
-            matches!(fate, Fate::Unseen | Fate::Lost | Fate::Queued | Fate::Unanswered)
+            matches!(fate, Fate::Unseen | Fate::Lost(_) | Fate::Queued | Fate::Unanswered)
         };
         while self.fates.iter().any(is_open) && Instant::now() < end {
             events.wait(end.saturating_duration_since(Instant::now()));
@@ -221,7 +228,7 @@ impl Trace<'_> {
             // A `reject` sends its reset before the rule's event.
             (false, _) if is_dropped => Fate::Dropped { table, chain, rule, is_reply },
             (false, _) if is_queued => Fate::Queued,
-            (false, _) if is_own => Fate::Lost,
+            (false, _) if is_own => Fate::Lost(packet.destination.ip()),
             (false, _) => return,
             (true, true) if packet.tcp_flags & RST != 0 => Fate::Reset(packet.source),
             (true, true) => Fate::Answered(packet.source, packet.output_interface),

@@ -1,35 +1,24 @@
 //! The verdicts of all hosts, and their effect on the tables. No I/O: hosts with the same reports agree.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::counts::Streak;
+use super::judgement::{Effect, Judgement, compare};
 use super::report::Report;
-use super::{Backend, Fault, Frontends, Inputs, Port, Route, Verdict};
+use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
 use crate::publish::diagnosis::{CONNECTIONS_FAIL, PROXY_FALLBACK};
-use crate::publish::{Finding, Severity, Topic};
-
-/// Fewer failed handshakes in a row are not worth a warning.
-const MIN_STREAK: u64 = 3;
+use crate::publish::{Finding, Severity};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdicts {
     ports: BTreeMap<Port, BTreeMap<SocketAddr, Judgement>>,
-    alarms: BTreeSet<Port>,
+    alarms: BTreeMap<Port, bool>,
     /// The nodes that forward to no Pod.
     pub(crate) faulty_nodes: BTreeMap<String, Fault>,
     /// A peer has shown that it forwards.
     pub(crate) has_working_peer: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Judgement {
-    backend: Backend,
-    host: String,
-    verdict: Verdict,
-    is_excluded: bool,
 }
 
 impl Verdicts {
@@ -42,33 +31,29 @@ impl Verdicts {
         for (host, report) in reports {
             merged.faulty_nodes.extend(report.fault.clone().map(|fault| (host.to_owned(), fault)));
             merged.has_working_peer |= report.forwards && host != inputs.host();
-            for ((port, address), verdict) in &report.verdicts {
+            for ((port, address), evidence) in &report.verdicts {
                 let backend =
                     backends.entry(*port).or_insert_with(|| inputs.backends(*port)).get(address);
                 let Some(&backend) = backend.filter(|it| inputs.prober(*port, it) == host) else {
                     continue;
                 };
-                if verdict.failure().is_some() && report.alarms.contains(port) {
-                    merged.alarms.insert(*port);
+                if let Some(fault) = evidence.obstacle().filter(|_| report.alarms.contains(port)) {
+                    *merged.alarms.entry(*port).or_default() |= fault.needs_trace();
                 }
-                let (host, verdict) = (host.to_owned(), verdict.clone());
-                let judgement = Judgement { backend, host, verdict, is_excluded: false };
+                let judgement = Judgement::new(backend, host, evidence.clone());
                 merged.ports.entry(*port).or_default().insert(*address, judgement);
             }
         }
         for (port, judgements) in &mut merged.ports {
-            if merged.alarms.contains(port) && inputs.may_exclude(*port) {
-                exclude(judgements, backends[port].len() / 2);
-            }
+            let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
+            compare(judgements, may_exclude.then(|| backends[port].len() / 2));
         }
         merged
     }
 
     /// The frontends whose clients fail, each with whether the cause lies on the clients' path.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = (Port, bool)> {
-        self.alarms.iter().map(|port| {
-            (*port, self.of(*port).filter_map(|(_, it)| it.failure()).any(Fault::needs_trace))
-        })
+        self.alarms.iter().map(|(port, needs_trace)| (*port, *needs_trace))
     }
 
     pub(super) fn ports(&self) -> impl Iterator<Item = Port> {
@@ -76,7 +61,11 @@ impl Verdicts {
     }
 
     pub(crate) fn of(&self, port: Port) -> impl Iterator<Item = (SocketAddr, &Verdict)> {
-        self.ports.get(&port).into_iter().flatten().map(|(address, it)| (*address, &it.verdict))
+        self.ports
+            .get(&port)
+            .into_iter()
+            .flatten()
+            .map(|(address, it)| (*address, &it.evidence.verdict))
     }
 
     fn get(&self, port: Port, backend: SocketAddr) -> Option<&Judgement> {
@@ -84,19 +73,23 @@ impl Verdicts {
     }
 
     pub(crate) fn verdict(&self, port: Port, backend: SocketAddr) -> Option<&Verdict> {
-        self.get(port, backend).map(|judgement| &judgement.verdict)
+        self.get(port, backend).map(|judgement| &judgement.evidence.verdict)
     }
 
     /// The part that can change the plan.
     pub(super) fn effects(&self) -> impl PartialEq + use<'_> {
-        let alarms = self.alarms.iter().map(|port| (port, self.ports.get(port)));
+        let judgements = |port| self.ports.get(port).into_iter().flatten();
+        let alarms = self.alarms.keys().flat_map(|port| {
+            judgements(port)
+                .map(move |(address, it)| (port, address, it.effect, it.evidence.verdict.failure()))
+        });
         (alarms.collect::<Vec<_>>(), &self.faulty_nodes, self.has_working_peer)
     }
 
     /// The planned frontends, without failing backends and paths.
     pub(crate) fn apply(&self, inputs: &Inputs) -> Frontends {
         let mut frontends = inputs.frontends.clone();
-        for port in &self.alarms {
+        for port in self.alarms.keys() {
             let planned = inputs.frontends.get(&port.key()).filter(|it| it.delegated.is_none());
             if let Some(frontend) = planned.and_then(|it| self.avoid(inputs, *port, it)) {
                 frontends.insert(port.key(), Arc::new(frontend));
@@ -108,7 +101,7 @@ impl Verdicts {
     fn avoid(&self, inputs: &Inputs, port: Port, planned: &Frontend) -> Option<Frontend> {
         let judgements = self.ports.get(&port)?.values();
         let mut backends = planned.served_by().into_owned();
-        let delegated = judgements.clone().find_map(|it| match &it.verdict {
+        let delegated = judgements.clone().find_map(|it| match &it.evidence.verdict {
             Verdict::NeedsProxy(fault) if it.backend.route == Route::Local => Some(
                 fault.describe(inputs.name(port), port, &it.backend, &it.host).message().into(),
             ),
@@ -119,9 +112,10 @@ impl Verdicts {
             let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
             backends.insert(port.address(), proxy);
         } else {
-            judgements.clone().find(|judgement| judgement.is_excluded)?;
+            judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
             for (address, backend) in &mut backends {
-                backend.excluded |= self.get(port, *address).is_some_and(|it| it.is_excluded);
+                backend.excluded |=
+                    self.get(port, *address).is_some_and(|it| it.effect == Effect::Excluded);
             }
             // The plan may be newer than the verdicts.
             backends
@@ -138,24 +132,7 @@ impl Verdicts {
         port: Port,
         backend: SocketAddr,
     ) -> Option<Finding> {
-        let Judgement { backend, host, verdict, is_excluded } = self.get(port, backend)?;
-        let (fault, severity, effect) = match verdict {
-            Verdict::Listens | Verdict::Works => return None,
-            Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault @ Fault::Policy) => {
-                (fault, Severity::Note, "")
-            }
-            Verdict::Restricted(fault) => (fault, Severity::Warning, ""),
-            Verdict::NeedsProxy(fault) => {
-                (fault, Severity::Warning, ", so they take the service proxy's path")
-            }
-            Verdict::Fails(fault @ Fault::NotForwarding(_)) => (fault, Severity::Error, ""),
-            Verdict::Fails(fault) if *is_excluded => {
-                (fault, Severity::Warning, ", so it gets no new connections")
-            }
-            Verdict::Fails(fault) => (fault, Severity::Error, ""),
-        };
-        let finding = fault.describe(inputs.name(port), port, backend, host);
-        Some(Finding { severity, evidence: finding.evidence + effect, ..finding })
+        self.get(port, backend)?.finding(inputs.name(port), port)
     }
 
     /// The reason and text of one condition for all ports of a Service.
@@ -168,60 +145,22 @@ impl Verdicts {
             ports.flat_map(|port| self.of(port).map(move |(backend, it)| (port, backend, it)));
         let failures = all.filter(|(.., verdict)| verdict.failure().is_some());
         let failures = failures.filter_map(|(port, backend, verdict)| {
-            Some((matches!(verdict, Verdict::NeedsProxy(_)), self.finding(inputs, port, backend)?))
+            let finding = self.finding(inputs, port, backend)?;
+            Some((
+                matches!(verdict, Verdict::NeedsProxy(_)) && finding.severity != Severity::Error,
+                finding,
+            ))
         });
         let (is_proxied, finding) =
             failures.min_by_key(|(is_proxied, it)| (*is_proxied, it.severity))?;
         Some((if is_proxied { PROXY_FALLBACK } else { CONNECTIONS_FAIL }, finding.message()))
     }
 
-    /// What is wrong with a backend, given the handshakes that have failed on this host.
-    pub(super) fn problem(
-        &self,
-        inputs: &Inputs,
-        port: Port,
-        backend: SocketAddr,
-        streak: Option<Streak>,
-    ) -> Option<Finding> {
-        let finding = self.finding(inputs, port, backend);
-        if finding.as_ref().is_some_and(|finding| finding.severity != Severity::Note) {
-            return finding;
-        }
-        let (streak, name) = (streak?, inputs.name(port));
-        if streak.unanswered >= MIN_STREAK {
-            let is_explained = matches!(self.verdict(port, backend), Some(Verdict::OnLinkOnly(_)));
-            let severity = if is_explained && !streak.is_flood() {
-                Severity::Error
-            } else {
-                Severity::Warning
-            };
-            let finding = finding.unwrap_or_else(|| {
-                Topic::Backend.warning(
-                    format!("recent connections to {backend} of {name} got no answer"),
-                    "check firewalls and the route back to the clients, which `kube-vip capture` shows",
-                )
-            });
-            return Some(Finding { severity, ..finding });
-        }
-        (streak.incomplete >= MIN_STREAK).then(|| {
-            Topic::Backend.warning(
-                format!("{backend} of {name} has answered recent connections, but no client has completed one"),
-                "normal for a scan or a SYN flood, otherwise let the network pass this host's packets from the VIP",
-            )
-        })
+    pub(super) fn without_exclusions(mut self) -> Self {
+        self.ports
+            .values_mut()
+            .flatten()
+            .for_each(|(_, judgement)| judgement.effect = Effect::None);
+        self
     }
-}
-
-/// Excludes up to `limit` backends for which another one has passed the same probe.
-fn exclude(judgements: &mut BTreeMap<SocketAddr, Judgement>, limit: usize) {
-    let verdicts = || judgements.values().map(|judgement| &judgement.verdict);
-    let has_listener = verdicts().any(|verdict| !matches!(verdict, Verdict::Fails(_)));
-    let has_path = verdicts()
-        .any(|it| matches!(it, Verdict::Works | Verdict::OnLinkOnly(_) | Verdict::NeedsProxy(_)));
-    let avoidable = judgements.values_mut().filter(|judgement| match &judgement.verdict {
-        Verdict::Fails(fault) if fault.needs_trace() => has_path,
-        Verdict::Fails(_) => has_listener,
-        _ => false,
-    });
-    avoidable.take(limit).for_each(|judgement| judgement.is_excluded = true);
 }

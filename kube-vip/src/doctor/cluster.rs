@@ -55,7 +55,10 @@ pub(super) async fn check(
         let evidence = format!("these credentials may not {}", missing.join(", "));
         let has_pools = manager.services.as_ref().is_some_and(|it| it.pools.is_some());
         let flag = if has_pools { " --pools" } else { "" };
-        let fix = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
+        let mut fix = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
+        if manager.control_plane.is_some() {
+            fix.push_str("  # during kubeadm init, give the static Pod super-admin.conf instead");
+        }
         return Ok(vec![Topic::Rbac.error(evidence, fix)]);
     }
     let mut found = Vec::new();
@@ -66,6 +69,15 @@ pub(super) async fn check(
                 Topic::Lease,
                 format!("the Lease {namespace}/{name} has no live holder"),
                 "start an agent on a healthy node; `kubectl vip doctor` checks them all",
+            ));
+        }
+    }
+    if let Some(plane) = &manager.control_plane {
+        let nodes = inspect::control_plane_addresses(&client).await?;
+        for (node, vip) in nodes.iter().filter(|(_, address)| plane.vips.contains(address)) {
+            found.push(Topic::Configuration.error(
+                format!("the Node {node} has the VIP {vip} as its InternalIP, so its traffic goes to the VIP's owner"),
+                format!("restart the kubelet on {node} with --node-ip set to that host's own address"),
             ));
         }
     }

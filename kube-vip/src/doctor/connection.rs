@@ -4,9 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use futures_util::future::join_all;
+use tokio::task::spawn_blocking;
+
 use super::network::{MAX_TARGETS, duplicates};
 use super::{Running, Subject};
-use crate::connections::{Backend, Fault, Inputs, Port, Route, Verdict, Verdicts};
+use crate::connections::{
+    Backend, Fault, Inputs, Packets, Port, Route, Verdict, Verdicts, probe_remotely,
+};
+use crate::plan::Frontend;
 use crate::publish::steps::{Outcome, Step};
 use crate::publish::{Finding, Severity, Status, Topic, VipStatus, diagnosis};
 use crate::source::duplicates::{self, Segment};
@@ -25,6 +31,8 @@ pub(crate) struct Examination {
     inputs: Arc<Inputs>,
     verdicts: Arc<Verdicts>,
     ports: Vec<Port>,
+    /// The backends that this host has probed in place of their own.
+    remote: BTreeMap<(Port, SocketAddr), Option<Finding>>,
     /// Who has answered for each address of another host that this one could ask for.
     answers: BTreeMap<IpAddr, Option<Mac>>,
 }
@@ -45,14 +53,10 @@ pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Resul
     found.extend(silent.map(|(address, _)| no_answer(subject, *address)));
     for port in &examination.ports {
         found.extend(no_backend(&inputs, *port));
-        let verdicts = examination.verdicts.of(*port);
-        // Many networks have no router.
-        let relevant = verdicts
-            .filter(|(_, verdict)| !matches!(verdict, Verdict::OnLinkOnly(Fault::NoDefaultRoute)));
-        found.extend(
-            relevant.filter_map(|(backend, _)| examination.finding(running, *port, backend)),
-        );
+        let backends = examination.verdicts.of(*port);
+        found.extend(backends.filter_map(|(backend, _)| examination.finding(*port, backend)));
     }
+    found.extend(examination.remote.into_values().flatten());
     Ok(found)
 }
 
@@ -64,10 +68,16 @@ impl Examination {
     ) -> anyhow::Result<Self> {
         ports.truncate(MAX_TARGETS);
         let (inputs, mut peers) = (running.connections.inputs(), BTreeSet::new());
+        let mut remote = Vec::new();
         for port in &ports {
-            let backends = inputs.backends(*port);
-            let probers = backends.values().map(|backend| inputs.prober(*port, backend));
-            peers.extend(probers.filter_map(|host| running.peers.get(host).cloned()));
+            for backend in inputs.backends(*port).into_values() {
+                let prober = inputs.prober(*port, &backend);
+                if running.peers.contains(prober) {
+                    peers.insert(prober.to_owned());
+                } else if prober != inputs.host() && backend.route != Route::Proxy {
+                    remote.push((*port, backend));
+                }
+            }
         }
         let elsewhere = ports
             .iter()
@@ -77,13 +87,20 @@ impl Examination {
             |vip| Segment::of(vip, subject.links.get(subject.config.interface_of(&vip)?)?);
         let asked: BTreeMap<_, _> =
             elsewhere.filter_map(|vip| Some((vip, segment(vip)?))).collect();
-        let (verdicts, answers) = tokio::join!(
+        let (addresses, remote) =
+            (Vec::from_iter(asked.keys().copied()), &remote[..remote.len().min(MAX_TARGETS)]);
+        let probes: Vec<_> =
+            remote.iter().map(|(port, it)| probe_remotely(&inputs, *port, *it)).collect();
+        let (verdicts, results, answers) = tokio::join!(
             running.connections.examine(ports.clone(), peers),
-            duplicates::ask(asked.clone(), BTreeSet::new()),
+            join_all(probes),
+            spawn_blocking(move || duplicates::probe_all(&asked)),
         );
-        let answers = answers?;
-        let answers = asked.into_keys().map(|vip| (vip, answers.get(&vip).copied())).collect();
-        Ok(Self { inputs, verdicts, ports, answers })
+        let answers = answers??;
+        let answers = addresses.into_iter().map(|vip| (vip, answers.get(&vip).copied())).collect();
+        let remote =
+            remote.iter().map(|(port, backend)| (*port, backend.address)).zip(results).collect();
+        Ok(Self { inputs, verdicts, ports, remote, answers })
     }
 
     /// Probes the addresses and ports of one Service or load balancer. Also returns other hosts that answer for them.
@@ -95,10 +112,12 @@ impl Examination {
         tokio::try_join!(Self::run(subject, running, ports), duplicates(subject))
     }
 
-    /// Real clients' handshakes can make a finding more severe.
-    fn finding(&self, running: &Running, port: Port, backend: SocketAddr) -> Option<Finding> {
-        let probed = self.verdicts.finding(&self.inputs, port, backend);
-        probed.into_iter().chain(running.connections.problem(port, backend)).min()
+    fn finding(&self, port: Port, backend: SocketAddr) -> Option<Finding> {
+        // Many networks have no router.
+        let is_routerless = self.verdicts.verdict(port, backend)
+            == Some(&Verdict::OnLinkOnly(Fault::NoDefaultRoute));
+        let finding = self.verdicts.finding(&self.inputs, port, backend);
+        finding.filter(|finding| !is_routerless || finding.severity != Severity::Note)
     }
 
     /// The steps for what `status` lists. An address or backend is followed until it fails.
@@ -152,7 +171,7 @@ impl Examination {
         let duplicates =
             duplicates.iter().filter(|finding| finding.evidence.ends_with(&suffix)).cloned();
         let problems = duplicates
-            .chain(diagnosis::conflicts(vip))
+            .chain(diagnosis::conflicts(status, vip))
             .chain(super::host::outside_network(subject, address));
         let problem = problems.filter(|finding| finding.severity != Severity::Note).min();
         let announcement = match (problem, &vip.route, self.answers.get(&address)) {
@@ -188,25 +207,30 @@ impl Examination {
         for backend in self.inputs.backends(port).into_values() {
             let mut label = self.label(port, &backend);
             let Some(verdict) = self.verdicts.verdict(port, backend.address) else {
-                unprobed.push(label);
+                match self.remote.get(&(port, backend.address)) {
+                    Some(Some(finding)) => {
+                        outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
+                    }
+                    Some(None) => {
+                        passed[LISTENER].push(label.clone());
+                        untraced.push(label);
+                    }
+                    None => unprobed.push(label),
+                }
                 continue;
             };
             let reached = progress(port, &backend, verdict);
             let first = if backend.route == Route::Proxy { FIREWALL } else { 0 };
-            let mut finding = self.finding(running, port, backend.address);
-            // Many networks have no router.
-            let is_routerless = *verdict == Verdict::OnLinkOnly(Fault::NoDefaultRoute);
-            finding.take_if(|finding| is_routerless && finding.severity == Severity::Note);
             for (step, passed) in passed.iter_mut().enumerate().take(reached).skip(first) {
                 if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
                     label += " (to the link only)";
                 }
                 passed.push(label.clone());
             }
-            match finding {
+            match self.finding(port, backend.address) {
                 Some(finding) => outcomes[reached.min(REPLY)].push(Outcome::Finding(finding)),
                 None if reached < HOST_STEPS.len() && !(port.is_udp() && reached == REPLY) => {
-                    untraced.push(label)
+                    untraced.push(label);
                 }
                 None => {}
             }
@@ -238,7 +262,7 @@ impl Examination {
     fn label(&self, port: Port, backend: &Backend) -> String {
         match (backend.route, backend.node) {
             (Route::Proxy, _) => {
-                format!("the service proxy on {}", self.inputs.prober(port, backend))
+                format!("the NAT rules on {}", self.inputs.prober(port, backend))
             }
             (_, Some(node)) => format!("{} on {node}", backend.address),
             (_, None) => backend.address.to_string(),
@@ -249,8 +273,7 @@ impl Examination {
 /// How many of [`HOST_STEPS`] a backend has passed.
 fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
     match verdict {
-        Verdict::Listens => FIREWALL,
-        Verdict::Works if backend.route == Route::Nat => FIREWALL,
+        Verdict::Listens | Verdict::MayBlockProxy(_) => FIREWALL,
         Verdict::Works if port.is_udp() || backend.route == Route::Proxy => REPLY,
         Verdict::Works => HOST_STEPS.len(),
         Verdict::OnLinkOnly(_) if port.is_udp() => REPLY,
@@ -258,9 +281,13 @@ fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
         Verdict::Restricted(fault) | Verdict::NeedsProxy(fault) | Verdict::Fails(fault) => {
             match fault {
                 Fault::NotForwarding(_) | Fault::NoProxy => 0,
-                Fault::NoRoute => 1,
+                Fault::NoRoute | Fault::NoRouteTo(_) => 1,
                 Fault::Refused | Fault::Silent => LISTENER,
-                Fault::Firewall(rule) if rule.drops_replies => REPLY,
+                Fault::Firewall(rule) if rule.packets == Packets::Replies => REPLY,
+                Fault::NoDefaultRoute
+                | Fault::ReversePath(_)
+                | Fault::Untranslated(_)
+                | Fault::IgnoresVip => REPLY,
                 _ => FIREWALL,
             }
         }
@@ -269,6 +296,10 @@ fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
 
 fn no_answer(subject: &Subject, address: IpAddr) -> Finding {
     let interface = subject.config.interface_of(&address).map_or("", String::as_str);
+    if !subject.config.election.fails_over() {
+        let fix = "start the agent on the host whose file has startAsLeader";
+        return Topic::Owner.error(format!("no host answers for {address} on {interface}"), fix);
+    }
     Topic::Owner.warning(
         format!("the owner of {address} does not answer for it on {interface}"),
         "put both hosts' interfaces on one link, and let the switch pass ARP and neighbour discovery for the VIP",
@@ -276,12 +307,18 @@ fn no_answer(subject: &Subject, address: IpAddr) -> Finding {
 }
 
 fn no_backend(inputs: &Inputs, port: Port) -> Option<Finding> {
-    let frontend = inputs.frontends.get(&port.key())?;
-    frontend.served_by().values().all(|backend| backend.weight == 0).then(|| {
-        Topic::Backend.error(
-            format!("{port} of {} has no ready backend", frontend.name),
-            "add one of this IP family; a named targetPort needs a container port with that name and protocol",
-        )
+    let is_served = |it: &Frontend| it.served_by().values().any(|backend| backend.weight > 0);
+    let frontend = inputs.frontends.get(&port.key()).filter(|frontend| !is_served(frontend))?;
+    let evidence = format!("{port} of {} has no ready backend", frontend.name);
+    Some(match inputs.service(port) {
+        Some(_) => Topic::Backend.error(
+            evidence,
+            "run a Pod of this IP family; a named targetPort needs a container port with that name and protocol",
+        ),
+        None if inputs.frontends.values().any(|it| it.name == frontend.name && is_served(it)) => {
+            Topic::Backend.note(evidence, "add one of this IP family, if clients use it")
+        }
+        None => Topic::Backend.error(evidence, "add one that is not drained"),
     })
 }
 

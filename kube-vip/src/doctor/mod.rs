@@ -5,6 +5,7 @@
 mod cluster;
 mod connection;
 mod host;
+mod host_ports;
 mod installation;
 mod mtu;
 mod network;
@@ -69,6 +70,7 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
     ];
     if let Some(running) = &subject.running {
         checks.push((Topic::Backend, connection::check(subject, running).boxed()));
+        checks.push((Topic::Firewall, blocking(host_ports::check)));
     } else {
         checks.push((
             Topic::Kernel,

@@ -57,6 +57,11 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Finding>
             let fix = format!(
                 "unless {mac} is the VIP's current owner, run there: ip address del {vip} dev INTERFACE"
             );
+            let fix = if config.election.vrrp().is_some() && running.is_some() {
+                diagnosis::TWO_MASTERS.to_owned()
+            } else {
+                fix
+            };
             found.push(report(Topic::DuplicateAddress, format!("{mac} answers for {vip}"), fix));
         }
     }

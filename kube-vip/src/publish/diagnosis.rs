@@ -12,6 +12,10 @@ use crate::config::ServiceCondition;
 pub(crate) const CONNECTIONS_FAIL: &str = "ConnectionsFail";
 pub(crate) const PROXY_FALLBACK: &str = "ProxyFallback";
 
+pub(crate) const NOT_READY: &str = "the agent is not ready";
+pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 112 between the hosts and give them \
+                                      the same group id, otherwise remove the address there";
+
 const SHOW_DETAILS: &str = "kube-vip status -o wide";
 const CHECK_API: &str = "kubectl get --raw '/readyz?verbose'";
 /// A conflict that has been silent for longer may have been resolved.
@@ -35,12 +39,12 @@ pub(crate) fn diagnose(status: &Status) -> Vec<Finding> {
     }
     found.extend(status.proxies.iter().flat_map(proxy));
     for warning in &status.warnings {
-        if found.iter().all(|it| it.evidence != *warning) {
+        if found.iter().all(|it| it.evidence != *warning && it.message() != *warning) {
             found.push(from_warning(warning));
         }
     }
     if !status.ready {
-        found.push(Topic::Other.error("the agent is not ready", SHOW_DETAILS));
+        found.push(Topic::Other.error(NOT_READY, SHOW_DETAILS));
     }
     found
 }
@@ -117,6 +121,18 @@ fn peers(status: &Status, found: &mut Vec<Finding>) {
             found.push(Topic::Peer.warning(evidence, fix));
         }
     }
+    let is_reported =
+        |id: &String| status.peers.iter().any(|it| it.id == *id && it.reason.is_some());
+    let hosts = status.replication.iter().flat_map(|replication| &replication.hosts);
+    for host in hosts.filter(|it| !it.reached && !is_reported(&it.id) && status.quorum.is_none()) {
+        found.push(Topic::Peer.warning(
+            format!(
+                "no connection to the agent on {}, so its failing backends are not avoided",
+                host.id
+            ),
+            "start that agent, or allow TCP to its peer port",
+        ));
+    }
     if let Some(error) = status.replication.as_ref().and_then(|it| it.trouble.as_ref()) {
         let (evidence, fix) = split(error, SHOW_DETAILS);
         found.push(Topic::Peer.warning(evidence, fix));
@@ -142,29 +158,30 @@ fn ownership(status: &Status, found: &mut Vec<Finding>) {
         }
     }
     for problem in status.vrrp.iter().flat_map(VrrpStatus::problems) {
-        found.push(
-            Topic::Vrrp.warning(
-                problem,
-                "repair what is tracked, and give all hosts the same VRRP settings",
-            ),
-        );
+        let fix = "repair what is tracked, and give all hosts the same VRRP settings";
+        let (evidence, fix) = split(&problem, fix);
+        found.push(Topic::Vrrp.warning(evidence, fix));
     }
     for vip in &status.vips {
-        found.extend(conflicts(vip).chain(no_owner(status, vip)));
+        found.extend(conflicts(status, vip).chain(no_owner(status, vip)));
     }
 }
 
-pub(crate) fn conflicts(vip: &VipStatus) -> impl Iterator<Item = Finding> {
+pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> impl Iterator<Item = Finding> {
     vip.conflicts.iter().map(|conflict| {
         let (address, mac, age) = (vip.address, &conflict.mac, conflict.heard_seconds);
         let report = if age < RECENT_SECONDS { Topic::error } else { Topic::note };
+        let host = conflict.peer.as_ref().unwrap_or(mac);
+        let fix = match status.vrrp.is_empty() {
+            true => {
+                format!("on {host}: ip address del {address} dev INTERFACE, or choose another VIP")
+            }
+            false => TWO_MASTERS.to_owned(),
+        };
         report(
             Topic::DuplicateAddress,
             format!("{mac} claimed {address} on {} {age} s ago", conflict.interface),
-            format!(
-                "on {}: ip address del {address} dev INTERFACE, or choose another VIP",
-                conflict.peer.as_ref().unwrap_or(mac)
-            ),
+            fix,
         )
     })
 }
@@ -187,7 +204,7 @@ pub(crate) fn routers(status: &Status) -> impl Iterator<Item = Finding> {
     status.routing.iter().flat_map(|routing| &routing.routers).filter_map(|router| {
         let (name, port) = (&router.name, router.port);
         if router.state == SessionState::Established {
-            return Some(Topic::Bgp.warning(format!("{name}: {}", router.problem()?), SHOW_DETAILS));
+            return router.problem().map(|it| Topic::Bgp.warning(format!("{name}: {it}"), SHOW_DETAILS));
         }
         let problem = router.problem().unwrap_or_else(|| router.state.name());
         Some(Topic::Bgp.error(
@@ -290,9 +307,8 @@ pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec
         if states.iter().all(|(_, error)| error.is_some()) { Topic::error } else { Topic::warning };
     let finding = |(address, error): &(SocketAddr, Option<&str>)| {
         let fix = format!(
-            "on {}, start the server or open its port; `ss -ltunp sport :{}` shows listeners",
-            address.ip(),
-            address.port()
+            "on {}, start the server and open the port that is checked; `ss -ltunp` shows listeners",
+            address.ip()
         );
         Some(report(Topic::Backend, format!("{address} of {name}: {}", (*error)?), fix))
     };

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::events::{Event, Subject};
-use kube_vip_kubernetes::services::Name;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::config::Config;
 use crate::connections::Monitor;
 use crate::plan::Desired;
 
@@ -38,12 +36,7 @@ pub(crate) struct ConnectionEvents {
 
 impl ConnectionEvents {
     /// Logs changes, and returns the events that are due.
-    pub(crate) fn follow(
-        &mut self,
-        monitor: &Monitor,
-        config: &Config,
-        desired: &Desired,
-    ) -> Vec<Event> {
+    pub(crate) fn follow(&mut self, monitor: &Monitor, desired: &Desired) -> Vec<Event> {
         let (inputs, verdicts, now) = (monitor.inputs(), monitor.verdicts(), Instant::now());
         let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
         for (port, _) in verdicts.alarms() {
@@ -53,14 +46,13 @@ impl ConnectionEvents {
             BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.message())));
         let mut events = Vec::new();
         for (name, ports) in by_name {
-            let Some((reason, note)) = verdicts.condition(&inputs, ports.into_iter()) else {
+            let Some((reason, note)) = verdicts.condition(&inputs, ports.iter().copied()) else {
                 continue;
             };
             messages.insert(name.to_owned(), note.clone());
-            let name = name
-                .split_once('/')
-                .map(|(namespace, name)| Name { namespace: namespace.into(), name: name.into() });
-            let Some(service) = name.and_then(|name| config.services.get(&name)) else { continue };
+            let Some(service) = ports.first().and_then(|port| inputs.service(*port)) else {
+                continue;
+            };
             let episode = self.episodes.entry((Arc::clone(&service.uid), reason));
             let episode = episode.or_insert(Episode { since: now, last: now, has_event: false });
             episode.last = now;

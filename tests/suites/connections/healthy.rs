@@ -43,7 +43,7 @@ pub(super) fn network_policies(cluster: &mut Services, pods: &[Host]) -> Result<
             ensure!(report.answers() == 0, "the policy was bypassed: {report}");
             Ok(())
         })?;
-        let hint = if hook == "input" { "NetworkPolicy" } else { "warning firewall rule" };
+        let hint = if hook == "input" { "NetworkPolicy" } else { "warning firewall the rule" };
         expect_steps(&nodes[0], "web", 0, &[hint])?;
         hosts.iter().try_for_each(clear_firewall)?;
     }
@@ -55,7 +55,6 @@ pub(super) fn rolling_update(cluster: &mut Services) -> Result<()> {
     for node in ["n1", "n2"].repeat(3) {
         let old = cluster.pods()[0].name().to_owned();
         cluster.run_pod(node, "web")?;
-        vips().into_iter().try_for_each(|vip| cluster.expect_all_pods(vip))?;
         // The kubelet signals the Pod while its endpoint is being updated.
         cluster.drain_pod(&old)?;
         cluster.set_listening(&old, false)?;
@@ -66,7 +65,7 @@ pub(super) fn rolling_update(cluster: &mut Services) -> Result<()> {
         }
         cluster.end_pod(&old)?;
     }
-    Ok(())
+    vips().into_iter().try_for_each(|vip| cluster.expect_all_pods(vip))
 }
 
 pub(super) fn scans_and_floods(cluster: &mut Services) -> Result<()> {

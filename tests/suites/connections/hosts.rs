@@ -58,6 +58,9 @@ fn failing_servers_and_firewalls_are_avoided() -> Result<()> {
         handshakes_are_counted(cluster)?;
         let (lab, client) = (&cluster.lab, &cluster.client);
         let (n1, n2) = (lab.host("n1"), lab.host("n2"));
+        set_firewall(lab.host("x1"), "input", &format!("ip saddr {} drop", VIPS[0]))?;
+        Doctor::on(n1).expect("backend", "but not the NAT source")?;
+        clear_firewall(lab.host("x1"))?;
         drop(outsider);
         for vip in VIPS {
             recovery("TCP by NAT", || client.connect(burst(vip)))?;
@@ -69,7 +72,7 @@ fn failing_servers_and_firewalls_are_avoided() -> Result<()> {
         set_firewall(n2, "input", &format!("ip saddr {} accept; {peers}", lab.host("c1").v4()))?;
         expect_steps(n1, "web", 0, &["skipped reply path not traced for 10.77.0.12:8080"])?;
         set_firewall(n2, "input", peers)?;
-        Doctor::on(n1).expect("firewall", "of chain `inet site input` on n2 drops connections to port 8080")?;
+        Doctor::on(n1).expect("firewall", "in chain `inet site input` on n2 drops connections to port 8080")?;
         recovery("a firewall", || client.connect(burst(VIPS[0])))?;
 
         // Three of four fail, and only two may be excluded.
@@ -115,6 +118,19 @@ fn an_owner_without_reports_avoids_its_own_backend() -> Result<()> {
                 recovery("UDP", || cluster.client.send(burst(vip)))?;
             }
             Ok(())
+        },
+    )
+}
+
+#[test]
+fn a_firewall_before_an_unbalanced_vip_is_named() -> Result<()> {
+    Cluster::run_native(
+        1,
+        |_| Vec::new(),
+        |cluster| {
+            let owner = cluster.host("n1");
+            set_firewall(owner, "input", &format!("iif != lo ip daddr {} drop", VIPS[0]))?;
+            Doctor::on(owner).expect("firewall", "in chain `inet site input` on n1").map(drop)
         },
     )
 }

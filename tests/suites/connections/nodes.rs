@@ -97,7 +97,7 @@ pub(super) fn firewall_that_admits_only_the_proxy(cluster: &Services) -> Result<
     let [vip, _] = vips();
     recovery("TCP through kube-proxy", || cluster.client.connect(burst(vip)))?;
     recovery("UDP through kube-proxy", || cluster.client.send(burst(vip)))?;
-    cluster.expect_event("web", "ProxyFallback", "of chain `inet site forward`")?;
+    cluster.expect_event("web", "ProxyFallback", "in chain `inet site forward`")?;
     cluster.lab.nodes().try_for_each(|node| expect_readiness(node, 200, ""))?;
     cluster.lab.nodes().try_for_each(clear_firewall)?;
     with_clients(&cluster.client, vip, |report| report.expect_client(cluster.lab.host("c1").v4()))?;

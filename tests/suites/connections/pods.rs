@@ -91,6 +91,16 @@ pub(super) fn closed_port(cluster: &mut Services) -> Result<()> {
         ensure!(text.contains("counts shared") && text.contains("REFUSED"), "{text}");
         Ok(())
     })?;
+    // A change of the endpoints keeps the exclusion, and outlasts it.
+    let third = cluster.run_pod(node, "web")?;
+    let mut failures = 0;
+    with_clients(&cluster.client, vips()[1], |report| {
+        failures +=
+            report.failures.iter().filter(|it| format!("{it:?}").contains("refused")).count();
+        ensure!(report.by_host.contains_key(&third), "{report}");
+        Ok(())
+    })?;
+    ensure!(failures == 0, "{failures} were refused");
     cluster.set_listening(pod.name(), true)?;
     eventually(TIMEOUT, "the Pod's return", || {
         vips().into_iter().try_for_each(|it| cluster.expect_all_pods(it))

@@ -8,8 +8,8 @@ use super::{frontends, head, lease_error, vips};
 use crate::agent::state::State;
 use crate::config::Protocol;
 use crate::plan::{ForwardingPath, Frontend};
-use crate::publish::diagnosis::diagnose;
-use crate::publish::{Finding, Overview, Status, Topic};
+use crate::publish::diagnosis::{NOT_READY, diagnose};
+use crate::publish::{Finding, Overview, Severity, Status, Topic};
 use crate::source::kubernetes::UNKNOWN_NODE;
 
 const MAX_ROWS: usize = 50;
@@ -82,6 +82,9 @@ pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
     for error in lease_error(state).iter().chain(unknown_node) {
         let (evidence, fix) = error.split_once("; ").unwrap_or((error, ""));
         found.push(Topic::Configuration.error(evidence, fix));
+    }
+    if found.iter().any(|it| it.severity == Severity::Error && it.check < Topic::Service) {
+        found.retain(|finding| finding.evidence != NOT_READY);
     }
     found
 }

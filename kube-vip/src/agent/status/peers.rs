@@ -28,6 +28,12 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
         let verified = matches!(planned.get(&address), Some(Probe::Answered(it))
             if [it.paths.direct, it.paths.tunnel].contains(&PathState::Open)
                 && it.paths.report.is_some_and(|report| !report.replies_blocked));
+        // An agent that starts without an IPv6 VIP loads no IPv6 programs.
+        let is_unused = address.is_ipv6()
+            && state.desired.dataplane.vips.keys().next_back().is_none_or(IpAddr::is_ipv4)
+            && peer.is_some_and(|peer| {
+                peer.addresses.iter().any(|it| it.is_ipv4() && probes.contains_key(it))
+            });
         PeerStatus {
             id: id.to_owned(),
             address,
@@ -42,6 +48,7 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
             // Only eBPF programs answer probes, and only they need an answer.
             reason: refusal
                 .filter(|_| answer.is_some() || state.drivers.dataplane.unavailable.is_none())
+                .filter(|_| !is_unused)
                 .map(|reason| match state.view.hops.get(&address) {
                     Some(Hop::Unresolved { .. }) if answer.is_none() => {
                         format!("{id} is down or unreachable: {reason}")

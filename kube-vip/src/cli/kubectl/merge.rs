@@ -120,7 +120,10 @@ mod tests {
     #[test]
     fn a_shared_problem_is_listed_once() {
         let report = |agent: &str| {
-            (agent.to_owned(), Report { findings: vec![Topic::Rbac.error("denied", "fix")] })
+            (
+                agent.to_owned(),
+                Report { steps: Vec::new(), findings: vec![Topic::Rbac.error("denied", "fix")] },
+            )
         };
         assert_eq!(
             findings(["a", "b"].map(report).into()).collect::<Vec<_>>(),

@@ -10,12 +10,14 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use self::task::Task;
 use super::counts::Counts;
-use super::{Inputs, Port, Verdicts};
+use super::judgement::traffic_finding;
+use super::report::Traffic;
+use super::{Frontends, Inputs, Port, Verdicts};
 use crate::config::TransportAddr;
 use crate::dataplane::HandshakeCounters;
 use crate::peers::Bulletin;
 use crate::plan::DataPlane;
-use crate::publish::{Finding, HandshakeStatus};
+use crate::publish::{Finding, HandshakeStatus, Severity};
 use crate::source::links::Links;
 use crate::view::View;
 
@@ -76,6 +78,18 @@ impl Monitor {
         self.shared.inputs.send_replace(Arc::new(inputs));
     }
 
+    /// Undoes [`Self::adjust`] for the planner, which reuses its last result. Returns the adjusted frontends.
+    pub(crate) fn revert(&self, plan: &mut DataPlane) -> Frontends {
+        std::mem::replace(&mut plan.frontends, self.inputs().frontends.clone())
+    }
+
+    /// To be called once the task has ended. The peers are about to forget this host's verdicts, and a table that
+    /// outlives the agent must agree with theirs.
+    pub(crate) fn end_exclusions(&self) {
+        let verdicts = Verdicts::clone(&self.verdicts()).without_exclusions();
+        self.shared.verdicts.send_replace(Arc::new(verdicts));
+    }
+
     pub(crate) fn inputs(&self) -> Arc<Inputs> {
         Arc::clone(&self.shared.inputs.borrow())
     }
@@ -101,17 +115,23 @@ impl Monitor {
     }
 
     pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Finding> {
-        let streak = self.shared.counts().streak(&port.with(backend));
-        self.verdicts().problem(&self.inputs(), port, backend, streak)
+        let (inputs, verdicts) = (self.inputs(), self.verdicts());
+        if verdicts.verdict(port, backend).is_some() {
+            return verdicts
+                .finding(&inputs, port, backend)
+                .filter(|it| it.severity != Severity::Note);
+        }
+        let traffic = self.shared.counts().traffic(&port.with(backend))?;
+        traffic_finding(inputs.name(port), backend, traffic, false)
     }
 
     /// The problems of all nodes and backends.
     pub(crate) fn problems(&self) -> Vec<Finding> {
         let (inputs, verdicts) = (self.inputs(), self.verdicts());
         let mut targets = match self.shared.counts() {
-            counts if counts.has_streaks() => {
-                inputs.targets(|backend| counts.streak(backend).is_some())
-            }
+            counts if counts.has_streaks() => inputs.targets(|backend| {
+                counts.traffic(backend).is_some_and(|it| it != Traffic::Accepted)
+            }),
             _ => Vec::new(),
         };
         for port in verdicts.ports() {

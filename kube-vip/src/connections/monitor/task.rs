@@ -5,18 +5,20 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, join_all};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::debug;
 
 use super::{MAX_REQUESTS, Request, Shared};
 use crate::connections::counts::{INTERVAL, Sign};
 use crate::connections::path::Tracer;
-use crate::connections::report::{Report, Target};
-use crate::connections::schedule::{Reason, Schedule};
-use crate::connections::{Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener};
+use crate::connections::report::{Evidence, Report, Target};
+use crate::connections::schedule::{Entry, Reason, Schedule};
+use crate::connections::{
+    Backend, Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener,
+};
 use crate::dataplane::HandshakeCounters;
 use crate::peers::Bulletin;
 use crate::source::links::Links;
@@ -48,7 +50,7 @@ pub(super) struct Task {
     schedule: Schedule,
     listeners: JoinSet<(Target, Result<(), Fault>)>,
     /// At most one, because all use the same table.
-    traces: JoinSet<Vec<(Target, Verdict)>>,
+    traces: JoinSet<Vec<(Target, Evidence)>>,
     next_trace: Instant,
     /// The peers' reports, with their arrival.
     reports: BTreeMap<String, (Report, Instant)>,
@@ -108,12 +110,16 @@ impl Task {
                     continue;
                 }
                 Some(Ok((target, result))) = self.listeners.join_next() => {
-                    self.schedule.finish_listener(target, result, Instant::now());
+                    if self.schedule.finish_listener(target, result, Instant::now()) {
+                        self.shared.counts().end_streak(&target.0.with(target.1));
+                    }
                 }
                 Some(Ok(verdicts)) = self.traces.join_next() => {
                     self.next_trace = Instant::now() + TRACE_PAUSE;
                     for (target, verdict) in verdicts {
-                        self.schedule.finish_trace(target, verdict, Instant::now());
+                        if self.schedule.finish_trace(target, verdict, Instant::now()) {
+                            self.shared.counts().end_streak(&target.0.with(target.1));
+                        }
                     }
                 }
                 Some(Some((host, body))) = bulletin => {
@@ -215,6 +221,7 @@ impl Task {
         let (inputs, now) = (self.inputs(), Instant::now());
         self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
         let (requested, finished) = self.serve_requests(&inputs, now);
+        self.schedule.set_traffic(|(port, it)| self.shared.counts().traffic(&port.with(it)));
         self.schedule.review(&inputs, now);
         let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
         let mut report = Report {
@@ -237,7 +244,7 @@ impl Task {
         for (port, traces) in verdicts.alarms() {
             shared_ports.insert(port);
             let is_alarm =
-                |backend: &_| self.schedule.get(port, backend).is_some_and(|it| it.is_alarm());
+                |backend: &_| self.schedule.get(port, backend).is_some_and(Entry::is_alarm);
             let witnesses: Vec<_> =
                 inputs.own_backends(port).filter(|it| !is_alarm(it)).take(WITNESSES).collect();
             for backend in witnesses {
@@ -307,14 +314,32 @@ impl Task {
             return;
         }
         let (inputs, links) = (Arc::clone(inputs), self.links.borrow().clone());
-        let counters = self.counters.clone();
-        self.traces.spawn_blocking(move || {
-            let tracer = Tracer { inputs: &inputs, links: &links, counters: counters.as_deref() };
-            let verdicts = tracer.judge(&backends).unwrap_or_else(|error| {
-                debug!("failed to trace connections: {error:#}");
-                vec![Verdict::Listens; backends.len()]
-            });
-            backends.iter().map(|(port, backend)| (*port, backend.address)).zip(verdicts).collect()
-        });
+        self.traces.spawn(trace(inputs, links, self.counters.clone(), backends));
     }
+}
+
+async fn trace(
+    inputs: Arc<Inputs>,
+    links: Links,
+    counters: Option<Arc<HandshakeCounters>>,
+    backends: Vec<(Port, Backend)>,
+) -> Vec<(Target, Evidence)> {
+    let verdicts = spawn_blocking({
+        let (inputs, backends) = (Arc::clone(&inputs), backends.clone());
+        move || {
+            Tracer { inputs: &inputs, links: &links, counters: counters.as_deref() }
+                .judge(&backends)
+        }
+    });
+    let verdicts =
+        verdicts.await.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
+            debug!("failed to trace connections: {error:#}");
+            vec![Verdict::Listens; backends.len()]
+        });
+    let targets: Vec<_> = backends.iter().map(|(port, backend)| (*port, backend.address)).collect();
+    let mut checks = Vec::new();
+    for ((port, backend), verdict) in backends.into_iter().zip(verdicts) {
+        checks.push(listener::behind_proxy(&inputs, port, backend, verdict));
+    }
+    targets.into_iter().zip(join_all(checks).await).collect()
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 pub(crate) use self::incumbents::Incumbents;
-pub(crate) use self::probe::ask;
+pub(crate) use self::probe::{ask, probe_all};
 use self::state::ProbeHistory;
 use crate::config::is_network;
 use crate::view::{Link, Mac};

@@ -71,7 +71,10 @@ fn others(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     })
 }
 
-fn probe_all(addresses: &BTreeMap<IpAddr, Segment>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+/// Returns who answers for each address. Blocks.
+pub(crate) fn probe_all(
+    addresses: &BTreeMap<IpAddr, Segment>,
+) -> io::Result<BTreeMap<IpAddr, Mac>> {
     if addresses.is_empty() {
         return Ok(BTreeMap::new());
     }

@@ -1,7 +1,7 @@
 //! Performs a single TCP, HTTP or HTTPS health probe.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
@@ -122,7 +122,7 @@ async fn perform(
     tls: Option<(TlsConnector, ServerName<'static>)>,
     stage: &mut &'static str,
 ) -> (Outcome, Option<Held>) {
-    let stream = match connect(address).await {
+    let stream = match connect(address, None).await {
         Ok(stream) => stream,
         Err(error) => return (unconnected(&error, stage), None),
     };
@@ -161,7 +161,7 @@ fn unconnected(error: &io::Error, stage: &str) -> Outcome {
 }
 
 /// Connects with zero linger, so that thousands of probes leave no TIME-WAIT sockets.
-pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -174,6 +174,7 @@ pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     // Fails without `CAP_NET_ADMIN`, but then there are no cgroup programs to bypass.
     let _ = options.set_priority(PROBE_PRIORITY);
     socket.set_zero_linger()?;
+    source.map_or(Ok(()), |source| socket.bind((source, 0).into()))?;
     let stream = socket.connect(address).await?;
     // A socket can connect to itself if the target is a closed local port in the ephemeral range (RFC 9293 §3.5,
     // simultaneous open).

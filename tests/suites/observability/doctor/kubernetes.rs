@@ -135,6 +135,13 @@ fn before_installation(cluster: &Services) -> Result<()> {
         .expect_healthy()?;
     Doctor { arguments: &format!("{admin} --controlplane --address 10.77.0.99"), ..doctor }
         .expect("certificate", "not valid for 10.77.0.99")?;
+    cluster.admin.apply(
+        "{apiVersion: v1, kind: Node, metadata: {name: n9, labels: {node-role.kubernetes.io/control-plane: ''}}, \
+         status: {addresses: [{type: InternalIP, address: 10.77.0.100}]}}",
+    )?;
+    Doctor { arguments: &format!("{admin} --controlplane --address 10.77.0.100"), ..doctor }
+        .expect("configuration", "n9 has the VIP 10.77.0.100 as its InternalIP")?;
+    cluster.admin.delete("/api/v1/nodes/n9")?;
 
     cluster.admin.apply(
         "{apiVersion: v1, kind: ServiceAccount, metadata: {name: bare, namespace: default}}",
