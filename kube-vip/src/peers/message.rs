@@ -395,7 +395,7 @@ mod tests {
             (&[], MessageError::Records),
             (&[2], MessageError::Records),
             (&[1, 0], MessageError::Version(1)),
-            (&[2, 5], MessageError::Kind(5)),
+            (&[2, 6], MessageError::Kind(6)),
             (&[2, 0, 0], MessageError::Records),
             (&[2, 2, 5], MessageError::Records),
             (&[2, 2, 4, 10, 0, 0, 1], MessageError::Records),

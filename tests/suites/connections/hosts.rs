@@ -129,6 +129,7 @@ fn a_firewall_before_an_unbalanced_vip_is_named() -> Result<()> {
         |_| Vec::new(),
         |cluster| {
             let owner = cluster.host("n1");
+            let _server = Server::start(owner, &[(VIPS[0], 6443).into()])?;
             set_firewall(owner, "input", &format!("iif != lo ip daddr {} drop", VIPS[0]))?;
             Doctor::on(owner).expect("firewall", "in chain `inet site input` on n1").map(drop)
         },

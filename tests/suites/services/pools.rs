@@ -166,7 +166,9 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
         let given = cluster.wait_given(SERVICES)?;
 
         // The next allocator runs out of addresses for the last three Services, and reassigns none.
-        ensure!(cluster.allocator(&first)?.stop()?.success(), "the agent exited with an error");
+        let second = cluster.allocator(&first)?;
+        let stopped = second.host().name().to_owned();
+        ensure!(second.stop()?.success(), "the agent exited with an error");
         let agent = cluster.agents.iter_mut().find(|agent| agent.host().name() == first);
         agent.context("no agent")?.restart()?;
         for number in SERVICES..FREE + 3 {
@@ -182,12 +184,15 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
             "invalid entry \"10.77.8/24\"",
         )?;
 
-        for agent in &cluster.agents {
-            let text = agent.cli(&["status"])?;
-            ensure!(
-                text.contains("cidr-global has no free") && text.contains("10.77.8/24"),
-                "{text}"
-            );
+        for agent in cluster.agents.iter().filter(|it| it.host().name() != stopped) {
+            eventually(TIMEOUT, "the causes in the status", || {
+                let text = agent.cli(&["status"])?;
+                ensure!(
+                    text.contains("cidr-global has no free") && text.contains("10.77.8/24"),
+                    "{text}"
+                );
+                Ok(())
+            })?;
         }
 
         // A deleted Service's address is reused.
