@@ -69,7 +69,10 @@ const label = ({ address, port }) => (address.includes(":") ? `[${address}]:${po
 const key = (frontend, backend) => `${label(frontend)}/${frontend.protocol}${backend ? label(backend) : ""}`;
 /** @param {Frontend} frontend @param {Backend} [backend] */
 const rate = (frontend, backend) => (samples.get(key(frontend, backend)) || { rate: 0 }).rate;
-/** A line may break in a long address, but not in its port. @param {Frontend} frontend */
+/**
+ * A line may break in a long address, but not in its port.
+ * @param {Frontend} frontend
+ */
 function address(frontend) {
   const [text, port] = [key(frontend), `:${frontend.port}/${frontend.protocol}`];
   return html("span", {}, text.slice(0, -port.length), html("span", { class: "whole" }, port));
