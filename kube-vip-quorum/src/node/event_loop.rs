@@ -48,6 +48,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
             // Stop participating. Held leases expire at their deadlines.
             inner.failed.store(true, Ordering::Relaxed);
             inner.lead().take();
+            inner.discard_state_if_merging().await;
             inner.set_error(Some(failure));
             inner.publish();
             return;

@@ -32,13 +32,19 @@ impl Inner {
                 );
                 *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
                 self.wake.notify_one();
-                let store = self.store.clone();
-                let forgotten = tokio::task::spawn_blocking(move || store.forget()).await;
-                if let Ok(Err(error)) = forgotten {
-                    tracing::error!(%error, "failed to discard the Raft state");
-                }
                 return;
             }
+        }
+    }
+
+    /// Must finish before the failure is published, or a prompt restart would open the old state.
+    pub(super) async fn discard_state_if_merging(&self) {
+        if self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+            return;
+        }
+        let store = self.store.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || store.forget()).await {
+            tracing::error!(%error, "failed to discard the Raft state");
         }
     }
 

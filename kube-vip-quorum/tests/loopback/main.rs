@@ -534,6 +534,11 @@ async fn cluster_of_one_gives_way_to_one_that_owns_and_to_no_other() {
         hosts.start(name).await;
     }
     hosts.until("two clusters", |it| (1..=2).all(|n| it.kernels.owner(vip(n)).is_some())).await;
+    hosts
+        .until("two leaders", |it| {
+            ["n1", "n2"].iter().all(|name| it.standing(name).cluster.is_some())
+        })
+        .await;
     let [first, second] = ["n1", "n2"].map(|name| hosts.standing(name).cluster);
     assert_ne!(first, second);
     // n1 must not merge until it detects a VIP owner, since the other cluster may be stale.
@@ -548,7 +553,9 @@ async fn cluster_of_one_gives_way_to_one_that_owns_and_to_no_other() {
     sleep(Duration::from_secs(4)).await;
     assert!(!hosts.standing("n1").failed);
     owned.store(true, Ordering::Relaxed);
-    hosts.until("left", |it| it.standing("n1").failed).await;
+    let mut status = hosts.node("n1").standing();
+    timeout(TEST_TIMEOUT, status.wait_for(|status| status.failed)).await.unwrap().unwrap();
+    assert!(!hosts.settings("n1").directory.join("identity").exists());
     hosts.kill("n1").await;
     hosts.settings("n1").peers = peers[0].clone();
     hosts.start("n1").await;
