@@ -14,7 +14,12 @@ use lab::{
 const OBSERVER: &str = "KUBE_VIP_TEST_OBSERVER";
 
 fn add(host: &Host, vip: IpAddr) -> Result<()> {
-    host.shell(&format!("ip addr add {vip} dev eth0 nodad")).map(drop)
+    host.shell(&format!("ip addr add {vip} dev eth0 nodad"))?;
+    // Even without DAD, a work queue joins the solicited-node group (`addrconf_dad_work`), and then adds this route.
+    eventually(Duration::from_secs(10), "the address", || {
+        ensure!(host.shell(&format!("ip route get {vip}"))?.starts_with("local"));
+        Ok(())
+    })
 }
 
 #[test]
