@@ -19,9 +19,12 @@ pub struct Handshakes {
     pub completed: u32,
     /// Resets of a SYN, and ICMP errors that end an attempt.
     pub refused: u32,
+    /// Those of `opened` that repeat an earlier packet's addresses and ports.
+    pub retried: u32,
+    pad: u32,
 }
 
-assert_size!(Handshakes: 16);
+assert_size!(Handshakes: 24);
 
 /// The EtherType of an IP packet that the agent sends for this host to receive (IEEE 802 local experimental 2).
 pub const LOOPBACK_ETHERTYPE: u16 = 0x88b6;

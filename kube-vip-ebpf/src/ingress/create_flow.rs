@@ -126,7 +126,7 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
         let is_ours = reclaim::<F>(origin, flow, reply);
         // After an answer this may be a retransmission. Only the next answer can tell.
         if is_ours && origin.marks() & ANSWERED == 0 {
-            handshake::count(F::parts(origin).2, handshake::OPENED);
+            handshake::count(F::parts(origin).2, handshake::OPENED | handshake::RETRIED);
         }
         is_ours
     };

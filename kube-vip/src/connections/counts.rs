@@ -31,6 +31,7 @@ pub(super) enum Sign {
 struct Streak {
     refused: u64,
     unanswered: u64,
+    retried: u64,
     incomplete: u64,
     first: Instant,
     last: Instant,
@@ -44,9 +45,12 @@ impl Streak {
         let amount = |count| match count {
             0..3 => None,
             3..10 => Some(Amount::Few),
-            _ => Some(if count > flood { Amount::Flood } else { Amount::Many }),
+            _ => Some(Amount::Many),
         };
-        let unanswered = amount(self.unanswered).map(Traffic::Unanswered);
+        // A client retransmits its SYN (RFC 6298 §5). A forged source does not.
+        let has_real_clients = self.unanswered <= flood.min(4 * self.retried);
+        let unanswered =
+            amount(self.unanswered).map(|amount| Traffic::Unanswered { amount, has_real_clients });
         let refused = amount(self.refused).map(|_| Traffic::Refused);
         unanswered.or(refused).or(amount(self.incomplete).map(Traffic::Incomplete))
     }
@@ -58,6 +62,7 @@ struct Sums {
     answered: u64,
     completed: u64,
     refused: u64,
+    retried: u64,
 }
 
 #[derive(Default)]
@@ -134,12 +139,15 @@ impl History {
         // The counters wrap. A decrease means that someone has deleted the entry.
         let delta =
             |old: u32, new: u32| u64::try_from(new.wrapping_sub(old).cast_signed()).unwrap_or(0);
+        let [.., due, overdue] = self.sums;
+        let retried = due.retried - overdue.retried;
         self.sums.copy_within(..TIMEOUT_INTERVALS, 1);
         let [sums, .., due] = &mut self.sums;
         sums.opened += delta(old.opened, new.opened);
         sums.answered += delta(old.answered, new.answered);
         sums.completed += delta(old.completed, new.completed);
         sums.refused += delta(old.refused, new.refused);
+        sums.retried += delta(old.retried, new.retried);
         let (before, totals) = (self.totals, &mut self.totals);
         totals.refused = sums.refused;
         if is_udp {
@@ -159,10 +167,18 @@ impl History {
         let refused = totals.refused - before.refused;
         if refused + unanswered + incomplete > 0 {
             self.failed = Some(now);
-            let new = Streak { refused: 0, unanswered: 0, incomplete: 0, first: now, last: now };
+            let new = Streak {
+                refused: 0,
+                unanswered: 0,
+                retried: 0,
+                incomplete: 0,
+                first: now,
+                last: now,
+            };
             let streak = self.streak.get_or_insert(new);
             streak.refused += refused;
             streak.unanswered += unanswered;
+            streak.retried += retried;
             streak.incomplete += incomplete;
             streak.last = now;
         }

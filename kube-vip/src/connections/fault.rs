@@ -43,6 +43,8 @@ pub(crate) struct Rule {
     chain: String,
     /// `None` for the chain's policy.
     handle: Option<u64>,
+    /// The command that manages the chain, if it is one of legacy iptables.
+    legacy_tool: Option<String>,
     pub(crate) packets: Packets,
 }
 
@@ -63,13 +65,38 @@ impl Rule {
         handle: Option<u64>,
         packets: Packets,
     ) -> Self {
-        Self { chain: format!("{} {} {chain}", table.family, table.name), handle, packets }
+        Self {
+            chain: format!("{} {} {chain}", table.family, table.name),
+            handle,
+            legacy_tool: None,
+            packets,
+        }
+    }
+
+    pub(super) fn legacy(chain: &str, v4: bool) -> Self {
+        let tool = if v4 { "iptables-legacy" } else { "ip6tables-legacy" };
+        Self {
+            chain: chain.to_owned(),
+            handle: None,
+            legacy_tool: Some(tool.to_owned()),
+            packets: Packets::All,
+        }
+    }
+
+    fn list_command(&self) -> String {
+        match &self.legacy_tool {
+            Some(tool) => format!("{tool} -vnL {}", self.chain),
+            None => format!("nft -a list chain {}", self.chain),
+        }
     }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.handle {
+            _ if self.legacy_tool.is_some() => {
+                write!(f, "the legacy iptables chain `{}`", self.chain)
+            }
             Some(handle) => write!(f, "the rule with handle {handle} in chain `{}`", self.chain),
             None => write!(f, "the policy of chain `{}`", self.chain),
         }
@@ -99,7 +126,7 @@ impl Fault {
             ),
             Self::Firewall(rule) => Topic::Firewall.error(
                 format!("{rule} on {host} drops packets, {effect}"),
-                format!("accept packets to and from the Pods: nft list chain {}", rule.chain),
+                format!("accept packets to and from the Pods: {}", rule.list_command()),
             ),
             _ => Topic::Kernel
                 .error(format!("{host} is faulty, {effect}"), "run `kube-vip doctor` there"),
@@ -168,7 +195,7 @@ impl Fault {
                 let ranges = if name.is_empty() { "" } else { ", or set source ranges to the clients that it admits" };
                 Topic::Firewall.error(
                     format!("{rule} on {host} drops {packets} {target} of {subject}"),
-                    format!("accept them earlier in the firewall{ranges}; `nft -a list chain {}` shows the rules", rule.chain),
+                    format!("accept them earlier in the firewall{ranges}; `{}` shows the rules", rule.list_command()),
                 )
             }
             Self::Policy => Topic::Backend.error(

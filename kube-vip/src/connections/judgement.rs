@@ -52,7 +52,7 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
         };
         let is_odd = *stands_out && evidence.rejects_clients();
         let has_real_clients =
-            matches!(evidence.traffic, Some(Traffic::Unanswered(Amount::Few | Amount::Many)));
+            matches!(evidence.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
         evidence.verdict = match (evidence.verdict.clone(), unreachable.get(address)) {
             (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) if is_odd => {
                 Verdict::Fails(fault)
@@ -143,7 +143,7 @@ pub(super) fn traffic_finding(
 ) -> Option<Finding> {
     let (amount, evidence, fix) = match traffic {
         Traffic::Accepted | Traffic::Refused => return None,
-        Traffic::Unanswered(amount) => (
+        Traffic::Unanswered { amount, .. } => (
             amount,
             format!("recent connections to {backend} of {name} got no answer"),
             "on its host, check the firewall and the gateway back to the clients, whom `kube-vip capture` shows",

@@ -10,7 +10,7 @@ use super::trace::{self, Attempt, Fate};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
 use crate::config::{is_link_local, is_network};
 use crate::dataplane::{HandshakeCounters, trace_table};
-use crate::netfilter::{Filter, ListedRule, ListedTable};
+use crate::netfilter::{Filter, ListedRule, ListedTable, legacy_drops, selects_clients};
 use crate::observe::reverse_path;
 use crate::publish::{Finding, Severity};
 use crate::source::firewall::is_managed;
@@ -97,11 +97,17 @@ impl Tracer<'_> {
                 })
             },
         )?;
+        for v4 in [true, false] {
+            self.inspect_legacy_rules(&mut cases, v4)?;
+        }
         // A firewall may admit only the real clients.
         self.round(
             &mut cases,
             |case| {
-                let counters = self.counters.filter(|_| case.verdict.failure().is_some());
+                let counters = self.counters.filter(|_| {
+                    case.verdict.failure().is_some()
+                        || matches!(case.verdict, Verdict::Restricted(Fault::Firewall(_)))
+                });
                 let client = counters.and_then(|it| it.last_client(case.backend.address));
                 client.map(|client| self.direct(case, client)).into_iter().collect()
             },
@@ -120,6 +126,38 @@ impl Tracer<'_> {
             },
         )?;
         Ok(cases.into_iter().map(|case| case.verdict).collect())
+    }
+
+    /// Repeats the attempts that were lost on their way to a Pod, to see which legacy iptables rule counts them.
+    fn inspect_legacy_rules(&self, cases: &mut [Case<'_>], v4: bool) -> Result<()> {
+        const CHAIN: &str = "FORWARD";
+        let is_lost = |case: &Case<'_>| {
+            case.verdict == Verdict::Restricted(Fault::Lost) && case.backend.address.is_ipv4() == v4
+        };
+        let count = cases.iter().filter(|case| is_lost(case)).count() as u64;
+        let Some(before) = (count > 0).then(|| legacy_drops(v4)).flatten() else { return Ok(()) };
+        let attempts = |case: &Case<'_>| {
+            Vec::from_iter(
+                case.clients.first().filter(|_| is_lost(case)).map(|it| self.direct(case, *it)),
+            )
+        };
+        self.round(cases, attempts, |_, _| None)?;
+        let after =
+            legacy_drops(v4).filter(|after| after.len() == before.len()).unwrap_or_default();
+        let mut dropped = 0;
+        for (old, new) in before.iter().zip(&after).filter(|(old, new)| new.packets > old.packets) {
+            // Other traffic is counted too, so a NetworkPolicy that has dropped anything remains a candidate.
+            if is_managed("", &new.chain) {
+                return Ok(());
+            }
+            if new.chain == CHAIN && !new.is_conditional {
+                dropped += new.packets - old.packets;
+            }
+        }
+        for case in cases.iter_mut().filter(|case| dropped >= count && is_lost(case)) {
+            case.verdict = Verdict::Fails(Fault::Firewall(Rule::legacy(CHAIN, v4)));
+        }
+        Ok(())
     }
 
     /// Traces the attempts of all cases together, and revises their verdicts.
@@ -243,11 +281,18 @@ impl Tracer<'_> {
             || forwarding::is_forwarded(&case.backend)
     }
 
-    /// Whether a drop may be a NetworkPolicy of an unknown plugin, or due to the probe's arrival on `lo`.
+    /// Whether a drop may be an allow list or a NetworkPolicy of an unknown plugin, or due to the probe's arrival on `lo`.
     fn may_admit_clients(&self, case: &Case<'_>, table: &ListedTable, handle: Option<u64>) -> bool {
         let may_have_policy = self.may_have_policy(case);
         let mut may_admit = false;
+        // With source ranges, the stand-ins are among the intended clients.
+        let may_have_allow_list = self.source_ranges(case.port).is_none();
+        let elements =
+            |set: &str| Filter::open().and_then(|it| it.elements(table, set)).unwrap_or_default();
         let inspect = |rule: ListedRule<'_>| {
+            may_admit |= may_have_allow_list
+                && !is_managed(&table.name, rule.chain)
+                && selects_clients(rule.expressions, case.backend.address.port(), elements);
             may_admit |= may_have_policy && Some(rule.handle) == handle && rule.is_conditional()
                 || !self.inputs.has_programs
                     && case.uplink.is_some_and(|(name, _)| rule.names(name));

@@ -45,7 +45,10 @@ pub(super) enum Traffic {
     /// All handshakes were completed. The other variants mean that none was.
     Accepted,
     Refused,
-    Unanswered(Amount),
+    Unanswered {
+        amount: Amount,
+        has_real_clients: bool,
+    },
     Incomplete(Amount),
 }
 
@@ -54,7 +57,6 @@ pub(super) enum Traffic {
 pub(super) enum Amount {
     Few,
     Many,
-    Flood,
 }
 
 /// What a host knows about one of its backends.
@@ -76,7 +78,7 @@ impl From<Verdict> for Evidence {
 
 impl Evidence {
     pub(super) fn rejects_clients(&self) -> bool {
-        matches!(self.traffic, Some(Traffic::Refused | Traffic::Unanswered(_)))
+        matches!(self.traffic, Some(Traffic::Refused | Traffic::Unanswered { .. }))
     }
 
     /// What has stopped all probes, or some probes and all clients.

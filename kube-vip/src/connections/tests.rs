@@ -72,7 +72,8 @@ fn exclusion_needs_failing_clients_and_a_backend_that_passes_the_same_probe() {
 #[test]
 fn a_possible_policy_is_a_fault_if_it_stops_the_clients_of_only_one_backend() {
     let restricted = |traffic| Evidence { traffic, ..Verdict::Restricted(Fault::Policy).into() };
-    let failing = || restricted(Some(Traffic::Unanswered(Amount::Many)));
+    let failing =
+        || restricted(Some(Traffic::Unanswered { amount: Amount::Many, has_real_clients: true }));
     let working = || Evidence::from(Verdict::Works);
     assert_eq!(excluded(true, &[(1, 1, failing()), (2, 2, working())]), [1]);
     assert!(excluded(true, &[(1, 1, failing()), (2, 2, failing())]).is_empty());

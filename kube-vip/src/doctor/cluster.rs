@@ -10,6 +10,8 @@ use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::inspect::{self, Permission};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::CertificateError::NotValidForNameContext;
+use tokio_rustls::rustls::Error as TlsError;
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::ParsedCertificate;
@@ -17,7 +19,7 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use super::network::connect;
 use crate::config::{Config, Trust};
 use crate::host::tls;
-use crate::publish::{Finding, Topic};
+use crate::publish::{Finding, Severity, Topic};
 use crate::settings::{ElectionBackend, Manager};
 use crate::source::kubernetes::lease_name;
 
@@ -169,7 +171,8 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
         TlsConnector::from(tls::Settings::new(Trust::Anybody).get().map_err(anyhow::Error::msg)?);
     let names: Vec<String> =
         plane.vips.iter().map(ToString::to_string).chain(plane.names.clone()).collect();
-    for text in names {
+    let mut has_alias = false;
+    for text in &names {
         let name = ServerName::try_from(text.clone())?;
         let stream =
             connect(server).await.with_context(|| format!("failed to connect to {server}"))?;
@@ -180,12 +183,29 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
             .peer_certificates()
             .and_then(<[_]>::first)
             .context("the server sent no certificate")?;
-        if verify_server_name(&ParsedCertificate::try_from(certificate)?, &name).is_err() {
+        if let Err(error) = verify_server_name(&ParsedCertificate::try_from(certificate)?, &name) {
+            has_alias |= presents_alias(&error, &config.local_peer.id);
             found.push(Topic::Certificate.warning(
                 format!("the certificate of {server} is not valid for {text}, so clients that use this address reject it"),
                 format!("add {text} to kubeadm's apiServer.certSANs and reissue the certificate (K3s and RKE2: --tls-san {text})"),
             ));
         }
     }
+    if found.len() == names.len() && !has_alias {
+        found.iter_mut().for_each(|finding| finding.severity = Severity::Error);
+    }
     Ok(found)
+}
+
+/// Whether the certificate has a DNS name beyond those that installers always add. Clients may reach the VIP by it.
+fn presents_alias(error: &TlsError, host: &str) -> bool {
+    let TlsError::InvalidCertificate(NotValidForNameContext { presented, .. }) = error else {
+        return true;
+    };
+    let mut names =
+        presented.iter().filter_map(|it| it.strip_prefix("DnsName(\"")?.strip_suffix("\")"));
+    names.any(|name| {
+        !["kubernetes", "localhost", host].contains(&name)
+            && !name.starts_with("kubernetes.default")
+    })
 }

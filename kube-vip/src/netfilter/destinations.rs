@@ -70,10 +70,7 @@ impl Destinations {
         with_original: bool,
         mut elements: impl FnMut(&str) -> Rc<[Bounds]>,
     ) -> Option<Self> {
-        let mut parser = Parser { with_original, ..Parser::default() };
-        for (_, expression) in all(expressions) {
-            parser.expression(text(expression, 1)?, find(expression, 2).unwrap_or_default());
-        }
+        let parser = Parser::run(expressions, with_original)?;
         let action = parser.action.map(|it| if parser.negates { Action::Other } else { it })?;
         parser.conditions.iter().flat_map(|it| &it.0).find(|it| it.1.is_address())?;
         let conditions = parser.conditions.into_iter().map(|(layout, operand)| match operand {
@@ -108,6 +105,27 @@ impl Destinations {
     }
 }
 
+/// Whether a rule names this destination port, and decides by the source address.
+pub(crate) fn selects_clients(
+    expressions: &[u8],
+    port: u16,
+    mut elements: impl FnMut(&str) -> Vec<Bounds>,
+) -> bool {
+    let parser =
+        Parser::run(expressions, false).filter(|it| it.reads_source && it.action.is_some());
+    parser.into_iter().flat_map(|it| it.conditions).any(|(layout, operand)| {
+        let Some(field) = layout.into_iter().find(|it| it.1 == Field::Port) else { return false };
+        let values = match operand {
+            Operand::Values(values) => values,
+            Operand::Set(name) => elements(name),
+        };
+        values
+            .iter()
+            .filter_map(|it| range(it, field))
+            .any(|it| it.contains(&&port.to_be_bytes()[..]))
+    })
+}
+
 /// A field's range within the bounds; `None` if it lies beyond the compared bytes.
 fn range((first, last): &Bounds, (at, field): (usize, Field)) -> Option<RangeInclusive<&[u8]>> {
     let end = at + field.length();
@@ -127,10 +145,19 @@ struct Parser<'a> {
     conditions: Vec<(Layout, Operand<'a>)>,
     /// The rule applies to all addresses but those it names.
     negates: bool,
+    reads_source: bool,
     action: Option<Action>,
 }
 
 impl<'a> Parser<'a> {
+    fn run(expressions: &'a [u8], with_original: bool) -> Option<Self> {
+        let mut parser = Self { with_original, ..Self::default() };
+        for (_, expression) in all(expressions) {
+            parser.expression(text(expression, 1)?, find(expression, 2).unwrap_or_default());
+        }
+        Some(parser)
+    }
+
     /// Attribute numbers are those of `enum nft_NAME_attributes`.
     fn expression(&mut self, name: &str, body: &'a [u8]) -> Option<()> {
         let between = |first, last| {
@@ -205,6 +232,11 @@ impl<'a> Parser<'a> {
         self.load(register, None);
         // `nft` may merge the loads of a source and a destination.
         let (offset, field) = match (number(body, 2)?, number(body, 3)?, number(body, 4)?) {
+            // A prefix of whole bytes is a shorter load.
+            (NETWORK, 12, 1..=4) | (NETWORK, 8, 2..=16) => {
+                self.reads_source = true;
+                return None;
+            }
             (NETWORK, 16, 4) => (0, Field::Address4),
             (NETWORK, 12, 8) => (4, Field::Address4),
             (NETWORK, 24, 16) => (0, Field::Address6),

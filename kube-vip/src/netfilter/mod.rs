@@ -9,6 +9,7 @@ mod conntrack;
 mod destinations;
 mod expression;
 mod keys;
+mod legacy;
 mod ruleset;
 mod socket;
 mod trace;
@@ -19,11 +20,12 @@ pub use conntrack::conntrack;
 pub(crate) use conntrack::{Connection, forget};
 #[cfg(feature = "testing")]
 pub use destinations::rule;
-pub(crate) use destinations::{Action, Destinations};
+pub(crate) use destinations::{Action, Destinations, selects_clients};
 pub(crate) use expression::{
     Comparison, ConntrackKey, Expression, Meta, NEW, Register, RejectWith, Verdict,
 };
 pub(crate) use keys::{destination, key, octets, port_set};
+pub(crate) use legacy::legacy_drops;
 pub(crate) use ruleset::{Bounds, ListedRule, ListedTable};
 pub(crate) use socket::{Filter, NetfilterError};
 pub(crate) use trace::{TraceEvent, TraceEvents, TracedPacket};

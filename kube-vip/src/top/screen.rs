@@ -10,7 +10,7 @@ use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::Layout;
 use ratatui::style::Stylize as _;
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Row, Table};
+use ratatui::widgets::{Block, Paragraph, Row, Table, Wrap};
 
 use super::{COLUMNS, Rate};
 
@@ -81,11 +81,15 @@ impl Screen {
     }
 
     fn draw(&self, frame: &mut Frame<'_>, title: &str) {
+        let text = self.problem.as_deref().unwrap_or_default();
+        // Wrapping at words leaves part of each line empty.
+        let lines =
+            (text.len() * 5 / 4).div_ceil(frame.area().width.max(1).into()).clamp(1, 5) as u16;
         let [heading, problem, tables @ .., help] =
-            Layout::vertical([Length(1), Length(1), Fill(1), Fill(1), Fill(1), Length(1)])
+            Layout::vertical([Length(1), Length(lines), Fill(1), Fill(1), Fill(1), Length(1)])
                 .areas::<6>(frame.area());
         frame.render_widget(title.bold(), heading);
-        frame.render_widget(self.problem.as_deref().unwrap_or_default().red(), problem);
+        frame.render_widget(Paragraph::new(text).red().wrap(Wrap { trim: true }), problem);
         for (index, area) in tables.into_iter().enumerate() {
             let has_focus = index == self.focus;
             let first = if has_focus { self.offset } else { 0 };
@@ -137,5 +141,13 @@ mod tests {
         terminal.draw(|frame| Screen { tables, ..Screen::default() }.draw(frame, "")).unwrap();
         let text = terminal.backend().to_string();
         assert!(text.contains("vip4") && text.contains(" 2 more "), "{text}");
+    }
+
+    #[test]
+    fn a_long_problem_is_wrapped() {
+        let problem = Some(format!("{}port 8080", "dropped ".repeat(20)));
+        let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
+        terminal.draw(|frame| Screen { problem, ..Screen::default() }.draw(frame, "")).unwrap();
+        assert!(terminal.backend().to_string().contains("8080"));
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use lab::{
     BACKEND_PORT, Balancer, Burst, Cluster, Config, Lab, Server, Topology, Transport, VIPS,
-    backends, by_quorum, electing_in, eventually,
+    backends, by_quorum, electing_in, eventually, program,
 };
 
 use super::{
@@ -131,7 +131,18 @@ fn a_firewall_before_an_unbalanced_vip_is_named() -> Result<()> {
             let owner = cluster.host("n1");
             let _server = Server::start(owner, &[(VIPS[0], 6443).into()])?;
             set_firewall(owner, "input", &format!("iif != lo ip daddr {} drop", VIPS[0]))?;
-            Doctor::on(owner).expect("firewall", "in chain `inet site input` on n1").map(drop)
+            Doctor::on(owner).expect("firewall", "in chain `inet site input` on n1")?;
+            // An allow list for this port is deliberate. One for another port says nothing about it.
+            for (ports, is_error) in [("6443", false), ("{ 22, 6443 }", false), ("22", true)] {
+                let rules = format!(
+                    "ip saddr 172.16.0.0/16 tcp dport {ports} accept; iif != lo ip daddr {} drop",
+                    VIPS[0]
+                );
+                set_firewall(owner, "input", &rules)?;
+                let output = owner.command(program()?).arg("doctor").output()?;
+                ensure!(output.status.success() != is_error, "{ports}: {output:?}");
+            }
+            Ok(())
         },
     )
 }

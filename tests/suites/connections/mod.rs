@@ -117,6 +117,7 @@ fn faults_of_pods_and_nodes_are_named_and_avoided() -> Result<()> {
         ("a Pod that does not listen", pods::closed_port),
         ("no forwarding", nodes::no_forwarding),
         ("a firewall", nodes::forward_policy),
+        ("a legacy firewall", nodes::legacy_forward_policy),
         ("no route", nodes::missing_routes),
         ("beside kube-proxy", |cluster| {
             let proxies = cluster.lab.nodes().map(|node| kube_proxy(&cluster.server, node));

@@ -1,10 +1,13 @@
 //! Nodes that do not pass connections to their Pods.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use lab::{Host, Services, eventually, has_bpf};
 
 use super::{
-    TIMEOUT, burst, clear_firewall, expect_steps, recovery, serve, set_firewall, vips, with_clients,
+    COUNT, TIMEOUT, burst, clear_firewall, expect_steps, recovery, serve, set_firewall, vips,
+    with_clients,
 };
 use crate::observability::doctor::Doctor;
 
@@ -78,10 +81,12 @@ pub(super) fn missing_routes(cluster: &mut Services) -> Result<()> {
 
     client.shell("ip address add 192.0.2.7 dev lo")?;
     let remote = || burst(vips()[0]).source([192, 0, 2, 7].into());
-    // The first failures may fall into the second of the last success.
+    // SYNs that are never repeated may be a slow flood from forged addresses.
     for _ in 0..2 {
         cluster.client.connect(remote().at_once(8))?;
     }
+    expect_steps(node, "web", 0, &["warning reply path n1 has no default route"])?;
+    cluster.client.connect(remote().at_once(COUNT).patience(Duration::from_millis(3500)))?;
     Doctor::on(node).expect("link", "n1 has no default route")?;
     expect_steps(node, "web", 1, &["error reply path"])?;
     node.shell(&format!("ip route add default via {}", client.v4()))?;
@@ -102,4 +107,25 @@ pub(super) fn firewall_that_admits_only_the_proxy(cluster: &Services) -> Result<
     cluster.lab.nodes().try_for_each(clear_firewall)?;
     with_clients(&cluster.client, vip, |report| report.expect_client(cluster.lab.host("c1").v4()))?;
     eventually(TIMEOUT, "kube-vip's own path", || cluster.expect_all_pods(vip))
+}
+
+/// As Docker leaves a node. A network plugin's chain in the same table is a NetworkPolicy.
+pub(super) fn legacy_forward_policy(cluster: &mut Services) -> Result<()> {
+    serve(cluster, &["n1"])?;
+    let node = cluster.lab.host("n1");
+    for tool in ["iptables-legacy", "ip6tables-legacy"] {
+        node.shell(&format!("{tool} -P FORWARD DROP"))?;
+        expect_steps(
+            node,
+            "web",
+            1,
+            &["error firewall the legacy iptables chain `FORWARD`", tool],
+        )?;
+        node.shell(&format!(
+            "{tool} -N cali-pod; {tool} -A cali-pod -j DROP; {tool} -A FORWARD -j cali-pod"
+        ))?;
+        expect_steps(node, "web", 0, &["NetworkPolicy"])?;
+        node.shell(&format!("{tool} -F; {tool} -P FORWARD ACCEPT"))?;
+    }
+    Ok(())
 }

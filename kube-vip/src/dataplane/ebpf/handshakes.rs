@@ -83,6 +83,7 @@ fn sum(per_cpu: &[u8]) -> Handshakes {
         sum.answered = sum.answered.wrapping_add(counts.answered);
         sum.completed = sum.completed.wrapping_add(counts.completed);
         sum.refused = sum.refused.wrapping_add(counts.refused);
+        sum.retried = sum.retried.wrapping_add(counts.retried);
     }
     sum
 }

@@ -41,6 +41,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 /// Runs the probes of one health check.
 pub(crate) struct Prober {
     address: SocketAddr,
+    /// The check has a port other than the backend's, which failures must name.
+    has_own_port: bool,
     timeout: Duration,
     http: Option<Http>,
     holds: bool,
@@ -60,7 +62,14 @@ impl Prober {
             Probe::Tcp => None,
             Probe::Http(http) => Some(Http::new(http, address, check.how.held)),
         };
-        Self { address, timeout: check.how.timeout, http, holds: check.how.held, held: None }
+        Self {
+            address,
+            has_own_port: address != check.backend,
+            timeout: check.how.timeout,
+            http,
+            holds: check.how.held,
+            held: None,
+        }
     }
 
     /// Whether the last probe's connection is still open.
@@ -89,11 +98,16 @@ impl Prober {
         let started = Instant::now();
         let limit = self.timeout;
         let work = perform(self.address, self.http.as_ref(), settings, &mut stage);
-        let (outcome, connection) = match timeout(limit, work).await {
+        let (mut outcome, connection) = match timeout(limit, work).await {
             Ok(probed) => probed,
             Err(_) => (Outcome::Failed(format!("{stage}: timeout after {limit:?}")), None),
         };
         self.held = connection.filter(|_| self.holds);
+        if self.has_own_port
+            && let Outcome::Failed(error) | Outcome::Refused(error) = &mut outcome
+        {
+            *error = format!("{error} (check port {})", self.address.port());
+        }
         match outcome {
             Outcome::Failed(_) if started.elapsed() > limit + MAX_OVERRUN => {
                 Outcome::Unknown("this host is too busy".into())

@@ -178,3 +178,13 @@ async fn a_certificate_authority_that_cannot_be_read_counts_neither_way() {
     let outcome = Prober::new(&check).probe().await;
     assert!(matches!(&outcome, Outcome::Unknown(why) if why.contains("/does/not/exist")));
 }
+
+#[tokio::test]
+async fn a_failure_names_a_check_port_that_is_not_the_backends() {
+    let ((_listener, address), (_, closed)) = (listener().await, listener().await);
+    let mut check = check(address, Probe::Tcp);
+    check.how.port = Some(closed.port());
+    let (_wanted, checks) = watch::channel([check.clone()].into());
+    let error = until(&mut follow(checks), &check, false).await.error.unwrap();
+    assert!(error.ends_with(&format!("(check port {})", closed.port())), "{error}");
+}

@@ -133,8 +133,10 @@ fn before_installation(cluster: &Services) -> Result<()> {
     let (doctor, admin) = (Doctor::on(server.host()), flags(&server.kubeconfig()));
     Doctor { arguments: &format!("{admin} --controlplane --address 10.77.0.100"), ..doctor }
         .expect_healthy()?;
-    Doctor { arguments: &format!("{admin} --controlplane --address 10.77.0.99"), ..doctor }
-        .expect("certificate", "not valid for 10.77.0.99")?;
+    let uncertified =
+        Doctor { arguments: &format!("{admin} --controlplane --address 10.77.0.99"), ..doctor };
+    uncertified.expect("certificate", "not valid for 10.77.0.99")?;
+    ensure!(uncertified.findings()?[0]["severity"] == "error");
     cluster.admin.apply(
         "{apiVersion: v1, kind: Node, metadata: {name: n9, labels: {node-role.kubernetes.io/control-plane: ''}}, \
          status: {addresses: [{type: InternalIP, address: 10.77.0.100}]}}",
