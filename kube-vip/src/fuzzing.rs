@@ -15,17 +15,18 @@ use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
 use crate::config::Config;
-use crate::dataplane::ebpf::cgroup::root::mounts;
+use crate::drivers::dataplane;
+use crate::drivers::dataplane::ebpf::cgroup::root::mounts;
+pub use crate::drivers::peers::fuzzing::peer;
+pub use crate::drivers::proxy::fuzzing::http;
 pub use crate::election::kubernetes::group::claim;
 use crate::file::{self, Overrides};
-use crate::host::frames;
-pub use crate::netfilter::{conntrack, rule};
-pub use crate::peers::fuzzing::peer;
-pub use crate::proxy::fuzzing::http;
-use crate::publish::{Status, Style, holder_of, render};
+use crate::linux::frames;
+pub use crate::linux::netfilter::{conntrack, rule};
 use crate::settings::{File, Words, resolve};
-pub use crate::source::kubernetes::fuzzing::cluster;
-use crate::{dataplane, source};
+use crate::sources;
+pub use crate::sources::kubernetes::fuzzing::cluster;
+use crate::status::{Status, Style, holder_of, render};
 
 pub type Entry = fn(&[u8]);
 
@@ -65,7 +66,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
 
 /// A backend's response to an HTTP health check.
 pub fn answer(bytes: &[u8]) {
-    if let Some(status) = source::health::http_status(bytes) {
+    if let Some(status) = sources::health::http_status(bytes) {
         assert!(status < 1000);
     }
 }
@@ -115,16 +116,16 @@ pub fn vrrp(bytes: &[u8]) {
 /// DHCP replies, the frames that carry them, and recorded leases.
 pub fn dhcp(bytes: &[u8]) {
     kube_vip_dhcp::fuzzing::dhcp(bytes);
-    crate::dhcp::dhcp_record(bytes);
-    let _ = crate::dhcp::parse_frame(bytes);
+    crate::features::dhcp::dhcp_record(bytes);
+    let _ = crate::features::dhcp::parse_frame(bytes);
 }
 
 /// The Secret with WireGuard tunnels, and a userspace device's reply.
 pub fn wireguard(bytes: &[u8]) {
     let (tunnels, errors) = kube_vip_config::wireguard::parse(bytes, &[]);
     assert!(tunnels.len() + errors.len() > 0 && !errors.concat().contains(['\n', '=']));
-    let _ =
-        crate::wireguard::parse_stats(&String::from_utf8_lossy(bytes)).map(|it| it.handshake_age());
+    let _ = crate::features::wireguard::parse_stats(&String::from_utf8_lossy(bytes))
+        .map(|it| it.handshake_age());
 }
 
 /// A record of the programs' ring buffer.
@@ -175,14 +176,14 @@ pub fn netlink(bytes: &[u8]) {
         return;
     };
     if let NetlinkPayload::InnerMessage(message) = message.payload {
-        let _ = source::neighbours::read(&message);
-        let _ = source::links::assemble(vec![message.clone()], vec![message]);
+        let _ = sources::neighbours::read(&message);
+        let _ = sources::links::assemble(vec![message.clone()], vec![message]);
     }
 }
 
 /// A file of saved state, and the content of its parts.
 pub fn saved(bytes: &[u8]) {
-    crate::host::state_file::fuzz(bytes);
+    crate::linux::state_file::fuzz(bytes);
     kube_vip_kubernetes::fuzzing::saved_part(bytes);
 }
 

@@ -1,44 +1,28 @@
 //! The kube-vip agent. Sources observe, the planner computes the desired state, and drivers apply it.
 //!
 //! ```text
-//! sources, election ──> View ──plan()──> Desired ──> drivers: address, proxy, dataplane, announce, report, …
+//! sources, election ──> View ──plan()──> Desired ──> drivers, features ──> status
 //! ```
 //!
 //! Nothing flows back but observations, which become part of the next [`view::View`]. Only [`agent`] starts and connects
 //! the parts; `tests/layers.rs` says which module may use which.
 
-pub mod address;
 pub mod agent;
-pub mod announce;
-mod capture;
-pub mod cleanup;
 pub mod cli;
+mod compat;
 mod connections;
-pub mod dataplane;
-pub mod dhcp;
-mod doctor;
-pub mod egress;
+mod drivers;
 pub mod election;
-pub mod explain;
+mod features;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-pub mod host;
+mod linux;
 pub mod logging;
-pub mod mirror;
-mod netfilter;
-pub mod observe;
-mod peer_annotation;
-pub mod peers;
-pub mod preflight;
-pub mod proxy;
-pub mod publish;
-pub mod report;
-pub mod source;
-pub mod sublinks;
-mod top;
-pub mod upnp;
-pub mod wireguard;
+mod sources;
+mod status;
+mod tools;
 
+pub use compat::*;
 pub use kube_vip_config::{config, file, manifest, settings};
 use kube_vip_config::{instance, text};
 pub use kube_vip_plan::{plan, view};

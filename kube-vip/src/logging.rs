@@ -69,7 +69,7 @@ impl<W: Write> Write for OneLine<W> {
     }
 }
 
-/// Parses a level, or directives like `info,kube_vip::announce=debug`.
+/// Parses a level, or directives like `info,kube_vip::election=debug`.
 fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     // `EnvFilter` would read a mistyped level as a module name and silence all other modules.
     for directive in text.split(',').filter(|directive| !directive.contains(['=', '['])) {
@@ -84,9 +84,19 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
     // callers.
     const QUIET: &str = "openraft=off,kube_runtime=off,kube_client::client::builder=off,";
     let quiet = if text == "off" { "" } else { QUIET };
+    let directives: Vec<_> = text.split(',').map(with_current_target).collect();
     EnvFilter::builder()
-        .parse(format!("{quiet}{text}"))
+        .parse(format!("{quiet}{}", directives.join(",")))
         .with_context(|| format!("invalid log level {text:?}"))
+}
+
+/// Rewrites a directive for a module that has moved. In reverse order, a module comes before its parent.
+fn with_current_target(directive: &str) -> String {
+    let moved = crate::compat::LOG_TARGETS.iter().rev().find_map(|(old, new)| {
+        let rest = directive.trim().strip_prefix("kube_vip::")?.strip_prefix(old)?;
+        rest.starts_with([':', '=', '[']).then(|| format!("kube_vip::{new}{rest}"))
+    });
+    moved.unwrap_or_else(|| directive.to_owned())
 }
 
 #[cfg(test)]
@@ -103,6 +113,19 @@ mod tests {
         }
         let error = filter("inof").unwrap_err().to_string();
         assert_eq!(error, "invalid log level \"inof\": expected error, warn, info, debug or trace");
+    }
+
+    #[test]
+    fn filters_follow_moved_modules() {
+        for (old, new) in [
+            ("announce::bgp", "drivers::announce::bgp"),
+            ("source::egress", "features::egress::pods"),
+            ("source", "sources"),
+            ("sources", "sources"),
+        ] {
+            let filter = filter(&format!("info,kube_vip::{old}=debug")).unwrap().to_string();
+            assert!(filter.contains(&format!("kube_vip::{new}=debug")), "{filter}");
+        }
     }
 
     #[test]

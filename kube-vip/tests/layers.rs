@@ -1,74 +1,106 @@
-//! Enforces the dependency order of the agent's modules.
+//! Enforces the layout of the agent, and the dependency order of its modules.
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// A module uses only those of earlier layers: there is no cycle, and no driver calls another or a source.
-const LAYERS: [&[&str]; 9] = [
+/// A module uses only those of earlier layers: there is no cycle, and no driver or feature calls another. The longest
+/// entry that matches a module counts, and `*` is any one feature.
+const LAYERS: &[&[&str]] = &[
     &["config", "file", "instance", "manifest", "plan", "settings", "testing", "text", "view"],
-    &["host", "logging", "netfilter", "peer_annotation"],
-    &["preflight"],
+    &["linux", "sources::peer_annotation", "status::columns", "status::finding"],
+    &["features::*::status", "sources::preflight"],
     &[
-        "address",
-        "announce",
-        "dataplane",
-        "dhcp",
-        "egress",
-        "mirror",
-        "proxy",
-        "publish",
-        "source",
-        "sublinks",
-        "upnp",
-        "wireguard",
+        "drivers::addresses",
+        "drivers::announce",
+        "drivers::dataplane",
+        "drivers::proxy",
+        "sources",
+        "status",
     ],
     // These read the data plane's maps.
-    &["explain", "observe", "peers"],
-    &["connections"],
-    &["capture", "cleanup", "doctor", "election", "report", "top"],
-    &["agent", "fuzzing"],
+    &["drivers::peers", "sources::ebpf_events", "tools::explain"],
+    &["connections", "drivers"],
+    &["features::interface"],
+    &["features::*"],
+    &["features"],
+    &["status::diagnosis", "status::metrics", "status::table"],
+    &["election", "status::api", "tools"],
+    &["agent", "compat", "fuzzing"],
+    &["logging"],
     &["cli", "lib", "main"],
 ];
 
-fn layer(module: &str) -> usize {
-    let found = LAYERS.iter().position(|layer| layer.contains(&module));
-    found.unwrap_or_else(|| panic!("{module} is in none of LAYERS; add it"))
-}
-
-/// The code below a path, without comments and unit tests.
-fn code(path: &Path) -> String {
-    if path.is_dir() {
-        return fs::read_dir(path).unwrap().map(|entry| code(&entry.unwrap().path())).collect();
-    }
-    if path.to_string_lossy().ends_with("tests.rs") {
-        return String::new();
-    }
-    let text = fs::read_to_string(path).unwrap();
-    let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
-    lines.filter(|line| !line.trim_start().starts_with("//")).collect()
-}
-
-/// The top-level modules that `code` references through `crate::`.
-fn used(code: &str) -> BTreeSet<&str> {
-    let paths = code.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
-        Some(list) => list.split('}').next().unwrap().split(',').collect(),
-        None => vec![rest],
+/// The layer of a path, and the part of it that is listed there.
+fn locate(path: &str) -> (usize, String) {
+    let names: Vec<_> = path.split("::").collect();
+    let is_feature = |name: &str| source().join("features").join(name).is_dir() && !name.is_empty();
+    let entries =
+        LAYERS.iter().enumerate().flat_map(|(layer, all)| all.iter().map(move |it| (layer, it)));
+    let matches = entries.filter_map(|(layer, entry)| {
+        let prefix = names.get(..entry.split("::").count())?;
+        let mut pairs = entry.split("::").zip(prefix);
+        pairs
+            .all(|(listed, name)| listed == *name || listed == "*" && is_feature(name))
+            .then(|| (layer, prefix.join("::")))
     });
-    let is_end = |c: char| !c.is_alphanumeric() && c != '_';
-    paths.filter_map(|path| path.trim().split(is_end).next()).filter(|it| !it.is_empty()).collect()
+    matches
+        .max_by_key(|(_, module)| module.len())
+        .unwrap_or_else(|| panic!("{path} is in none of LAYERS"))
+}
+
+fn source() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+}
+
+/// Each module below `root`, with its code without comments and unit tests.
+fn modules(root: &Path) -> Vec<(String, String)> {
+    let (mut open, mut found) = (vec![root.to_owned()], Vec::new());
+    while let Some(path) = open.pop() {
+        let name = path.strip_prefix(root).unwrap().to_str().unwrap().replace('/', "::");
+        if path.is_dir() {
+            open.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if let Some(name) = name.strip_suffix(".rs").filter(|it| !it.contains("tests")) {
+            let text = fs::read_to_string(&path).unwrap();
+            let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+            let code: Vec<_> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
+            found.push((name.trim_end_matches("::mod").to_owned(), code.join("\n")));
+        }
+    }
+    found
+}
+
+/// The paths that `code` references through `crate::`.
+fn references(code: &str) -> Vec<String> {
+    let paths = code.split("crate::").skip(1).flat_map(|rest| {
+        let end =
+            rest.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).unwrap_or(rest.len());
+        let (path, rest) = rest.split_at(end);
+        let Some(list) = rest.strip_prefix('{') else { return vec![path.to_owned()] };
+        let items = list
+            .split('}')
+            .next()
+            .unwrap()
+            .split(',')
+            .filter_map(|it| it.split_whitespace().next());
+        items.map(|item| format!("{path}{item}")).collect()
+    });
+    paths.collect()
 }
 
 #[test]
 fn modules_use_only_earlier_layers() {
-    assert_eq!(used("use crate::{a, b::C,};crate::d_e::f()"), ["a", "b", "d_e"].into());
+    assert_eq!(
+        references("use crate::a::{b, c::D,};crate::e_f::g()"),
+        ["a::b", "a::c::D", "e_f::g"]
+    );
     let mut wrong = Vec::new();
-    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("src")).unwrap() {
-        let path = entry.unwrap().path();
-        let (module, code) = (path.file_stem().unwrap().to_str().unwrap(), code(&path));
-        let own = layer(module);
-        let against = used(&code).into_iter().filter(|it| *it != module && layer(it) >= own.max(1));
-        wrong.extend(against.map(|other| format!("{module} uses {other}")));
+    for (module, code) in modules(&source()) {
+        let (own, unit) = locate(&module);
+        for (layer, other) in references(&code).iter().map(|path| locate(path)) {
+            if other != unit && layer >= own.max(1) {
+                wrong.push(format!("{module} uses {other}"));
+            }
+        }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

@@ -122,7 +122,7 @@ fn format(fix: bool, manifest: &str) -> Result<&'static str> {
 }
 
 fn script() -> Result<&'static str> {
-    let file = paths::root().join("kube-vip/src/publish/ui/page.js");
+    let file = paths::root().join("kube-vip/src/status/ui/page.js");
     // Debian's eslint finds its modules only with Debian's Node.js, unless told where they are.
     let modules = "/usr/share/nodejs:/usr/lib/nodejs";
     // The default format needs chalk, which Debian's package only recommends.

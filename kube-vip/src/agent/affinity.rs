@@ -7,8 +7,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::dataplane::Sessions;
-use crate::peers::Peers;
+use crate::drivers::dataplane::Sessions;
+use crate::drivers::peers::Peers;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 use tracing::error;
 
-use crate::dataplane::ClockWriter;
+use crate::drivers::dataplane::ClockWriter;
 
 const TICK: Duration = Duration::from_secs(1);
 

@@ -8,8 +8,8 @@ use super::pruning::{self, prune, without};
 use super::state::{Agent, State};
 use crate::config::{Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr};
 use crate::plan;
-use crate::preflight::{check_change, check_host, check_host_ports, keep_uplinks};
-use crate::source::Change;
+use crate::sources::Change;
+use crate::sources::preflight::{check_change, check_host, check_host_ports, keep_uplinks};
 
 impl Agent {
     /// Applies a change from the source. Returns `true` if no reconciliation is needed.

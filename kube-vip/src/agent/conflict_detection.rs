@@ -9,8 +9,8 @@ use tracing::{error, info};
 
 use super::sources::update;
 use crate::config::Config;
-use crate::source::duplicates::{self, ProbeResult, ProbeResults, ProbeTargets, Segment};
-use crate::source::links::Links;
+use crate::sources::duplicates::{self, ProbeResult, ProbeResults, ProbeTargets, Segment};
+use crate::sources::links::Links;
 use crate::view::{Mac, VipRole, VipRoles};
 
 pub(super) struct ConflictDetector {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::config::Peer;
-use crate::source::neighbours::Hops;
+use crate::sources::neighbours::Hops;
 use crate::view::{Hop, Probe, Probes, View, VipRole};
 
 /// By then the slower sources agree, unless the host has merely begun to filter the probes.

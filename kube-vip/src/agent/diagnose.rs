@@ -11,14 +11,14 @@ use super::kubernetes::api;
 use super::state::State;
 use super::{check_file, status};
 use crate::config::Config;
-use crate::doctor::{Examination, Running, Subject, examine};
 use crate::plan::Vip;
-use crate::preflight::use_primary_names;
-use crate::publish::steps::{Step, StepsResponse};
-use crate::publish::{Finding, Topic};
 use crate::settings::Manager;
-use crate::source::{kubernetes, links};
+use crate::sources::preflight::use_primary_names;
+use crate::sources::{kubernetes, links};
+use crate::status::steps::{Step, StepsResponse};
+use crate::status::{Finding, Topic};
 use crate::text::quote;
+use crate::tools::doctor::{Examination, Running, Subject, examine};
 
 /// The running agent, with those of its addresses that are relevant.
 fn subject(state: &State, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {

@@ -7,12 +7,12 @@ use super::signals::Signals;
 use super::start::{self, Setup};
 use super::{kubernetes, waiting, witness};
 use crate::config::{Config, Limits};
-use crate::host::run_dir;
 use crate::instance;
-use crate::publish::AgentSocket;
+use crate::linux::run_dir;
 use crate::settings::Manager;
-use crate::source::file::{self, Origin};
-use crate::source::kubernetes::{keepalived_vip, least_limits};
+use crate::sources::file::{self, Origin};
+use crate::sources::kubernetes::{keepalived_vip, least_limits};
+use crate::status::AgentSocket;
 
 /// Runs on a plain host until SIGTERM or SIGINT, and leaves the host as it was found. With `keepOnExit` in the file, or
 /// `keep_on_exit`, SIGTERM leaves the data plane to the next agent.

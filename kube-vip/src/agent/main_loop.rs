@@ -16,13 +16,13 @@ use super::shutdown::ShutdownMode;
 use super::signals::Signals;
 use super::state::Agent;
 use crate::config::ConfigError;
-use crate::dataplane::Driver;
+use crate::drivers::dataplane::Driver;
 use crate::election::LoopIteration;
-use crate::host::memory;
-use crate::observe::conflicts::Claim;
-use crate::observe::events;
+use crate::linux::memory;
 use crate::plan;
-use crate::source::Change;
+use crate::sources::Change;
+use crate::sources::ebpf_events;
+use crate::status::history::conflicts::Claim;
 
 /// Interval between checks for changes that raise no event, such as a detached program or an edited map.
 const RESYNC: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ impl Tasks {
     /// Reads the events of newly loaded programs.
     pub(super) fn listen_to(&mut self, dataplane: &mut Driver) {
         if let Some(buffer) = dataplane.events() {
-            self.set.spawn(events::listen(buffer, self.claims.clone(), self.moved.clone()));
+            self.set.spawn(ebpf_events::listen(buffer, self.claims.clone(), self.moved.clone()));
         }
     }
 }

@@ -13,9 +13,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::dataplane::{Link, Records};
-use crate::source::links::Links;
-use crate::source::neighbours::{self, Hops};
+use crate::drivers::dataplane::{Link, Records};
+use crate::sources::links::Links;
+use crate::sources::neighbours::{self, Hops};
 use crate::view::Hop;
 
 /// How long a client is tracked after its last report. Replacing a cached neighbour takes about 6 s: 2 s until the

@@ -7,11 +7,11 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::config::{Limits, XdpMode};
-use crate::dataplane::{Hook, PreloadTask, PreloadedPrograms};
-use crate::host::run_dir;
+use crate::drivers::dataplane::{Hook, PreloadTask, PreloadedPrograms};
+use crate::linux::run_dir;
 use crate::plan::choose_hooks;
-use crate::publish::{InstanceLock, LockError};
-use crate::source::links::{self, Links};
+use crate::sources::links::{self, Links};
+use crate::status::{InstanceLock, LockError};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -98,7 +98,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::wait_for_lock;
-    use crate::publish::InstanceLock;
+    use crate::status::InstanceLock;
     use crate::testing::TempDir;
 
     #[tokio::test(start_paused = true)]

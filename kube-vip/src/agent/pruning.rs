@@ -7,9 +7,9 @@ use kube_vip_base::{Change, CowSet};
 
 use crate::config::{Config, ServicesByName};
 use crate::plan::HeldAddress;
-use crate::preflight::{find_vip_interfaces, unfit_vip, use_primary_names};
-use crate::publish::VipLocks;
-use crate::source::links::Links;
+use crate::sources::links::Links;
+use crate::sources::preflight::{find_vip_interfaces, unfit_vip, use_primary_names};
+use crate::status::VipLocks;
 
 /// With more changed addresses than this, full validation is faster.
 const MAX_INCREMENTAL_CHANGES: usize = 64;
@@ -97,7 +97,7 @@ mod tests {
 
     use super::*;
     use crate::config::{Service, Vip, VipInterface};
-    use crate::preflight::keep_uplinks;
+    use crate::sources::preflight::keep_uplinks;
     use crate::testing::{TempDir, link};
 
     /// Builds a configuration with one Service per (last address byte, interface); `None` entries are skipped.

@@ -14,8 +14,8 @@ use super::dead_hosts::DeadHosts;
 use super::drivers::{Outcome, Transition};
 use super::handover::Handover;
 use super::state::{Agent, Phase, State};
+use crate::drivers::peers::Peers;
 use crate::election::{Eligibility, Placement, Priority};
-use crate::peers::Peers;
 use crate::plan::{self, Desired, HeldAddress, PreviousPlan};
 use crate::view::{IpForwarding, Probe, View, VipRole, VipRoles};
 

@@ -11,7 +11,7 @@ use tracing::{debug, info};
 
 use super::{diagnose, status};
 use crate::agent::state::State;
-use crate::publish::{self, Answer, HttpQuery, Reply, Request};
+use crate::status::{Answer, HttpQuery, Reply, Request};
 
 /// Handles a control socket request. `beat` is the time of the main loop's last iteration.
 pub(super) async fn reply(
@@ -110,7 +110,7 @@ pub(super) async fn dump(state: &Mutex<State>, mut signal: Signal) {
         let text = {
             let state = state.lock().await;
             let manager = state.cluster.as_ref().map(|cluster| &cluster.manager);
-            publish::dump(&status::of(&state), manager)
+            crate::status::dump(&status::of(&state), manager)
         };
         if let Err(error) = std::io::stdout().lock().write_all(text.as_bytes()) {
             debug!(%error, "failed to write the state dump");

@@ -4,8 +4,8 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 
 use crate::config::Vips;
-use crate::dataplane::Driver;
-use crate::source::links::Links;
+use crate::drivers::dataplane::Driver;
+use crate::sources::links::Links;
 
 /// The directory for sockets and locks. Removed on drop if empty, so drop those first.
 pub(super) struct RunDir(PathBuf);

@@ -11,8 +11,8 @@ use super::kubernetes::Cluster;
 use super::state::{Agent, Phase, State};
 use super::takeover::Takeover;
 use crate::config::Routing;
-use crate::peers::Peers;
-use crate::source::links;
+use crate::drivers::peers::Peers;
+use crate::sources::links;
 
 /// Time allowed for peers to take over. After that, ownership is left to expire.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,16 +12,17 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use crate::config::{Config, Egress, Peer, ServicePorts};
+use crate::drivers::peers::OwnerReadiness;
 use crate::election::kubernetes::group::Connections;
-use crate::peers::OwnerReadiness;
+use crate::features::egress::pods as egress;
 use crate::plan;
-use crate::source::arp_flux::{self, FluxProbe};
-use crate::source::firewall::{self, Balanced, Warnings};
-use crate::source::health::{self, Healths};
-use crate::source::links::{self, Links};
-use crate::source::neighbours::{self, Hops};
-use crate::source::probes::{self, Notifier};
-use crate::source::{egress, liveness, service_proxy};
+use crate::sources::arp_flux::{self, FluxProbe};
+use crate::sources::firewall::{self, Balanced, Warnings};
+use crate::sources::health::{self, Healths};
+use crate::sources::links::{self, Links};
+use crate::sources::neighbours::{self, Hops};
+use crate::sources::probes::{self, Notifier};
+use crate::sources::{liveness, service_proxy};
 use crate::view::{Check, EgressPods, EgressPorts, Hop, Probes, Targets, View};
 
 /// Time allowed for the kernel to resolve reachable peers.

@@ -18,14 +18,14 @@ use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use crate::config::{Config, ServicePorts};
 use crate::connections::Monitor;
-use crate::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
+use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::election::{Election, LoopIteration};
-use crate::observe::conflicts::Conflicts;
-use crate::observe::owners::Owners;
-use crate::observe::peer_macs::PeerMacs;
 use crate::plan::{self, Desired, Routing};
-use crate::publish::{HttpServer, VipLocks, VrrpStatus};
-use crate::report::{ConnectionEvents, PathEvents};
+use crate::status::api::{ConnectionEvents, PathEvents};
+use crate::status::history::conflicts::Conflicts;
+use crate::status::history::owners::Owners;
+use crate::status::history::peer_macs::PeerMacs;
+use crate::status::{HttpServer, VipLocks, VrrpStatus};
 use crate::view::{Mac, Probes, View};
 
 /// State private to the main loop.

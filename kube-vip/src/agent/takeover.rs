@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::state::{Agent, State};
-use crate::host::{PacketSocket, frames};
+use crate::linux::{PacketSocket, frames};
 use crate::view::{Mac, Probe, VipRole};
 
 const TIMEOUT: Duration = Duration::from_secs(3);

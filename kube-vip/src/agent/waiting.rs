@@ -6,8 +6,8 @@ use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::publish::{AgentHealth, AgentSocket, Answer, HttpQuery, HttpServer, Reply, Request};
 use crate::settings::Manager;
+use crate::status::{AgentHealth, AgentSocket, Answer, HttpQuery, HttpServer, Reply, Request};
 
 const REASON: &str =
     "the agent is starting and waiting for the API server; see its log for details";

@@ -10,18 +10,18 @@ use tracing::{error, info, warn};
 use super::signals::Signals;
 use super::{requests, status};
 use crate::config::{Config, ConfigError, Quorum};
-use crate::dataplane::Fence;
+use crate::drivers::dataplane::Fence;
 use crate::election::quorum::Member;
 use crate::election::{Election as _, LoopIteration, STALL_TIMEOUT};
-use crate::host::{memory, run_dir};
-use crate::preflight::check_change;
-use crate::publish::diagnosis::diagnose;
-use crate::publish::{
+use crate::linux::{memory, run_dir};
+use crate::settings::LinkDownPolicy;
+use crate::sources::preflight::check_change;
+use crate::sources::{Change, Source};
+use crate::status::diagnosis::diagnose;
+use crate::status::{
     AgentHealth, AgentSocket, Answer, ConfigStatus, Finding, HttpQuery, HttpServer, InstanceLock,
     Overview, Reply, Request,
 };
-use crate::settings::LinkDownPolicy;
-use crate::source::{Change, Source};
 
 pub(super) async fn run(
     source: Source,

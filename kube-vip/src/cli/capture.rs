@@ -14,11 +14,11 @@ use tokio::time::{interval, sleep};
 
 use super::instance::Instance;
 use super::{explain, output, runtime};
-use crate::capture::{Decoded, pcapng};
-use crate::dataplane::ebpf::capture::Capture;
-use crate::dataplane::ebpf::pins::interface_name;
-use crate::host::{boot_time, run_dir};
-use crate::publish;
+use crate::drivers::dataplane::ebpf::capture::Capture;
+use crate::drivers::dataplane::ebpf::pins::interface_name;
+use crate::linux::{boot_time, run_dir};
+use crate::status;
+use crate::tools::capture::{Decoded, pcapng};
 
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -56,7 +56,7 @@ pub(super) struct CaptureCommand {
 impl CaptureCommand {
     pub(super) fn run(self) -> Result<()> {
         let instance = self.instance.name(&run_dir());
-        explain::has_programs(&publish::fetch(&run_dir(), &instance)?)?;
+        explain::has_programs(&status::fetch(&run_dir(), &instance)?)?;
         if let Some(path) = self.write.as_ref().filter(|it| it.as_os_str() != "-") {
             let file =
                 File::options().write(true).create(true).truncate(true).mode(0o600).open(path);

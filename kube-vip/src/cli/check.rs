@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use super::{output, runtime};
 use crate::config::ConfigError;
 use crate::file::Overrides;
-use crate::publish::Style;
-use crate::publish::columns::{Cell, Table};
 use crate::settings::{self, Flags, Kind, Origin, Settings};
-use crate::{agent, source};
+use crate::status::Style;
+use crate::status::columns::{Cell, Table};
+use crate::{agent, sources};
 
 /// Validate the settings of `kube-vip manager`, or the file of `kube-vip start`
 ///
@@ -120,7 +120,7 @@ fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
 fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
     let mut given = Overrides::default();
     given.add_variables(|name| std::env::var(name).ok());
-    let origin = source::file::Origin { file: Some(path.to_owned()), given };
+    let origin = sources::file::Origin { file: Some(path.to_owned()), given };
     let (config, name) = (origin.load(), origin.name());
     let notices = config.as_ref().map(|it| it.notices.clone()).unwrap_or_default();
     let result =

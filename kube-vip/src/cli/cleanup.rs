@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, ensure};
 
 use super::output::{self, Format};
-use crate::cleanup::{self, Cleaned};
 use crate::logging;
+use crate::tools::cleanup::{self, Cleaned};
 
 /// Remove the state left by an agent that was killed or kept its data plane on exit
 ///
@@ -35,7 +35,7 @@ pub(super) struct Cleanup {
 impl Cleanup {
     pub(super) fn run(self) -> anyhow::Result<()> {
         logging::init(logging::Format::default(), Some("warn"))?;
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()

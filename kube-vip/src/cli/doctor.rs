@@ -10,10 +10,10 @@ use super::output::{self, Format};
 use super::runtime;
 use crate::agent::diagnose;
 use crate::file::Overrides;
-use crate::publish::steps::{self, Step};
-use crate::publish::{self, Finding, RequestError, Severity, Topic};
 use crate::settings::{self, Flags};
-use crate::source::file::Origin;
+use crate::sources::file::Origin;
+use crate::status::steps::{self, Step};
+use crate::status::{self, Finding, RequestError, Severity, Topic};
 
 /// Find out what is wrong with this host, its network or its cluster
 ///
@@ -70,7 +70,7 @@ impl Report {
 
 impl Doctor {
     pub(super) fn run(self) -> Result<()> {
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         if let Some(name) = &self.target {
             return self.follow(&dir, name)?.print(self.output);
         }
@@ -110,7 +110,7 @@ impl Doctor {
         );
         let mut errors = Vec::new();
         for instance in self.instance.names(dir) {
-            match publish::fetch_steps(dir, &instance, name) {
+            match status::fetch_steps(dir, &instance, name) {
                 Ok(steps) => {
                     let findings = steps.iter().filter_map(Step::finding).cloned().collect();
                     return Ok(Report { steps, findings: Finding::rank(findings) });
@@ -153,7 +153,7 @@ fn ask_all(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Finding>, Request
     std::thread::scope(|scope| {
         let threads: Vec<_> = instances
             .iter()
-            .map(|name| scope.spawn(|| publish::fetch_findings(dir, name)))
+            .map(|name| scope.spawn(|| status::fetch_findings(dir, name)))
             .collect();
         threads
             .into_iter()

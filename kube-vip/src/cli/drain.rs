@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::instance::Instance;
 use super::move_vip::{MOVE_TIMEOUT, eventually};
 use super::output::{self, Format};
-use crate::publish::{self, Status};
+use crate::status::{self, Status};
 
 /// Move all VIPs off a host and keep it from owning any
 ///
@@ -51,18 +51,14 @@ struct Drained {
 impl Drain {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { host, undo, instance, output } = self;
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
         let host = match host {
             Some(host) => host,
-            None => publish::fetch(&dir, &instance)?.host,
+            None => status::fetch(&dir, &instance)?.host,
         };
         let began = Instant::now();
-        publish::order(
-            &dir,
-            &instance,
-            AdminCommand::Drain { host: host.clone(), drained: !undo },
-        )?;
+        status::order(&dir, &instance, AdminCommand::Drain { host: host.clone(), drained: !undo })?;
         if !undo {
             wait_until_drained(&dir, &instance, &host)?;
         }

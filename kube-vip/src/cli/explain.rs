@@ -6,10 +6,10 @@ use anyhow::{Context as _, bail, ensure};
 
 use super::instance::Instance;
 use super::output::{self, Format};
-use crate::dataplane::{DryRun, DryRunError};
-use crate::explain::{Packet, Protocol, explain};
-use crate::publish::{self, DataPlaneKind, ServiceStatus, Status};
+use crate::drivers::dataplane::{DryRun, DryRunError};
+use crate::status::{self, DataPlaneKind, ServiceStatus, Status};
 use crate::text::words::printable;
+use crate::tools::explain::{Packet, Protocol, explain};
 
 /// Show how this host would handle a client's packet, and why
 ///
@@ -50,9 +50,9 @@ impl Explain {
         let Self { protocol, client, vip, instance, output } = self;
         let by_address =
             (!vip.contains('/')).then(|| packet(protocol, &client, &vip)).transpose()?;
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
-        let status = publish::fetch(&dir, &instance)?;
+        let status = status::fetch(&dir, &instance)?;
         let packet = match by_address {
             Some(packet) => packet,
             None => {

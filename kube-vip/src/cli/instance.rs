@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::publish;
+use crate::status;
 
 const DEFAULT_INSTANCE: &str = "default";
 
@@ -16,13 +16,13 @@ pub(super) struct Instance {
 impl Instance {
     /// The named instance, else the only running one, else the default.
     pub(super) fn name(&self, dir: &Path) -> String {
-        self.name.clone().unwrap_or_else(|| only(publish::instances(dir)))
+        self.name.clone().unwrap_or_else(|| only(status::instances(dir)))
     }
 
     /// The named instance, else all running ones.
     pub(super) fn names(&self, dir: &Path) -> Vec<String> {
         let named = self.name.clone().map(|name| vec![name]);
-        let all = named.unwrap_or_else(|| publish::instances(dir));
+        let all = named.unwrap_or_else(|| status::instances(dir));
         if all.is_empty() { vec![DEFAULT_INSTANCE.to_owned()] } else { all }
     }
 

@@ -7,9 +7,9 @@ use tracing::warn;
 
 use super::{output, runtime};
 use crate::config::Peer;
-use crate::dataplane::can_pin;
-use crate::host::privileges;
-use crate::source::kubernetes::keepalived_vip::{Options, entries};
+use crate::drivers::dataplane::can_pin;
+use crate::linux::privileges;
+use crate::sources::kubernetes::keepalived_vip::{Options, entries};
 use crate::{agent, logging, settings};
 
 /// Run in place of kube-keepalived-vip

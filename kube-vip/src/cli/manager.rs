@@ -3,8 +3,8 @@
 use anyhow::anyhow;
 
 use super::{output, runtime};
-use crate::dataplane::can_pin;
-use crate::host::privileges;
+use crate::drivers::dataplane::can_pin;
+use crate::linux::privileges;
 use crate::settings::{self, Flags, Settings};
 use crate::{agent, logging};
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::instance::Instance;
 use super::output::{self, Format};
-use crate::publish::{self, Status, VipStatus};
+use crate::status::{self, Status, VipStatus};
 
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -51,15 +51,15 @@ struct Moved {
 impl Move {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { vip, host, instance, output } = self;
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
-        let before = publish::fetch(&dir, &instance)?;
+        let before = status::fetch(&dir, &instance)?;
         let vips: Vec<_> = before.vips.iter().map(|it| it.address.to_string()).collect();
         let found = of(&before, vip)
             .with_context(|| format!("unknown VIP {vip}: expected one of {}", vips.join(", ")))?;
         let from = found.owner.clone();
         let began = Instant::now();
-        publish::order(&dir, &instance, AdminCommand::Move { vip, host: host.clone() })?;
+        status::order(&dir, &instance, AdminCommand::Move { vip, host: host.clone() })?;
         let arrived =
             |status: &Status| of(status, vip).is_some_and(|it| it.owner.as_ref() == Some(&host));
         ensure!(
@@ -92,7 +92,7 @@ pub(super) fn eventually(
 ) -> anyhow::Result<bool> {
     let deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
-        if condition(&publish::fetch(dir, instance)?) {
+        if condition(&status::fetch(dir, instance)?) {
             return Ok(true);
         }
         if Instant::now() > deadline {

@@ -4,7 +4,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use anyhow::Context;
 
-use crate::publish::Style;
+use crate::status::Style;
 
 /// Output format of a command.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]

@@ -7,7 +7,7 @@ use kube_vip_quorum::node::AdminCommand;
 
 use super::instance::Instance;
 use super::output::{self, Format};
-use crate::publish::{self, QuorumHostStatus, QuorumRole, QuorumStatus};
+use crate::status::{self, QuorumHostStatus, QuorumRole, QuorumStatus};
 
 /// List, add or remove quorum members
 ///
@@ -52,11 +52,11 @@ enum Action {
 
 impl Peers {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         let instance = &self.instance.name(&dir);
         match self.action {
             Action::List { output } => {
-                let status = publish::fetch(&dir, instance)?;
+                let status = status::fetch(&dir, instance)?;
                 let quorum = status.quorum.context(
                     "this command requires a quorum; with `election: file` or a Lease, `kube-vip status` \
                      shows the configured peers",
@@ -67,22 +67,22 @@ impl Peers {
                 })
             }
             Action::Add { host } => {
-                publish::order(&dir, instance, AdminCommand::Admit { host: host.clone() })?;
+                status::order(&dir, instance, AdminCommand::Admit { host: host.clone() })?;
                 output::print(format!(
                     "{host} may join: start its agent with these hosts under remotePeers\n"
                 ))
             }
             Action::Remove { host } => {
-                let status = publish::fetch(&dir, instance)?;
+                let status = status::fetch(&dir, instance)?;
                 // Drain first, so that the host's VIPs move without waiting for lease expiry.
                 let itself =
                     status.quorum.is_some_and(|it| it.hosts.iter().any(|it| it.id == host));
                 if itself {
                     let drain = AdminCommand::Drain { host: host.clone(), drained: true };
-                    publish::order(&dir, instance, drain)?;
+                    status::order(&dir, instance, drain)?;
                     super::drain::wait_until_drained(&dir, instance, &host)?;
                 }
-                publish::order(&dir, instance, AdminCommand::Remove { host: host.clone() })?;
+                status::order(&dir, instance, AdminCommand::Remove { host: host.clone() })?;
                 output::print(format!("removed {host} from the quorum\n"))
             }
         }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use kube_vip_quorum::transport::{Secret, Secrets};
 
 use super::output;
-use crate::host::secret_file;
+use crate::linux::secret_file;
 use crate::text::read_file;
 
 /// Generate a shared secret for the hosts

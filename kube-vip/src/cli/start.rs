@@ -6,9 +6,9 @@ use kube_vip_config::file::{Key, Overrides};
 
 use super::flags::{ClusterFlags, Flags, MonitoringFlags};
 use super::runtime;
-use crate::dataplane::can_pin;
-use crate::host::privileges;
-use crate::source::file::Origin;
+use crate::drivers::dataplane::can_pin;
+use crate::linux::privileges;
+use crate::sources::file::Origin;
 use crate::text::words;
 use crate::{agent, logging, settings};
 

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use super::instance::Instance;
 use super::output;
 use crate::election::STALL_TIMEOUT;
-use crate::publish::{self, RequestError, Status, Style};
+use crate::status::{self, RequestError, Status, Style};
 
 /// Show the status of the agent on this host
 ///
@@ -53,19 +53,18 @@ impl StatusCommand {
         if self.alive {
             return self.check_liveness();
         }
-        let dir = crate::host::run_dir();
+        let dir = crate::linux::run_dir();
         let service = self.service.as_deref();
-        let one = || publish::fetch_service(&dir, &self.instance.name(&dir), service);
+        let one = || status::fetch_service(&dir, &self.instance.name(&dir), service);
         output::print(match self.output {
             Format::Table | Format::Wide => {
                 let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
-                let tables =
-                    self.fetch_all(&dir)?.into_iter().map(|it| publish::render(&it, style));
+                let tables = self.fetch_all(&dir)?.into_iter().map(|it| status::render(&it, style));
                 tables.collect::<Vec<_>>().join("\n")
             }
             Format::Json => {
                 return output::stream(|out| {
-                    publish::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
+                    status::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
                     Ok(writeln!(out)?)
                 });
             }
@@ -75,7 +74,7 @@ impl StatusCommand {
 
     /// Fetches each instance's status, skipping those without the requested Service if another has it.
     fn fetch_all(&self, dir: &Path) -> Result<Vec<Status>, RequestError> {
-        let fetch = |name: String| publish::fetch_service(dir, &name, self.service.as_deref());
+        let fetch = |name: String| status::fetch_service(dir, &name, self.service.as_deref());
         let mut all: Vec<_> = self.instance.names(dir).into_iter().map(fetch).collect();
         if self.service.is_some() && all.iter().any(Result::is_ok) {
             all.retain(|it| !matches!(it, Err(RequestError::Refused(_))));
@@ -85,7 +84,7 @@ impl StatusCommand {
 
     fn check_liveness(&self) -> anyhow::Result<()> {
         let silence =
-            publish::silence(&crate::host::run_dir(), self.instance.named())?.unwrap_or_default();
+            status::silence(&crate::linux::run_dir(), self.instance.named())?.unwrap_or_default();
         let seconds = silence.as_secs();
         ensure!(silence < STALL_TIMEOUT, "the agent's main loop has stalled for {seconds} s");
         Ok(())

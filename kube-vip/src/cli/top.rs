@@ -10,10 +10,10 @@ use serde_json::json;
 
 use super::instance::Instance;
 use super::output::{self, Format};
-use crate::host::run_dir;
-use crate::publish::columns::{Cell, Table};
-use crate::publish::{self, RequestError};
-use crate::top::{COLUMNS, Rate, Sample, screen};
+use crate::linux::run_dir;
+use crate::status::columns::{Cell, Table};
+use crate::status::{self, RequestError};
+use crate::tools::top::{COLUMNS, Rate, Sample, screen};
 
 /// Show live rates per VIP, Service and backend
 ///
@@ -73,7 +73,7 @@ impl Top {
 }
 
 fn sample(instance: &str) -> Result<Sample, RequestError> {
-    Ok(Sample::new(&publish::fetch(&run_dir(), instance)?, Instant::now()))
+    Ok(Sample::new(&status::fetch(&run_dir(), instance)?, Instant::now()))
 }
 
 fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {

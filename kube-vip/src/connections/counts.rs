@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::report::{Amount, Traffic};
 use crate::config::{Protocol, TransportAddr};
-use crate::publish::HandshakeStatus;
+use crate::status::HandshakeStatus;
 
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Backend, Port, Route};
-use crate::netfilter::ListedTable;
-use crate::publish::{Finding, Topic};
+use crate::linux::netfilter::ListedTable;
+use crate::status::{Finding, Topic};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

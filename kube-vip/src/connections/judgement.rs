@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use super::report::{Amount, Evidence, Traffic};
 use super::{Backend, Fault, Port, Verdict};
-use crate::publish::{Finding, Severity, Topic};
+use crate::status::{Finding, Severity, Topic};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Judgement {

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::report::Evidence;
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
-use crate::publish::{Finding, Severity};
-use crate::source::health::connect;
+use crate::sources::health::connect;
+use crate::status::{Finding, Severity};
 
 /// A refusal must last this long. A Pod may stop at once, and the EndpointSlice controller take a second to notice.
 const REFUSAL_TIME: Duration = Duration::from_millis(1200);

@@ -9,12 +9,12 @@ use super::fault::{Packets, Rule};
 use super::trace::{self, Attempt, Fate};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
 use crate::config::{is_link_local, is_network};
-use crate::dataplane::{HandshakeCounters, trace_table};
-use crate::netfilter::{Filter, ListedRule, ListedTable, legacy_drops, selects_clients};
-use crate::observe::reverse_path;
-use crate::publish::{Finding, Severity};
-use crate::source::firewall::is_managed;
-use crate::source::links::Links;
+use crate::drivers::dataplane::{HandshakeCounters, trace_table};
+use crate::linux::netfilter::{Filter, ListedRule, ListedTable, legacy_drops, selects_clients};
+use crate::linux::reverse_path;
+use crate::sources::firewall::is_managed;
+use crate::sources::links::Links;
+use crate::status::{Finding, Severity};
 use crate::view::{Link, Mac};
 
 /// Clients behind a router that no host is: the dummy address (RFC 7600) and the discard prefix (RFC 6666).

@@ -11,7 +11,7 @@ use super::schedule::{Reason, Schedule};
 use super::{Fault, Inputs, Port, Verdict, Verdicts};
 use crate::config::{Config, ServicePorts};
 use crate::plan::{Backend, DataPlane, ForwardingPath, Frontend};
-use crate::source::links::Links;
+use crate::sources::links::Links;
 use crate::view::View;
 
 const HOSTS: [&str; 4] = ["n0", "n1", "n2", "n3"];

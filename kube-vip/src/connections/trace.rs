@@ -14,14 +14,14 @@ use kube_vip_common::handshake::LOOPBACK_ETHERTYPE;
 use kube_vip_common::mark::DEFAULT_TTL;
 
 use super::Port;
-use crate::host::frames::{self, RST, SYN, TCP, UDP};
-use crate::host::{PacketSocket, Wire as _};
-use crate::netfilter::Expression::{Compare, Do, Load, Put, Segment, SetTrace};
-use crate::netfilter::Register::One;
-use crate::netfilter::{
+use crate::linux::frames::{self, RST, SYN, TCP, UDP};
+use crate::linux::netfilter::Expression::{Compare, Do, Load, Put, Segment, SetTrace};
+use crate::linux::netfilter::Register::One;
+use crate::linux::netfilter::{
     Batch, Comparison, Expression, Family, Filter, Hook, ListedTable, Meta, Table, TraceEvent,
     TraceEvents, TracedPacket, Verdict,
 };
+use crate::linux::{PacketSocket, Wire as _};
 use crate::view::Mac;
 
 /// Local backends answer within the sending system call, unless their address must be resolved first.

@@ -8,8 +8,8 @@ use super::judgement::{Effect, Judgement, compare};
 use super::report::Report;
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
-use crate::publish::diagnosis::{CONNECTIONS_FAIL, PROXY_FALLBACK};
-use crate::publish::{Finding, Severity};
+use crate::status::diagnosis::{CONNECTIONS_FAIL, PROXY_FALLBACK};
+use crate::status::{Finding, Severity};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdicts {

@@ -12,9 +12,9 @@ use anyhow::Context as _;
 use kube_vip_quorum::node::BootstrapProbe;
 
 use crate::config::Config;
-use crate::host::{PacketSocket, Wire as _, frames};
-use crate::observe::conflicts::Claim;
-use crate::source::links;
+use crate::linux::{PacketSocket, Wire as _, frames};
+use crate::sources::links;
+use crate::status::history::conflicts::Claim;
 use crate::view::Mac;
 
 /// Number of probe rounds. Together they last longer than a failover.

@@ -13,8 +13,8 @@ use tracing::error;
 
 use super::{Election, STALL_TIMEOUT, Summary};
 use crate::config::Config;
-use crate::dataplane::{Fence, Term};
-use crate::host::boot_time;
+use crate::drivers::dataplane::{Fence, Term};
+use crate::linux::boot_time;
 use crate::view::{VipRole, VipRoles};
 
 /// How long ownership lasts after a renewal. The kernel then stops answering for the VIP.

@@ -1,7 +1,7 @@
 //! Election of VIP owners: static, by Raft quorum, by VRRP, or through Kubernetes Leases or etcd.
 //!
 //! An [`Election`] reports this host's state per VIP ([`VipRole`](crate::view::VipRole)) for planning, and renews
-//! the ownership deadlines in the [`Fence`](crate::dataplane::Fence).
+//! the ownership deadlines in the [`Fence`](crate::drivers::dataplane::Fence).
 
 mod absent_members;
 mod bootstrap_probe;

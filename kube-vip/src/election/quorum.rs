@@ -28,10 +28,10 @@ use super::secret::{self, SecretWatcher};
 use super::watchdog::watch_over;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::{self, Config, Owner, Peer, Quorum, ServicePorts};
-use crate::dataplane::{Fence, Term};
-use crate::host::boot_time;
-use crate::observe::conflicts::Claim;
+use crate::drivers::dataplane::{Fence, Term};
+use crate::linux::boot_time;
 use crate::settings::LinkDownPolicy;
+use crate::status::history::conflicts::Claim;
 use crate::view::{VipRole, VipRoles};
 
 /// How long to search for an existing cluster before bootstrapping one.

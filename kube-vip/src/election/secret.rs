@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::config::SecretSource;
-use crate::host::secret_file::exposure;
+use crate::linux::secret_file::exposure;
 use crate::text::read_file;
 
 /// Environment variable that holds the secret if the configuration has none.

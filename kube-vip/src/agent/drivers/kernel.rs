@@ -8,15 +8,15 @@ use kube_vip_base::CowSet;
 use tracing::warn;
 
 use super::{Outcome, Transition};
-use crate::address::{Addresses, Report};
 use crate::config::{Holding, Routing};
-use crate::dataplane::{self, Changes};
-use crate::egress::Egress;
-use crate::host::netlink;
-use crate::netfilter;
+use crate::drivers::addresses::{Addresses, Report};
+use crate::drivers::dataplane::{self, Changes};
+use crate::drivers::proxy::Proxies;
+use crate::features::egress::Egress;
+use crate::features::sublinks::Sublinks;
+use crate::linux::netfilter;
+use crate::linux::netlink;
 use crate::plan::{self, HeldAddress};
-use crate::proxy::Proxies;
-use crate::sublinks::Sublinks;
 
 /// If more addresses than this are new, only the urgent ones are added before the switch.
 const MAX_EAGER_ADDRESSES: usize = 50;

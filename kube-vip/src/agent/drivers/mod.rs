@@ -13,22 +13,22 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use self::kernel::KernelDriver;
-use crate::address::Addresses;
-use crate::announce::Announcer;
-use crate::announce::bgp::{BgpAnnouncer, SessionReport};
-use crate::announce::link::LinkAnnouncer;
-use crate::announce::table::TableAnnouncer;
 use crate::config::{Config, Routing, ServicePorts};
-use crate::dataplane::{self, MapSnapshot};
-use crate::egress::Egress;
+use crate::drivers::addresses::Addresses;
+use crate::drivers::announce::Announcer;
+use crate::drivers::announce::bgp::{BgpAnnouncer, SessionReport};
+use crate::drivers::announce::link::LinkAnnouncer;
+use crate::drivers::announce::table::TableAnnouncer;
+use crate::drivers::dataplane::{self, MapSnapshot};
+use crate::drivers::peers::Peers;
+use crate::drivers::proxy::Proxies;
 use crate::election::STALL_TIMEOUT;
-use crate::host::{PacketSocket, run_dir};
-use crate::mirror::MirrorFilters;
-use crate::peers::Peers;
+use crate::features::egress::Egress;
+use crate::features::mirror::MirrorFilters;
+use crate::features::sublinks::Sublinks;
+use crate::features::wireguard::Tunnels;
+use crate::linux::{PacketSocket, run_dir};
 use crate::plan::{Desired, HeldAddress};
-use crate::proxy::Proxies;
-use crate::sublinks::Sublinks;
-use crate::wireguard::Tunnels;
 
 /// All drivers. They never call each other; this struct passes data between them.
 pub(super) struct Drivers {

@@ -5,8 +5,8 @@ use tracing::warn;
 
 use super::kernel::describe;
 use super::{Drivers, Outcome, Transition};
-use crate::dataplane::Fence;
-use crate::source::links;
+use crate::drivers::dataplane::Fence;
+use crate::sources::links;
 
 /// Devices removed per turn, since each waits for RCU. Their link events start the next turn.
 const MAX_REMOVALS: usize = 16;

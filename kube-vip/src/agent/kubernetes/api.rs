@@ -4,8 +4,8 @@ use kube_vip_kubernetes::client::{Access, ClientOptions};
 use kube_vip_kubernetes::lease::Rule;
 
 use super::Cluster;
-use crate::publish::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
 use crate::settings::Manager;
+use crate::status::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
 
 const DEFAULT_API_PORT: u16 = 6443;
 

@@ -8,7 +8,7 @@ use kube_vip_kubernetes::{Client, etcd};
 use super::raft;
 use crate::election::kubernetes::{Candidacy, ElectionStore};
 use crate::settings::{ControlPlane, ElectionBackend, Lease, Manager};
-use crate::source::kubernetes::lease_name;
+use crate::sources::kubernetes::lease_name;
 
 /// Returns the election parameters; `None` with Raft or VRRP, or if neither control plane nor Services are enabled.
 pub(super) async fn candidacy(

@@ -16,14 +16,14 @@ use super::{api, network, pools, saved};
 use crate::agent::sources::Sources;
 use crate::agent::start::Setup;
 use crate::config::Config;
-use crate::dhcp::Dhcp;
+use crate::drivers::peers::Discovery;
 use crate::election::kubernetes::group::{AgentGroup, GroupTasks, Membership};
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
-use crate::peers::Discovery;
-use crate::report::Reporter;
+use crate::features::dhcp::Dhcp;
+use crate::features::upnp::Upnp;
 use crate::settings::Manager;
-use crate::source::kubernetes;
-use crate::upnp::Upnp;
+use crate::sources::kubernetes;
+use crate::status::api::Reporter;
 
 /// Time allowed for the last API writes at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -5,9 +5,9 @@ use kube_vip_kubernetes::store::{EGRESS_STORE, Store};
 
 use super::Cluster;
 use crate::agent::sources::Sources;
-use crate::egress::Egress;
+use crate::features::egress::Egress;
 use crate::settings::Lease;
-use crate::source::kubernetes::lease_name;
+use crate::sources::kubernetes::lease_name;
 
 impl Cluster {
     pub(in crate::agent) fn connect_egress(

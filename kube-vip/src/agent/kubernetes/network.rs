@@ -5,11 +5,11 @@ use kube_vip_kubernetes::events::Events;
 use kube_vip_kubernetes::store::{DHCP_STORE, Store};
 use tokio::sync::mpsc;
 
-use crate::dhcp::Dhcp;
+use crate::features::dhcp::Dhcp;
+use crate::features::upnp::Upnp;
 use crate::settings::{ElectionBackend, Lease, Manager};
-use crate::source::kubernetes::lease_name;
-use crate::source::{Change, Source};
-use crate::upnp::Upnp;
+use crate::sources::kubernetes::lease_name;
+use crate::sources::{Change, Source};
 
 /// Leases are recorded in the agent's namespace, except with Raft and etcd, which must work without the API server.
 pub(super) fn dhcp(manager: &Manager, server: &Access) -> anyhow::Result<Dhcp> {

@@ -9,9 +9,9 @@ use kube_vip_kubernetes::pools::{Allocator, Settings};
 use tokio::sync::watch;
 
 use super::candidacy;
-use crate::host::boot_time;
+use crate::linux::boot_time;
 use crate::settings::Manager;
-use crate::source::kubernetes::Reserved;
+use crate::sources::kubernetes::Reserved;
 
 /// The Lease that Go kube-vip's cloud provider holds while it allocates addresses.
 const LEASE: [&str; 2] = ["kube-system", "kube-vip-cloud-controller"];

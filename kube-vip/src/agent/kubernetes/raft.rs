@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::config::SecretSource;
-use crate::host::secret_file;
+use crate::linux::secret_file;
 use crate::settings::Raft;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -11,8 +11,8 @@ use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
 use crate::agent::shutdown::ShutdownMode;
-use crate::host::{StateFile, run_dir, state_file};
 use crate::instance;
+use crate::linux::{StateFile, run_dir, state_file};
 use crate::settings::Manager;
 
 /// Lets `server`'s watches save and restore their objects.

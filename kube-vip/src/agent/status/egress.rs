@@ -1,7 +1,7 @@
 //! The status of egress.
 
 use crate::agent::state::State;
-use crate::publish::EgressStatus;
+use crate::status::EgressStatus;
 
 pub(super) fn egress(state: &State) -> Vec<EgressStatus> {
     let (plan, mut all) = (&state.desired.egress, Vec::new());

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::agent::state::State;
 use crate::config::TransportAddr;
 use crate::connections::{Port, Verdict};
-use crate::dataplane::{self, Balancer};
+use crate::drivers::dataplane::{self, Balancer};
+use crate::drivers::proxy::Traffic;
 use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
-use crate::proxy::Traffic;
-use crate::publish::{
+use crate::status::{
     BackendPath, BackendState, BackendStatus, ConnectionStatus, FrontendStatus, HealthStatus,
     ProxyBackendStatus, ProxyStatus,
 };

@@ -24,14 +24,14 @@ pub(super) use self::quorum::of_witness;
 use super::kubernetes::api;
 use crate::agent::state::State;
 use crate::config::LocalClients;
-use crate::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
-use crate::observe::conflicts::{Claim, ClaimTimes};
-use crate::observe::owners::Changes;
-use crate::observe::process::{self, Usage};
-use crate::observe::reverse_path;
-use crate::peers::{Progress, Report};
+use crate::drivers::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
+use crate::drivers::peers::{Progress, Report};
+use crate::linux::process::{self, Usage};
+use crate::linux::reverse_path;
 use crate::plan;
-use crate::publish::{
+use crate::status::history::conflicts::{Claim, ClaimTimes};
+use crate::status::history::owners::Changes;
+use crate::status::{
     AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, ConflictStatus, DataPlaneKind,
     DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, LeaseStatus, ProcessStatus,
     ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus,
@@ -121,7 +121,7 @@ fn head(state: &State) -> Status {
             .chain(lease_error(state))
             .chain(forwarding_error(state))
             .chain(stale)
-            .chain(crate::preflight::mirror_error(config, &state.view.links))
+            .chain(crate::sources::preflight::mirror_error(config, &state.view.links))
             .chain(unfenced(state))
             .chain(unguarded(state))
             .chain(left_to_host(state))

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use crate::agent::state::State;
 use crate::config::DhcpClient;
-use crate::host::boot_time;
-use crate::publish::{DhcpStatus, UpnpStatus};
+use crate::features::{dhcp, upnp};
+use crate::linux::boot_time;
+use crate::status::{DhcpStatus, UpnpStatus};
 use crate::view::Mac;
-use crate::{dhcp, upnp};
 
 pub(super) fn dhcp(state: &State) -> Vec<DhcpStatus> {
     let (config, now) = (&state.config, Duration::from_nanos(boot_time()));

@@ -8,9 +8,9 @@ use super::{frontends, head, lease_error, vips};
 use crate::agent::state::State;
 use crate::config::Protocol;
 use crate::plan::{ForwardingPath, Frontend};
-use crate::publish::diagnosis::{NOT_READY, diagnose};
-use crate::publish::{Finding, Overview, Severity, Status, Topic};
-use crate::source::kubernetes::UNKNOWN_NODE;
+use crate::sources::kubernetes::UNKNOWN_NODE;
+use crate::status::diagnosis::{NOT_READY, diagnose};
+use crate::status::{Finding, Overview, Severity, Status, Topic};
 
 const MAX_ROWS: usize = 50;
 

@@ -11,7 +11,7 @@ use super::services::{ports, services};
 use super::{frontends, head, vips};
 use crate::agent::state::State;
 use crate::config::Service;
-use crate::publish::{LongStatus, Parts, Status};
+use crate::status::{LongStatus, Parts, Status};
 use crate::text::{nearest, quote};
 
 /// Entries converted per chunk. The main loop is blocked meanwhile.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::agent::state::State;
 use crate::plan::{self, HopKind};
-use crate::publish::{Finding, PeerPath, PeerStatus, Topic};
+use crate::status::{Finding, PeerPath, PeerStatus, Topic};
 use crate::view::{Hop, PathState, Probe};
 
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {

@@ -5,8 +5,8 @@ use kube_vip_quorum::node;
 use crate::config::Config;
 use crate::election::Election as _;
 use crate::election::quorum::Member;
-use crate::observe::process;
-use crate::publish::{
+use crate::linux::process;
+use crate::status::{
     ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus, QuorumHostStatus, QuorumRole,
     QuorumStatus, Status,
 };

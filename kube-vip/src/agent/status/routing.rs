@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use kube_vip_bgp::{State as Bgp, bfd};
 
 use crate::agent::state::State;
-use crate::announce::bgp::SessionReport;
 use crate::config::Owner;
+use crate::drivers::announce::bgp::SessionReport;
 use crate::plan;
-use crate::publish::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
+use crate::status::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
 
 pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
     let routing = state.desired.announcements.routing.as_ref()?;

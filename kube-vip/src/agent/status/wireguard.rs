@@ -2,7 +2,7 @@
 
 use crate::agent::state::State;
 use crate::config::Tunnel;
-use crate::publish::TunnelStatus;
+use crate::status::TunnelStatus;
 
 pub(super) fn tunnels(state: &State) -> Vec<TunnelStatus> {
     let all = state.config.wireguard.iter().flat_map(|it| it.tunnels.values());

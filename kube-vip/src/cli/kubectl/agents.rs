@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::publish::{Finding, Topic};
+use crate::status::{Finding, Topic};
 
 /// `doctor` may take 10 s. kubectl's own timeout does not cover `exec`.
 const TIMEOUT: Duration = Duration::from_secs(20);

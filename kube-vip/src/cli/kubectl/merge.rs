@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::cli::doctor::Report;
-use crate::publish::columns::{Cell, Table, not_ready, ready};
-use crate::publish::{DataPlaneKind, Finding, Status, Style, Topic};
+use crate::status::columns::{Cell, Table, not_ready, ready};
+use crate::status::{DataPlaneKind, Finding, Status, Style, Topic};
 
 type Statuses = BTreeMap<String, Status>;
 

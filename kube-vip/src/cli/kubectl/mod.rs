@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use self::agents::{Answers, Cluster};
 use super::doctor::Report;
 use super::output::{self, Format};
-use crate::publish::{Finding, Status};
+use crate::status::{Finding, Status};
 use crate::text::words::printable;
 
 /// kubectl runs a program of this name for `kubectl vip`.

@@ -14,11 +14,11 @@ use super::judgement::traffic_finding;
 use super::report::Traffic;
 use super::{Frontends, Inputs, Port, Verdicts};
 use crate::config::TransportAddr;
-use crate::dataplane::HandshakeCounters;
-use crate::peers::Bulletin;
+use crate::drivers::dataplane::HandshakeCounters;
+use crate::drivers::peers::Bulletin;
 use crate::plan::DataPlane;
-use crate::publish::{Finding, HandshakeStatus, Severity};
-use crate::source::links::Links;
+use crate::sources::links::Links;
+use crate::status::{Finding, HandshakeStatus, Severity};
 use crate::view::View;
 
 /// Concurrent runs of `doctor` on one host.

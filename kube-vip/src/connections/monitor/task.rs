@@ -19,9 +19,9 @@ use crate::connections::schedule::{Entry, Reason, Schedule};
 use crate::connections::{
     Backend, Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener,
 };
-use crate::dataplane::HandshakeCounters;
-use crate::peers::Bulletin;
-use crate::source::links::Links;
+use crate::drivers::dataplane::HandshakeCounters;
+use crate::drivers::peers::Bulletin;
+use crate::sources::links::Links;
 
 /// A report is repeated while it has content, and expires when its agent stops.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);

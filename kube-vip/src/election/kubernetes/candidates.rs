@@ -24,14 +24,14 @@ use super::verified::Verified;
 use super::writer::Writer;
 use super::{Candidacy, ElectionStore, ServiceElection};
 use crate::config::{self, Config, Owner, ServicePorts, Vip};
-use crate::dataplane::Fence;
+use crate::drivers::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::LocalServer;
 use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
 use crate::plan;
-use crate::preflight::primary_name;
 use crate::settings::LinkDownPolicy;
-use crate::source::links::Links;
+use crate::sources::links::Links;
+use crate::sources::preflight::primary_name;
 use crate::view::{Probes, VipRole, VipRoles};
 
 /// Batches bursts of Lease changes: after a main loop iteration, the next change waits this multiple of its duration,

@@ -16,8 +16,8 @@ use tracing::warn;
 use super::RegistrySettings;
 use super::group::AgentGroup;
 use crate::config::Config;
-use crate::source::duplicates::{self, Incumbents, Segment};
-use crate::source::links::Links;
+use crate::sources::duplicates::{self, Incumbents, Segment};
+use crate::sources::links::Links;
 use crate::view::Mac;
 
 /// In IPVS mode, kube-proxy puts Service addresses on this device, and without `strictARP` every node answers for them.

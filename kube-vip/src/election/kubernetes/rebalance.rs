@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::ServiceElection;
 use super::locality::OwnLeases;
 use crate::election::{Placement, shard_assignment};
-use crate::peer_annotation;
+use crate::sources::peer_annotation;
 
 /// A Lease must be surplus for this long before it is released, so that all nodes agree on its successor.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);

@@ -20,11 +20,11 @@ use tracing::{info, warn};
 use super::group::AgentGroup;
 use super::legacy::LegacyOwners;
 use crate::config::{Config, Owner, Vips};
-use crate::dataplane::{Fence, Term};
-use crate::host::boot_time;
+use crate::drivers::dataplane::{Fence, Term};
+use crate::linux::boot_time;
 use crate::settings;
-use crate::source::kubernetes::lease_name;
-use crate::source::links::Links;
+use crate::sources::kubernetes::lease_name;
+use crate::sources::links::Links;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);

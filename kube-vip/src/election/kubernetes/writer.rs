@@ -15,8 +15,8 @@ use tracing::error;
 use super::group::AgentGroup;
 use super::registry::{LeaseHandle, kernel_term};
 use super::verified::Verified;
-use crate::dataplane::Fence;
-use crate::host::boot_time;
+use crate::drivers::dataplane::Fence;
+use crate::linux::boot_time;
 
 pub(super) struct Writer {
     fence: Fence,

@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use tokio::sync::oneshot;
 
 use crate::config::vrrp::Command;
-use crate::host::root_owned;
+use crate::linux::root_owned;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -9,7 +9,7 @@ use super::socket::Endpoint;
 use crate::config::vrrp::{Group, Tracked};
 use crate::config::{Config, is_link_local};
 use crate::election::Eligibility;
-use crate::preflight::primary_name;
+use crate::sources::preflight::primary_name;
 use crate::view::Link;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,10 +22,10 @@ use self::runner::Report;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::vrrp::{Group, State};
 use crate::config::{Config, is_link_local};
-use crate::dataplane::{Fence, ReplicationMaps};
-use crate::peers::Peers;
+use crate::drivers::dataplane::{Fence, ReplicationMaps};
+use crate::drivers::peers::Peers;
 use crate::plan;
-use crate::publish::{TrackerStatus, VrrpStatus};
+use crate::status::{TrackerStatus, VrrpStatus};
 use crate::view::{VipRole, VipRoles};
 
 /// This host's VRRP groups.

@@ -5,9 +5,9 @@ use kube_vip_quorum::mesh::Mesh;
 use tokio::sync::watch;
 
 use crate::config::{Config, SecretSource};
-use crate::dataplane::ReplicationMaps;
+use crate::drivers::dataplane::ReplicationMaps;
+use crate::drivers::peers::Peers;
 use crate::election::secret::{self, SecretWatcher};
-use crate::peers::Peers;
 
 pub(super) struct Replication {
     mesh: Mesh,

@@ -14,9 +14,9 @@ use super::notify::Notifier;
 use super::socket::{Endpoint, Packet, Sockets};
 use super::trackers::{TrackResult, Trackers};
 use crate::config::vrrp::State;
-use crate::dataplane::{Fence, Term};
+use crate::drivers::dataplane::{Fence, Term};
 use crate::election::STALL_TIMEOUT;
-use crate::host::boot_time;
+use crate::linux::boot_time;
 
 /// The interval for retrying a socket and checking the main loop.
 const TICK: Duration = Duration::from_secs(1);

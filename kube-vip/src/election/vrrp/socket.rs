@@ -12,7 +12,7 @@ use nix::sys::socket::{
 use socket2::{Domain, InterfaceIndexOrAddress, SockAddr, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
-use crate::host::poll::poll;
+use crate::linux::poll::poll;
 
 /// Proves that a packet has crossed no router (RFC 9568 §5.1.1.3).
 const TTL: u8 = 255;

@@ -10,7 +10,7 @@ use tracing::{info, warn};
 use super::command;
 use super::inputs::Inputs;
 use crate::config::vrrp::{Tracked, Tracker};
-use crate::source::health::{Outcome, Prober, Threshold};
+use crate::sources::health::{Outcome, Prober, Threshold};
 use crate::view::Check;
 
 /// `None` until the first check has finished.

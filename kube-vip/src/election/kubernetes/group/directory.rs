@@ -13,7 +13,7 @@ use kube_vip_kubernetes::nodes::Nodes;
 use serde::{Deserialize, Serialize};
 
 use super::wire::{Envelope, Key, parse_key};
-use crate::peer_annotation::PeerAnnotation;
+use crate::sources::peer_annotation::PeerAnnotation;
 use crate::view::Mac;
 
 /// A message arrives on the link and by UDP. A later copy is a replay.

@@ -9,9 +9,9 @@ use kube_vip_kubernetes::lease::{CheckRequest, LeaseId};
 use tracing::warn;
 
 use super::now;
-use crate::host::{AsyncPacketSocket, PacketSocket, frames};
-use crate::source::links::Links;
-use crate::source::neighbours;
+use crate::linux::{AsyncPacketSocket, PacketSocket, frames};
+use crate::sources::links::Links;
+use crate::sources::neighbours;
 use crate::view::{Link, Mac};
 
 const ROUNDS: u32 = 3;

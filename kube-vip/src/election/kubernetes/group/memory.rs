@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::directory::{Card, Directory};
 use super::{Shared, now};
-use crate::host::StateFile;
+use crate::linux::StateFile;
 
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -31,9 +31,9 @@ use self::runner::Runner;
 pub use self::wire::claim;
 use self::wire::{ETHERTYPE, Signer};
 use crate::config::Config;
-use crate::host::{AsyncPacketSocket, PacketSocket, StateFile, boot_time, run_dir};
-use crate::source::links::Links;
-use crate::source::neighbours::Hops;
+use crate::linux::{AsyncPacketSocket, PacketSocket, StateFile, boot_time, run_dir};
+use crate::sources::links::Links;
+use crate::sources::neighbours::Hops;
 use crate::view::Mac;
 
 /// Room for a burst in which all agents of a large cluster reply.

@@ -16,7 +16,7 @@ use super::link_check::{LinkChecker, Outcome, Samples};
 use super::wire::{ETHERTYPE, Signer};
 use super::{Connections, Shared, now};
 use crate::config::{Config, Owner, Vip};
-use crate::host::{AsyncPacketSocket, frames};
+use crate::linux::{AsyncPacketSocket, frames};
 use crate::view::{Hop, Link, Mac};
 
 /// The pause after a forged signature, which bounds the time that a flood can take.

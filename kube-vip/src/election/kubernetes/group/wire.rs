@@ -14,7 +14,7 @@ use bytes::{Buf as _, BufMut as _};
 use kube_vip_kubernetes::lease::{Claim, ClaimKind, LeaseId, Message};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
-use crate::host::boot_time;
+use crate::linux::boot_time;
 
 /// Local Experimental EtherType 1 (RFC 9542 §3).
 pub(super) const ETHERTYPE: u16 = 0x88b5;

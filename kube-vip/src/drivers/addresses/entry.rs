@@ -1,0 +1,123 @@
+//! Builds the netlink message for a VIP address, and recognises our addresses in a dump.
+
+use std::net::IpAddr;
+
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
+};
+
+use crate::linux::netlink::{LOOPBACK, local_address};
+
+/// Our `IFA_PROTO` value (Linux 5.18), which identifies an address's creator. The kernel uses 0 to 3.
+const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);
+
+/// Builds the message for a VIP that expires after `valid` seconds (`u32::MAX`: never). The tag is stored as the
+/// prefix route's metric (`IFA_RT_PRIORITY`, Linux 4.18), which is harmless because VIPs have no prefix route.
+pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.index = index;
+    let mut flags = AddressFlags::Noprefixroute;
+    if address.is_ipv4() {
+        message.header.family = AddressFamily::Inet;
+        message.header.prefix_len = 32;
+    } else {
+        message.header.family = AddressFamily::Inet6;
+        message.header.prefix_len = 128;
+        // The election ensures uniqueness; duplicate address detection would only add seconds of delay.
+        flags |= AddressFlags::Nodad;
+    }
+    // A deprecated address accepts traffic but is not chosen as the source of new connections (RFC 6724 §5, rule 3).
+    // Linux has no such rule for IPv4, but skips a /32 because it shares no subnet with any next hop
+    // (`inet_select_addr` in net/ipv4/devinet.c).
+    let mut lifetime = CacheInfo::default();
+    lifetime.ifa_preferred = 0;
+    lifetime.ifa_valid = valid;
+    message.attributes = vec![
+        AddressAttribute::Local(address),
+        AddressAttribute::Address(address),
+        AddressAttribute::Flags(flags),
+        AddressAttribute::CacheInfo(lifetime),
+        AddressAttribute::RoutePriority(tag),
+        AddressAttribute::Protocol(PROTOCOL),
+    ];
+    message
+}
+
+/// Gives an IPv4 address on `lo` the host's scope, so that an interface without an address does not borrow it as its source.
+pub(super) fn confine(message: &mut AddressMessage) {
+    if message.header.index == LOOPBACK && message.header.family == AddressFamily::Inet {
+        message.header.scope = AddressScope::Host;
+    }
+}
+
+/// An address from the kernel's dump.
+#[derive(Debug)]
+pub(super) struct Entry {
+    message: AddressMessage,
+    address: IpAddr,
+    flags: AddressFlags,
+    metric: Option<u32>,
+    protocol: Option<AddressProtocol>,
+    valid: u32,
+}
+
+impl Entry {
+    pub(super) fn read(message: AddressMessage) -> Option<Self> {
+        let address = local_address(&message)?;
+        let (mut flags, mut metric, mut protocol) = (AddressFlags::empty(), None, None);
+        let mut valid = u32::MAX;
+        for attribute in &message.attributes {
+            match attribute {
+                AddressAttribute::CacheInfo(found) => valid = found.ifa_valid,
+                AddressAttribute::Flags(found) => flags = *found,
+                AddressAttribute::RoutePriority(found) => metric = Some(*found),
+                AddressAttribute::Protocol(found) => protocol = Some(*found),
+                _ => {}
+            }
+        }
+        Some(Self { message, address, flags, metric, protocol, valid })
+    }
+
+    pub(super) fn index(&self) -> u32 {
+        self.message.header.index
+    }
+
+    pub(super) fn address(&self) -> IpAddr {
+        self.address
+    }
+
+    pub(super) fn message(&self) -> &AddressMessage {
+        &self.message
+    }
+
+    /// Whether the address has this instance's marks. Kernels without `IFA_PROTO` keep only the metric.
+    pub(super) fn is_marked(&self, tag: u32) -> bool {
+        self.metric == Some(tag) && self.protocol.is_none_or(|protocol| protocol == PROTOCOL)
+    }
+
+    /// Whether this is a /32 or /128.
+    pub(super) fn is_host(&self) -> bool {
+        self.message.header.prefix_len == if self.address.is_ipv4() { 32 } else { 128 }
+    }
+
+    /// Whether this is a /32 or /128 without a metric or protocol.
+    pub(super) fn is_unmarked_host(&self) -> bool {
+        self.is_host() && !self.has_marks()
+    }
+
+    pub(super) fn has_marks(&self) -> bool {
+        self.metric.is_some() || self.protocol.is_some()
+    }
+
+    /// The remaining lifetime in seconds; `u32::MAX` if permanent.
+    pub(super) fn valid(&self) -> u32 {
+        self.valid
+    }
+
+    /// Whether the address is still deprecated, and not blocked by duplicate address detection.
+    pub(super) fn is_usable(&self) -> bool {
+        let bad = AddressFlags::Tentative | AddressFlags::Dadfailed;
+        self.flags.contains(AddressFlags::Deprecated) && !self.flags.intersects(bad)
+    }
+}

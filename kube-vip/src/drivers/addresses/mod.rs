@@ -1,0 +1,397 @@
+//! Configures VIPs as local addresses on their owner.
+//!
+//! Our addresses carry two marks, so that an agent recognises them after `kill -9`: a protocol number for kube-vip,
+//! and a metric for the instance, since hosts often run two. Unmarked addresses are never removed, except for a
+//! floating VIP that another program left behind: this host would answer for it as well as the owner.
+
+mod delta;
+mod entry;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+
+use futures_util::future::join_all;
+use kube_vip_base::CowSet;
+use kube_vip_common::clock::EXPIRY;
+use nix::net::if_::{if_indextoname, if_nametoindex};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::AddressMessage;
+use tokio::signal::unix::SignalKind;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use self::entry::Entry;
+use crate::instance::tag;
+use crate::linux::memory::pack;
+use crate::linux::netlink::{NetlinkError, Requests};
+use crate::plan::HeldAddress;
+
+/// A failure to list, add or remove an address.
+#[derive(Debug, thiserror::Error)]
+pub enum AddressError {
+    #[error(transparent)]
+    List(#[from] NetlinkError),
+    /// The interface does not exist.
+    #[error("failed to configure {} on {}: {cause}", wanted.address, wanted.interface)]
+    Interface { wanted: HeldAddress, cause: io::Error },
+    #[error("failed to configure {} on {}: {cause}", wanted.address, wanted.interface)]
+    Add { wanted: HeldAddress, cause: NetlinkError },
+    #[error("{} on {} disappeared right after it was added", wanted.address, wanted.interface)]
+    Lost { wanted: HeldAddress },
+    #[error("failed to remove {} from {}: {cause}", held.address, held.interface)]
+    Remove { held: HeldAddress, cause: NetlinkError },
+}
+
+/// The address changes and errors of one call. A failed address does not stop the others.
+#[derive(Debug, Default)]
+pub struct Report {
+    pub added: Vec<HeldAddress>,
+    pub removed: Vec<HeldAddress>,
+    /// Desired addresses that another program had already configured.
+    pub foreign: Vec<HeldAddress>,
+    pub errors: Vec<AddressError>,
+}
+
+/// The lifetime of an expiring address, in seconds. It exceeds the watchdog's timeout, so that a slow reconciliation
+/// does not lose the address.
+const LIFETIME: u32 = 15;
+// The margin allows for a second between the clock update and the build, and for the kernel's expiry timer, which
+// runs about once a second.
+const _: () = assert!(LIFETIME + 3 <= EXPIRY);
+/// An address is refreshed when this many seconds of its lifetime remain.
+const REFRESH_THRESHOLD: u32 = 11;
+
+/// Netlink requests in flight. Awaiting a reply takes longer than the kernel needs to handle the request.
+const BATCH_SIZE: usize = 64;
+
+/// Reconciles the host's addresses with the desired VIPs.
+pub struct Addresses {
+    tag: u32,
+    /// Addresses expire unless `build` refreshes them.
+    limited: bool,
+    /// Addresses on `lo` get global scope.
+    global_scope: bool,
+    /// The addresses that this process added, by ifindex and address. The value is whether the kernel kept our marks:
+    /// old kernels do not, and a change by another program strips them.
+    added: BTreeMap<(u32, IpAddr), bool>,
+    /// Desired addresses that another program configured, remembered to warn only once.
+    foreign: BTreeSet<HeldAddress>,
+    /// Updated after each batch, because thousands of addresses take seconds.
+    progress: watch::Sender<Instant>,
+    /// The shutdown signal, once received.
+    shutdown: watch::Receiver<Option<SignalKind>>,
+    /// Identifies floating VIPs.
+    moving: FloatingVipFilter,
+}
+
+/// Returns whether an address on an interface is a VIP that moves between hosts.
+pub type FloatingVipFilter = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
+
+impl Addresses {
+    /// `instance` distinguishes agents on one host, and must stay the same across restarts.
+    pub fn new(instance: &str) -> Self {
+        Self {
+            tag: tag(instance),
+            limited: false,
+            global_scope: false,
+            added: BTreeMap::new(),
+            foreign: BTreeSet::new(),
+            progress: watch::Sender::new(Instant::now()),
+            shutdown: watch::channel(None).1,
+            moving: Box::new(|_, _| false),
+        }
+    }
+
+    /// Sets the channel that is updated after each batch of changes.
+    pub fn set_progress(&mut self, progress: watch::Sender<Instant>) {
+        self.progress = progress;
+    }
+
+    /// Stops adding addresses once a shutdown signal arrives, because thousands would take seconds.
+    pub fn end_with(&mut self, shutdown: watch::Receiver<Option<SignalKind>>) {
+        self.shutdown = shutdown;
+    }
+
+    /// Sets the predicate for floating VIPs. One that another program left on this host is adopted.
+    pub fn take_over(&mut self, moving: FloatingVipFilter) {
+        self.moving = moving;
+    }
+
+    /// Sets whether addresses expire a few seconds after the last [`Addresses::build`]. Otherwise a crash leaves the
+    /// VIP configured, and replies from local backends never reach the next owner, which uses the VIP as its NAT
+    /// source.
+    pub fn limit(&mut self, limited: bool) {
+        self.limited = limited;
+    }
+
+    /// Sets whether addresses on `lo` get global scope, which routing daemons need to redistribute them.
+    pub fn set_global_scope(&mut self, global: bool) {
+        self.global_scope = global;
+    }
+
+    /// Whether addresses expire and so need periodic refreshing.
+    pub fn are_limited(&self) -> bool {
+        self.limited
+    }
+
+    /// Adds missing addresses, and repairs ours if their attributes have changed.
+    pub async fn build(&mut self, desired: &CowSet<HeldAddress>) -> Report {
+        let mut report = Report::default();
+        if let Err(error) = self.try_build(desired, &mut report).await {
+            report.errors.push(error.into());
+        }
+        report
+    }
+
+    /// Removes our addresses that are no longer desired, from all interfaces.
+    pub async fn retire(&mut self, desired: &CowSet<HeldAddress>) -> Report {
+        self.retain(|held| desired.contains(held)).await
+    }
+
+    /// Removes our addresses that `is_kept` rejects, including those of an earlier agent.
+    pub(crate) async fn retain(&mut self, is_kept: impl Fn(&HeldAddress) -> bool) -> Report {
+        let mut report = Report::default();
+        if let Err(error) = self.try_retain(is_kept, &mut report).await {
+            report.errors.push(error.into());
+        }
+        report
+    }
+
+    /// Removes all our addresses at shutdown.
+    pub async fn clear(&mut self) -> Report {
+        for HeldAddress { interface, address } in &self.foreign {
+            info!(%address, %interface, "keeping an address that kube-vip did not add");
+        }
+        self.retire(&CowSet::new()).await
+    }
+
+    async fn try_build(
+        &mut self,
+        desired: &CowSet<HeldAddress>,
+        report: &mut Report,
+    ) -> Result<(), NetlinkError> {
+        let requests = Requests::open()?;
+        let entries = list(&requests).await?;
+        let places = index_entries(&entries);
+        let leading = self.leading(&entries);
+        let (mut missing, mut interfaces) = (Vec::new(), BTreeMap::new());
+        for wanted in desired.iter() {
+            let name = wanted.interface.as_str();
+            let index = match *interfaces.entry(name).or_insert_with(|| if_nametoindex(name)) {
+                Ok(index) => index,
+                Err(errno) => {
+                    let (wanted, cause) = (wanted.clone(), errno.into());
+                    report.errors.push(AddressError::Interface { wanted, cause });
+                    continue;
+                }
+            };
+            let found = places.get(&(index, wanted.address));
+            let flags = match found {
+                Some(entry) if self.is_orphaned_vip(name, entry) => {
+                    info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
+                    NLM_F_CREATE | NLM_F_REPLACE
+                }
+                Some(entry) if !self.owns(entry) => {
+                    self.note_foreign(wanted, report);
+                    continue;
+                }
+                Some(entry) if self.is_up_to_date(entry) && !leading.contains(&index) => continue,
+                Some(_) => NLM_F_CREATE | NLM_F_REPLACE,
+                None => NLM_F_CREATE | NLM_F_EXCL,
+            };
+            missing.push((wanted, index, flags));
+        }
+        let mut changed = Vec::new();
+        for some in missing.chunks(BATCH_SIZE) {
+            if self.shutdown.borrow().is_some() {
+                break;
+            }
+            let added = some.iter().map(|(wanted, index, flags)| async {
+                if wanted.address.is_ipv4()
+                    && leading.contains(index)
+                    && let Some(entry) = places.get(&(*index, wanted.address))
+                {
+                    // Re-adding the VIP moves it behind the interface's own address.
+                    let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
+                    let _ = requests.change("move an address", message, 0).await;
+                }
+                (*wanted, *index, self.add(&requests, wanted, *index, *flags).await)
+            });
+            for (wanted, index, result) in join_all(added).await {
+                match result {
+                    Ok(()) => changed.push((wanted, index)),
+                    // Another process added it first; the next call checks its marks.
+                    Err(error) if error.errno() == Some(libc::EEXIST) => {}
+                    Err(cause) => {
+                        report.errors.push(AddressError::Add { wanted: wanted.clone(), cause });
+                    }
+                }
+            }
+            self.progress.send_replace(Instant::now());
+        }
+        self.foreign.retain(|address| desired.contains(address));
+        if !changed.is_empty() {
+            self.verify(&list(&requests).await?, changed, report);
+        }
+        Ok(())
+    }
+
+    /// Checks that the added addresses appear in a fresh dump.
+    fn verify(
+        &mut self,
+        entries: &[Entry],
+        changed: Vec<(&HeldAddress, u32)>,
+        report: &mut Report,
+    ) {
+        let places = index_entries(entries);
+        let are_most = 2 * changed.len() > self.added.len();
+        for (wanted, index) in changed {
+            let Some(entry) = places.get(&(index, wanted.address)) else {
+                report.errors.push(AddressError::Lost { wanted: wanted.clone() });
+                continue;
+            };
+            self.added.insert((index, wanted.address), entry.is_marked(self.tag));
+            self.foreign.remove(wanted);
+            report.added.push(wanted.clone());
+        }
+        if are_most {
+            pack(&mut self.added);
+        }
+    }
+
+    async fn try_retain(
+        &mut self,
+        is_kept: impl Fn(&HeldAddress) -> bool,
+        report: &mut Report,
+    ) -> Result<(), NetlinkError> {
+        let requests = Requests::open()?;
+        let entries = list(&requests).await?;
+        let places = index_entries(&entries);
+        self.added.retain(|place, _| places.contains_key(place));
+        // Interface names are cached, because each lookup takes three system calls.
+        let (mut names, mut gone) = (BTreeMap::new(), Vec::new());
+        for entry in entries.iter().filter(|entry| self.owns(entry) || entry.is_unmarked_host()) {
+            let name = names.entry(entry.index()).or_insert_with_key(|it| if_indextoname(*it));
+            // A deleted interface has no addresses left.
+            let Ok(name) = name else { continue };
+            let name = name.to_string_lossy();
+            let is_orphaned_vip = self.is_orphaned_vip(&name, entry);
+            let held = HeldAddress { interface: (&*name).into(), address: entry.address() };
+            if is_kept(&held) || !is_orphaned_vip && !self.owns(entry) {
+                continue;
+            }
+            if is_orphaned_vip {
+                let HeldAddress { address, interface } = &held;
+                warn!(%address, %interface, "removing a VIP left by another program, because this host does not own it");
+            }
+            gone.push((entry, held));
+        }
+        for some in gone.chunks(BATCH_SIZE) {
+            let removed = some.iter().map(|(entry, held)| async {
+                let action = format!("remove {} from {}", held.address, held.interface);
+                let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
+                requests.change(&action, message, 0).await
+            });
+            for ((entry, held), result) in some.iter().zip(join_all(removed).await) {
+                let held = held.clone();
+                match result {
+                    Ok(()) => {
+                        self.added.remove(&(entry.index(), held.address));
+                        report.removed.push(held);
+                    }
+                    Err(error) if is_gone(&error) => {}
+                    Err(cause) => report.errors.push(AddressError::Remove { held, cause }),
+                }
+            }
+            self.progress.send_replace(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Whether the address has our marks, or has none and was added by this process.
+    fn owns(&self, entry: &Entry) -> bool {
+        let added = || self.added.contains_key(&(entry.index(), entry.address()));
+        entry.is_marked(self.tag) || !entry.has_marks() && added()
+    }
+
+    /// Whether the address is a floating VIP that another program left behind.
+    fn is_orphaned_vip(&self, interface: &str, entry: &Entry) -> bool {
+        entry.is_unmarked_host() && !self.owns(entry) && (self.moving)(interface, &entry.address())
+    }
+
+    /// The interfaces on which one of our VIPs precedes the node's own IPv4 address. The kubelet and CNI plugins
+    /// treat the first address as the node's.
+    fn leading(&self, entries: &[Entry]) -> BTreeSet<u32> {
+        let mut first = BTreeMap::new();
+        let mut leading = BTreeSet::new();
+        for entry in entries.iter().filter(|entry| entry.address().is_ipv4()) {
+            let is_ours = *first.entry(entry.index()).or_insert_with(|| self.owns(entry));
+            if is_ours && !entry.is_host() {
+                leading.insert(entry.index());
+            }
+        }
+        leading
+    }
+
+    fn is_up_to_date(&self, entry: &Entry) -> bool {
+        let marks_kept = self.added.get(&(entry.index(), entry.address())) == Some(&true);
+        let lasts = match entry.valid() {
+            u32::MAX => !self.limited,
+            left => self.limited && left > REFRESH_THRESHOLD,
+        };
+        entry.is_usable() && lasts && (entry.is_marked(self.tag) || !marks_kept)
+    }
+
+    async fn add(
+        &self,
+        requests: &Requests,
+        wanted: &HeldAddress,
+        index: u32,
+        flags: u16,
+    ) -> Result<(), NetlinkError> {
+        let valid = if self.limited { LIFETIME } else { u32::MAX };
+        let mut message = entry::message(index, wanted.address, self.tag, valid);
+        if !self.global_scope {
+            entry::confine(&mut message);
+        }
+        let action = format!("add {} to {}", wanted.address, wanted.interface);
+        requests.change(&action, RouteNetlinkMessage::NewAddress(message), flags).await
+    }
+
+    fn note_foreign(&mut self, wanted: &HeldAddress, report: &mut Report) {
+        report.foreign.push(wanted.clone());
+        if self.foreign.insert(wanted.clone()) {
+            let HeldAddress { interface, address } = wanted;
+            warn!(%address, %interface, "the VIP is already configured by another program; it will not be removed when \
+             this host loses ownership");
+        }
+    }
+}
+
+/// Addresses by ifindex and IP. If an IP has several prefix lengths, the first entry wins.
+type AddressIndex<'a> = HashMap<(u32, IpAddr), &'a Entry>;
+
+fn index_entries(entries: &[Entry]) -> AddressIndex<'_> {
+    let places = entries.iter().rev().map(|entry| ((entry.index(), entry.address()), entry));
+    places.collect()
+}
+
+async fn list(requests: &Requests) -> Result<Vec<Entry>, NetlinkError> {
+    let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    let answers = requests.dump("list the addresses", query).await?;
+    let entries = answers.into_iter().filter_map(|answer| match answer {
+        RouteNetlinkMessage::NewAddress(message) => Entry::read(message),
+        _ => None,
+    });
+    Ok(entries.collect())
+}
+
+fn is_gone(error: &NetlinkError) -> bool {
+    matches!(error.errno(), Some(libc::EADDRNOTAVAIL | libc::ENODEV | libc::ENXIO))
+}
+
+#[cfg(test)]
+mod tests;

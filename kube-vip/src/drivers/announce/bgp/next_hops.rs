@@ -1,0 +1,153 @@
+//! A session's next hops: its local address, and one of the other family on the same interface.
+
+use std::net::IpAddr;
+
+use kube_vip_bgp::NextHops;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::{
+    AddressHeader, AddressHeaderFlags, AddressMessage, AddressScope,
+};
+use tracing::debug;
+
+use crate::config::Router;
+use crate::linux::netlink::{Events, NetlinkError, Requests, local_address};
+
+/// A small netlink buffer suffices, because an overflow also triggers a refresh.
+const EVENT_BUFFER: usize = 16 << 10;
+
+/// Network managers remove and restore addresses when they restart, which a session survives.
+const MAX_MISSES: u32 = 2;
+
+/// Follows the host's addresses for one connection.
+pub(super) struct Tracker {
+    local: IpAddr,
+    /// The next hop of the other family.
+    other: Option<IpAddr>,
+    /// Consecutive refreshes without `local`; `None` if it was never an interface's address.
+    misses: Option<u32>,
+    /// Address changes since the last successful refresh. They avoid listing thousands of VIPs at rest.
+    events: Option<Events>,
+}
+
+impl Tracker {
+    pub(super) fn new(local: IpAddr) -> Self {
+        Self { local, other: None, misses: None, events: None }
+    }
+
+    /// Rereads the addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
+    pub(super) async fn refresh(&mut self) {
+        let is_current = self.events.as_mut().is_some_and(|events| events.waiting().is_none());
+        if is_current && self.misses.is_none_or(|misses| misses == 0) {
+            return;
+        }
+        self.events = None;
+        let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+        let events = Events::open(&groups, EVENT_BUFFER).ok();
+        match addresses().await {
+            Ok(addresses) => {
+                self.select(&addresses);
+                self.events = events;
+            }
+            Err(error) => debug!(%error, "failed to refresh the BGP next hops"),
+        }
+    }
+
+    /// Whether the connection's own address was removed. TCP would not report that before the hold timer.
+    pub(super) fn is_local_removed(&self) -> bool {
+        self.misses >= Some(MAX_MISSES)
+    }
+
+    pub(super) fn next_hops(&self, router: &Router) -> NextHops {
+        let (v4, v6) = (router.next_hop4, router.next_hop6);
+        let (found4, found6) = match self.other {
+            Some(IpAddr::V4(other)) => (Some(other), None),
+            Some(IpAddr::V6(other)) => (None, Some(other)),
+            None => (None, None),
+        };
+        match self.local {
+            IpAddr::V4(own) => NextHops { v4: Some(own), v6: v6.or(found6), link_local: None },
+            // On an unnumbered link the router has no subnet in which to resolve any other next hop.
+            IpAddr::V6(own) if own.is_unicast_link_local() => {
+                NextHops { v4, v6, link_local: Some(own) }
+            }
+            IpAddr::V6(own) => NextHops { v4: v4.or(found4), v6: Some(own), link_local: None },
+        }
+    }
+
+    fn select(&mut self, addresses: &[(AddressHeader, IpAddr)]) {
+        let Some((own, _)) = addresses.iter().find(|(_, address)| *address == self.local) else {
+            self.misses = self.misses.map(|misses| misses.saturating_add(1));
+            return;
+        };
+        self.misses = Some(0);
+        // VIPs are deprecated addresses, also those of Go kube-vip.
+        let unfit = AddressHeaderFlags::Deprecated
+            | AddressHeaderFlags::Tentative
+            | AddressHeaderFlags::Secondary;
+        let candidates = addresses.iter().filter(|(header, address)| {
+            header.index == own.index
+                && header.scope == AddressScope::Universe
+                && address.is_ipv4() != self.local.is_ipv4()
+                && (!header.flags.intersects(unfit) || Some(*address) == self.other)
+        });
+        // A new next hop makes the router rehash connections, so the current one wins a tie.
+        let best = candidates.min_by_key(|(header, address)| {
+            (header.flags.intersects(unfit), Some(*address) != self.other)
+        });
+        self.other = best.map(|(_, address)| *address);
+    }
+}
+
+async fn addresses() -> Result<Vec<(AddressHeader, IpAddr)>, NetlinkError> {
+    let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    let answers = Requests::open()?.dump("list the addresses", query).await?;
+    let address = |answer| match answer {
+        RouteNetlinkMessage::NewAddress(message) => {
+            local_address(&message).map(|address| (message.header, address))
+        }
+        _ => None,
+    };
+    Ok(answers.into_iter().filter_map(address).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies a list of addresses in which `!` marks deprecated ones; returns the next hop of the other family.
+    fn select(tracker: &mut Tracker, addresses: &str) -> String {
+        let parse = |text: &str| {
+            let mut header = AddressHeader::default();
+            header.flags.set(AddressHeaderFlags::Deprecated, text.starts_with('!'));
+            (header, text.trim_start_matches('!').parse().unwrap())
+        };
+        tracker.select(&addresses.split(' ').map(parse).collect::<Vec<_>>());
+        tracker.other.map(|address| address.to_string()).unwrap_or_default()
+    }
+
+    #[test]
+    fn the_next_hop_changes_only_when_necessary_and_is_never_a_vip() {
+        let mut tracker = Tracker::new([10, 0, 0, 1].into());
+        for (addresses, expected) in [
+            ("10.0.0.1 !fd00::99 fd00::1", "fd00::1"),
+            ("10.0.0.1 fd00::2 fd00::1", "fd00::1"),
+            ("10.0.0.1 !fd00::99 !fd00::1", "fd00::1"),
+            ("10.0.0.1 !fd00::1 fd00::2", "fd00::2"),
+            ("10.0.0.1 !fd00::99", ""),
+        ] {
+            assert_eq!(select(&mut tracker, addresses), expected, "{addresses}");
+        }
+    }
+
+    #[test]
+    fn a_briefly_missing_local_address_is_tolerated() {
+        let mut tracker = Tracker::new([10, 0, 0, 1].into());
+        for addresses in ["10.0.0.2", "10.0.0.2", "10.0.0.1", "10.0.0.2", "10.0.0.1", "10.0.0.2"] {
+            select(&mut tracker, addresses);
+            assert!(!tracker.is_local_removed());
+        }
+        select(&mut tracker, "10.0.0.2");
+        assert!(tracker.is_local_removed());
+    }
+}

@@ -1,0 +1,124 @@
+//! Creates and configures the TCP sockets of BGP sessions.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::time::timeout;
+
+use crate::config::{Peering, RouterAddress};
+use crate::linux::tcp::sign_with_md5;
+
+/// Long enough for three SYNs.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// DSCP CS6, for network control (RFC 4594 §3.2).
+pub(super) const NETWORK_CONTROL: u32 = 0xc0;
+
+/// Connects to a router. The error message includes likely causes.
+pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStream, String> {
+    let socket = prepare(peering, remote).map_err(|error| error.to_string())?;
+    match timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(remote)).await
+    {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(error)) => Err(format!("cannot connect to {remote}: {error}")),
+        // The kernel drops a segment with a wrong, missing or unexpected signature silently (RFC 2385 §2).
+        Err(_) => {
+            let password = match peering.router.password {
+                Some(_) => "the password is wrong",
+                None => "it requires a password",
+            };
+            Err(format!(
+                "timeout connecting to {remote}: it is down or filtered, more than a hop \
+                 away, or {password}"
+            ))
+        }
+    }
+}
+
+fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
+    let router = &peering.router;
+    let socket = open(remote.ip())?;
+    tune(&SockRef::from(&socket), peering, remote.ip())?;
+    if let Some(password) = &router.password {
+        sign_with_md5(&socket, remote, password.bytes())?;
+    }
+    if let RouterAddress::Numbered(_) = router.address {
+        bind(&socket, peering, remote.ip(), 0)?;
+    }
+    Ok(socket)
+}
+
+/// Opens a listener for routers that share an address family, port and source address.
+pub(super) fn listen(peerings: &[(IpAddr, &Peering)]) -> io::Result<TcpListener> {
+    const BACKLOG: i32 = 16;
+    let (first, peering) = peerings.first().ok_or(io::ErrorKind::InvalidInput)?;
+    let socket = open(*first)?;
+    socket.set_reuse_address(true)?;
+    // The SYN-ACK must reach every router and pass a TTL check (RFC 5082). The per-router TTL is set after accept.
+    set_ttl(&SockRef::from(&socket), *first, u8::MAX)?;
+    for (address, peering) in peerings {
+        if let Some(password) = &peering.router.password {
+            sign_with_md5(&socket, SocketAddr::new(*address, 0), password.bytes())?;
+        }
+    }
+    bind(&socket, peering, *first, peering.router.port)?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// Sets TTL, `TCP_NODELAY` and DSCP on an outgoing or accepted connection.
+pub(super) fn tune(
+    socket: &SockRef<'_>,
+    Peering { speaker, router }: &Peering,
+    remote: IpAddr,
+) -> io::Result<()> {
+    let is_internal = router.remote_as == Some(speaker.local_as);
+    set_ttl(socket, remote, router.ttl.unwrap_or(if is_internal { u8::MAX } else { 1 }))?;
+    socket.set_tcp_nodelay(true)?;
+    if remote.is_ipv4() {
+        socket.set_tos_v4(NETWORK_CONTROL)
+    } else {
+        socket.set_tclass_v6(NETWORK_CONTROL)
+    }
+}
+
+pub(super) fn set_ttl(socket: &SockRef<'_>, remote: IpAddr, ttl: u8) -> io::Result<()> {
+    if remote.is_ipv4() {
+        socket.set_ttl_v4(ttl.into())
+    } else {
+        socket.set_unicast_hops_v6(ttl.into())
+    }
+}
+
+fn open(remote: IpAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address((remote, 0).into()), Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    if remote.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    Ok(socket)
+}
+
+fn bind(
+    socket: &Socket,
+    Peering { speaker, .. }: &Peering,
+    remote: IpAddr,
+    port: u16,
+) -> io::Result<()> {
+    let explain = |what: String| {
+        move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
+    };
+    if let Some(name) = &speaker.source_interface {
+        socket
+            .bind_device(Some(name.as_bytes()))
+            .map_err(explain(format!("bgp_sourceif {name}")))?;
+    }
+    let any =
+        if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let source = speaker.source_address.filter(|it| it.is_ipv4() == remote.is_ipv4());
+    let local = SocketAddr::new(source.unwrap_or(any), port);
+    socket.bind(&local.into()).map_err(explain(format!("cannot bind to {local}")))
+}

@@ -1,0 +1,246 @@
+//! The background task that sends gratuitous ARP and unsolicited neighbour advertisements.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use kube_vip_base::CowSet;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
+use tracing::{info, warn};
+
+use super::schedule::Schedule;
+use crate::drivers::announce::Announcer;
+use crate::linux::memory::pack;
+use crate::linux::{Wire, frames};
+use crate::plan::{Announcement, Announcements};
+
+/// Announcements sent per lock acquisition, which bounds how long `apply` waits.
+const BATCH: usize = 64;
+
+/// Intervals are capped so that time arithmetic cannot overflow.
+const MAX_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// Announces VIPs in the background until they are removed or the announcer is dropped.
+pub struct LinkAnnouncer {
+    shared: Arc<Shared>,
+    task: JoinHandle<()>,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+/// Frames are sent under this state's lock, so none is sent for a removed VIP after `apply` returns.
+struct State {
+    wire: Box<dyn Wire>,
+    /// Whether an address may be announced at this moment.
+    allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
+    interval: Duration,
+    desired: CowSet<Announcement>,
+    /// The schedule of each announcement.
+    running: BTreeMap<Announcement, Running>,
+    /// Announcements ordered by due time.
+    queue: BTreeSet<(Instant, Announcement)>,
+    sent: BTreeMap<IpAddr, u64>,
+    /// Send errors by interface index, so that each failure is logged only once.
+    send_errors: BTreeMap<u32, io::Error>,
+}
+
+struct Running {
+    pace: Schedule,
+    due: Instant,
+}
+
+impl LinkAnnouncer {
+    /// Starts an idle announcer. `allowed` is checked before each frame, because old kernels do not fence packet
+    /// sockets and the process may have been paused since the last plan.
+    pub fn new(
+        wire: impl Wire + 'static,
+        allowed: impl Fn(&IpAddr) -> bool + Send + 'static,
+    ) -> Self {
+        let shared = Arc::new(Shared {
+            state: Mutex::new(State {
+                wire: Box::new(wire),
+                allowed: Box::new(allowed),
+                interval: Duration::from_secs(3),
+                desired: CowSet::new(),
+                running: BTreeMap::new(),
+                queue: BTreeSet::new(),
+                sent: BTreeMap::new(),
+                send_errors: BTreeMap::new(),
+            }),
+            changed: Notify::new(),
+        });
+        let task = tokio::spawn(run(Arc::clone(&shared)));
+        Self { shared, task }
+    }
+
+    /// Replaces the set of announcements. New ones start with an immediate burst, existing ones keep their schedule,
+    /// and removed ones stop before this returns.
+    pub(super) fn announce(&mut self, desired: &CowSet<Announcement>, interval: Duration) {
+        self.shared.lock().apply(desired, interval, Instant::now());
+        self.shared.changed.notify_one();
+    }
+
+    /// Frames sent for each VIP since the start.
+    pub fn sent(&self) -> BTreeMap<IpAddr, u64> {
+        self.shared.lock().sent.clone()
+    }
+}
+
+impl Announcer for LinkAnnouncer {
+    fn apply(&mut self, desired: &Announcements) {
+        self.announce(&desired.link, desired.link_interval);
+    }
+
+    fn trouble(&self) -> Option<String> {
+        let state = self.shared.lock();
+        let (interface, error) = state.send_errors.first_key_value()?;
+        Some(format!("failed to announce on interface {interface}: {error}; retrying"))
+    }
+
+    fn defend(&self, address: IpAddr) {
+        self.shared.lock().schedule_now(address, Instant::now());
+        self.shared.changed.notify_one();
+    }
+
+    fn stop(&mut self) -> BoxFuture<'_, ()> {
+        self.announce(&CowSet::new(), MAX_INTERVAL);
+        Box::pin(async {})
+    }
+}
+
+impl Drop for LinkAnnouncer {
+    fn drop(&mut self) {
+        self.shared.lock().apply(&CowSet::new(), Duration::MAX, Instant::now());
+        self.task.abort();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // Every update leaves the state consistent, so lock poisoning can be ignored.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn run(shared: Arc<Shared>) {
+    loop {
+        let next = shared.lock().send_due(Instant::now());
+        match next {
+            Some(at) if at <= Instant::now() => tokio::task::yield_now().await,
+            Some(at) => tokio::select! {
+                () = sleep_until(at) => {}
+                () = shared.changed.notified() => {}
+            },
+            None => shared.changed.notified().await,
+        }
+    }
+}
+
+impl State {
+    fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
+        let before = std::mem::replace(&mut self.desired, desired.clone());
+        let Self { running, queue, send_errors, sent, .. } = self;
+        for announcement in before.difference(desired) {
+            if let Some(entry) = running.remove(announcement) {
+                queue.remove(&(entry.due, announcement.clone()));
+            }
+        }
+        send_errors.retain(|interface, _| desired.iter().any(|one| one.interface == *interface));
+
+        for announcement in desired.difference(&before) {
+            queue.insert((now, announcement.clone()));
+            running.insert(announcement.clone(), Running { pace: Schedule::new(now), due: now });
+        }
+
+        if desired.len() > before.len() + BATCH {
+            pack(running);
+            pack(sent);
+        }
+        let interval = interval.min(MAX_INTERVAL);
+        if interval != self.interval {
+            self.interval = interval;
+            self.shorten(now);
+        }
+    }
+
+    /// Reschedules announcements that are due later than the new interval allows.
+    fn shorten(&mut self, now: Instant) {
+        let latest = now + self.interval;
+        for (announcement, entry) in &mut self.running {
+            if entry.pace.settled() && entry.due > latest {
+                self.queue.remove(&(entry.due, announcement.clone()));
+                self.queue.insert((latest, announcement.clone()));
+                entry.due = latest;
+            }
+        }
+    }
+
+    /// Makes the announcements of `address` due now, without restarting their burst.
+    fn schedule_now(&mut self, address: IpAddr, now: Instant) {
+        for (announcement, entry) in &mut self.running {
+            if announcement.address == address && entry.due > now {
+                self.queue.remove(&(entry.due, announcement.clone()));
+                self.queue.insert((now, announcement.clone()));
+                entry.due = now;
+            }
+        }
+    }
+
+    /// Sends up to `BATCH` due announcements and returns when the next one is due.
+    fn send_due(&mut self, now: Instant) -> Option<Instant> {
+        for _ in 0..BATCH {
+            if self.queue.first()?.0 > now {
+                break;
+            }
+            let (_, announcement) = self.queue.pop_first()?;
+            self.send(announcement, now);
+        }
+        self.queue.first().map(|(due, _)| *due)
+    }
+
+    fn send(&mut self, announcement: Announcement, now: Instant) {
+        let Self { wire, allowed, interval, running, queue, sent, send_errors, .. } = self;
+        let Some(entry) = running.get_mut(&announcement) else { return };
+        let Announcement { interface, address, .. } = announcement;
+        let mut result = Ok(());
+        for frame in &frames::announcement(announcement.mac, address) {
+            if !allowed(&address) {
+                result = Err(io::Error::other("this host does not currently own the VIP"));
+                break;
+            }
+            match wire.send(interface, frame) {
+                Ok(()) => *sent.entry(address).or_default() += 1,
+                Err(error) => result = Err(error),
+            }
+        }
+        entry.due = match result {
+            Ok(()) => {
+                if send_errors.remove(&interface).is_some() {
+                    info!(interface, "announcements resumed");
+                }
+                entry.pace.sent(now, *interval)
+            }
+            Err(error) => {
+                // With thousands of VIPs the transmit queue fills briefly, which is not worth a warning.
+                let is_full = error.raw_os_error() == Some(libc::ENOBUFS);
+                if !is_full && !send_errors.contains_key(&interface) {
+                    warn!(interface, %address, %error, "failed to announce the VIP; retrying");
+                    send_errors.insert(interface, error);
+                }
+                entry.pace.failed(now)
+            }
+        };
+        queue.insert((entry.due, announcement));
+    }
+}
+
+#[cfg(test)]
+mod tests;

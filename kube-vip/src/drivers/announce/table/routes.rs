@@ -1,0 +1,122 @@
+//! Lists, adds and removes kernel host routes over netlink.
+
+use std::net::IpAddr;
+
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteRealm, RouteScope, RouteType,
+};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use crate::linux::netlink::{NetlinkError, Requests};
+
+/// The fields that identify one of kube-vip's routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) table: u32,
+    pub(super) address: IpAddr,
+    /// `rtm_protocol`.
+    pub(super) protocol: u8,
+}
+
+/// A route to one address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Route {
+    pub(super) key: Key,
+    /// `rtm_type`.
+    pub(super) kind: u8,
+    /// `None` for route types without an output interface, such as blackhole.
+    pub(super) interface: Option<u32>,
+}
+
+impl Route {
+    pub(super) fn new(key: Key, kind: u8, interface: u32) -> Self {
+        let has_interface = matches!(kind.into(), RouteType::Unicast | RouteType::Local);
+        Self { key, kind, interface: has_interface.then_some(interface) }
+    }
+
+    /// Parses a host route; `None` for any other prefix length.
+    pub(super) fn read(message: &RouteMessage) -> Option<Self> {
+        let header = &message.header;
+        let (mut table, mut address, mut interface) = (header.table.into(), None, 0);
+        for attribute in &message.attributes {
+            match (attribute, header.destination_prefix_length) {
+                (RouteAttribute::Destination(RouteAddress::Inet(v4)), 32) => {
+                    address = Some((*v4).into());
+                }
+                (RouteAttribute::Destination(RouteAddress::Inet6(v6)), 128) => {
+                    address = Some((*v6).into());
+                }
+                (RouteAttribute::Table(id), _) => table = *id,
+                (RouteAttribute::Oif(index), _) => interface = *index,
+                _ => {}
+            }
+        }
+        let key = Key { table, address: address?, protocol: header.protocol.into() };
+        Some(Self::new(key, header.kind.into(), interface))
+    }
+
+    /// Adds the route, replacing any to the same address in its table. `realm` applies only to IPv4.
+    pub(super) async fn write(
+        &self,
+        requests: &Requests,
+        realm: Option<u16>,
+    ) -> Result<(), NetlinkError> {
+        let mut message = self.message();
+        if self.kind == u8::from(RouteType::Local) {
+            message.header.scope = RouteScope::Host;
+        }
+        let realm = realm.filter(|_| self.key.address.is_ipv4());
+        message.attributes.extend(
+            realm.map(|it| RouteAttribute::Realm(RouteRealm { source: 0, destination: it })),
+        );
+        let action = format!("add a route to {} to table {}", self.key.address, self.key.table);
+        requests
+            .change(&action, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)
+            .await
+    }
+
+    pub(super) async fn remove(&self, requests: &Requests) -> Result<(), NetlinkError> {
+        let mut message = self.message();
+        // `NoWhere` matches any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
+        message.header.scope = RouteScope::NoWhere;
+        let action =
+            format!("remove the route to {} from table {}", self.key.address, self.key.table);
+        match requests.change(&action, RouteNetlinkMessage::DelRoute(message), 0).await {
+            Err(error) if error.errno() == Some(libc::ESRCH) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn message(&self) -> RouteMessage {
+        let Key { table, address, protocol } = self.key;
+        let mut message = RouteMessage::default();
+        let header = &mut message.header;
+        (header.address_family, header.destination_prefix_length) =
+            if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+        (header.protocol, header.kind) = (protocol.into(), self.kind.into());
+        message.attributes =
+            vec![RouteAttribute::Table(table), RouteAttribute::Destination(address.into())];
+        message.attributes.extend(self.interface.map(RouteAttribute::Oif));
+        message
+    }
+}
+
+/// The host routes of all tables.
+pub(super) async fn list(requests: &Requests) -> Result<Vec<Route>, NetlinkError> {
+    let mut all = Vec::new();
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let mut query = RouteMessage::default();
+        query.header.address_family = family;
+        let answers =
+            requests.dump("list the routes", RouteNetlinkMessage::GetRoute(query)).await?;
+        // A kernel without IPv6 answers with the routes of all families.
+        all.extend(answers.iter().filter_map(|answer| match answer {
+            RouteNetlinkMessage::NewRoute(it) if it.header.address_family == family => {
+                Route::read(it)
+            }
+            _ => None,
+        }));
+    }
+    Ok(all)
+}

@@ -1,0 +1,495 @@
+//! Applies the desired state to the eBPF data plane, or to the nftables fallback.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use aya::maps::{MapData, RingBuf};
+use kube_vip_common::clock::EXPIRY;
+use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
+use tracing::{debug, info, warn};
+
+use super::ebpf::affinity::Sessions;
+use super::ebpf::attach::{Attachment, Egress, Ingress, Role, Target, chain};
+use super::ebpf::cgroup::Sockets;
+use super::ebpf::clock::ClockWriter;
+use super::ebpf::closed_port::ClosedPort;
+use super::ebpf::interfaces::{AttachContext, Interfaces};
+use super::ebpf::ipv6::{Loaded, Loading};
+use super::ebpf::kernel::{Kernel, clear, publish_xdp_program};
+use super::ebpf::object::Hook;
+use super::ebpf::pins::Pins;
+use super::ebpf::preload::PreloadedPrograms;
+use super::ebpf::records::{Records, ReplicationMaps};
+use super::ebpf::snapshot::MapSnapshot;
+use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, SyncError};
+use super::ebpf::vacated::is_vacated;
+use super::ebpf::{counters, hidden_pins, remedy};
+use super::fence::{Fence, FenceError};
+use super::fence_kind::FenceMechanism;
+use super::nftables::driver::NftDataPlane;
+use super::nftables::{self, FenceHook, LocalClientRules};
+use crate::config::{Config, Limits, LocalClients, TransportAddr};
+use crate::linux::capabilities;
+use crate::plan::DataPlane;
+use crate::view::Link;
+
+/// Together with an address's lifetime, this must stay below [`EXPIRY`].
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The data plane of one instance on this host.
+pub struct Driver {
+    kernel: Option<Kernel>,
+    /// Why eBPF is unavailable.
+    pub unavailable: Option<String>,
+    /// The fallback when eBPF is unavailable.
+    nft: Option<NftDataPlane>,
+    /// The instance name, until a previous agent's nftables rules have been removed.
+    leftover: Option<String>,
+    fence: Fence,
+    interfaces: Interfaces,
+    sockets: Sockets,
+    own_clients: LocalClientRules,
+    rules_refreshed: Option<Instant>,
+}
+
+/// The load balancer implementation in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Balancer {
+    /// eBPF programs.
+    Programs,
+    /// nftables NAT rules.
+    Rules,
+    /// No load balancing, for the given reason.
+    Nobody(String),
+}
+
+/// A failure to update the data plane.
+#[derive(Debug, thiserror::Error)]
+pub enum DriverError {
+    /// A map could not be written.
+    #[error(transparent)]
+    Sync(#[from] SyncError),
+    /// A lease could not be written.
+    #[error(transparent)]
+    Fence(#[from] FenceError),
+}
+
+impl Driver {
+    /// Creates a no-op driver without kernel state.
+    pub(crate) fn idle() -> Self {
+        Self {
+            kernel: None,
+            unavailable: None,
+            nft: None,
+            leftover: None,
+            fence: Fence::none(),
+            interfaces: Interfaces::default(),
+            sockets: Sockets::default(),
+            own_clients: LocalClientRules::of(""),
+            rules_refreshed: None,
+        }
+    }
+
+    /// Loads the eBPF programs, or takes over those of a previous agent of this instance. On failure, logs the reason
+    /// and falls back to nftables.
+    pub fn open(instance: &str, limits: &Limits, preloaded: Option<PreloadedPrograms>) -> Self {
+        Self::open_for(Hook::Tc, instance, limits, preloaded)
+    }
+
+    /// As [`open`](Self::open), for the hook that the uplinks are expected to use.
+    pub fn open_for(
+        hook: Hook,
+        instance: &str,
+        limits: &Limits,
+        preloaded: Option<PreloadedPrograms>,
+    ) -> Self {
+        let opened = Kernel::open(instance, limits, hook, preloaded).and_then(|kernel| {
+            let fence = kernel.object.maps.fence()?;
+            Ok((kernel, fence))
+        });
+        match opened {
+            Ok((kernel, fence)) => {
+                if kernel.pins.is_some() {
+                    hidden_pins::note(instance);
+                }
+                let (leftover, own_clients) =
+                    (Some(instance.to_owned()), LocalClientRules::of(instance));
+                Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
+            }
+            Err(error) => {
+                let mut reason = chain(&error);
+                if let Some(missing) = capabilities::missing_for_programs() {
+                    debug!("{reason}");
+                    missing.clone_into(&mut reason);
+                } else if ["(os error 1)", "(os error 13)"].iter().any(|it| reason.contains(it)) {
+                    reason = format!("{}: {reason}", capabilities::FORBIDDEN);
+                }
+                Self::without_programs(instance, reason)
+            }
+        }
+    }
+
+    /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`.
+    pub(crate) fn without_programs(instance: &str, reason: String) -> Self {
+        clear(instance);
+        let nft = NftDataPlane::open(instance);
+        let instead = match nft.unbalanced() {
+            None => "nftables balances with NAT".to_owned(),
+            Some(reason) => format!("load balancing is disabled ({reason})"),
+        };
+        warn!("eBPF is unavailable: {reason}; the kernel answers for the VIPs, {instead}");
+        if let Some(remedy) = remedy::find() {
+            warn!("to enable eBPF, {remedy}");
+        }
+        let (fence, own_clients) = (nft.fence(), LocalClientRules::of(instance));
+        Self { unavailable: Some(reason), nft: Some(nft), fence, own_clients, ..Self::idle() }
+    }
+
+    /// Fences the VIPs immediately in nftables mode, because a killed agent may have left their addresses configured.
+    /// `interfaces` maps names to indices.
+    ///
+    /// # Errors
+    ///
+    /// There are more VIPs than lease slots.
+    pub fn silence<'v>(
+        &mut self,
+        interfaces: BTreeMap<String, u32>,
+        vips: impl Iterator<Item = &'v IpAddr>,
+    ) -> Result<(), DriverError> {
+        self.nft.as_mut().map_or(Ok(false), |nft| nft.set_vips(interfaces, vips)).map(drop)
+    }
+
+    /// Makes nftables rules expire after the agent's death, once its addresses have.
+    pub(crate) fn expire_rules(&mut self) {
+        self.own_clients.lifetime = Some(Duration::from_secs(EXPIRY.into()));
+        if let Some(nft) = &mut self.nft {
+            nft.lifetime = self.own_clients.lifetime;
+        }
+    }
+
+    /// Extends the rules' lifetime. Call this before adding or extending an address, so that its fence outlasts it.
+    pub(crate) fn refresh_rules(&mut self) {
+        if self.rules_refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
+            self.rules_refreshed = Some(Instant::now());
+            self.own_clients.refresh();
+            self.nft.iter().for_each(NftDataPlane::refresh);
+        }
+    }
+
+    /// Lets a successor on this host take the VIPs at once, unless the fence is still needed. The agent must have
+    /// withdrawn its routes, and apply nothing afterwards.
+    pub(crate) fn vacate(&mut self, desired: &DataPlane, links: &BTreeMap<String, Link>) {
+        if !is_vacated(desired, links) {
+            return;
+        }
+        if let Some(kernel) = &mut self.kernel {
+            kernel.set_vacated(true);
+        }
+        // Ports on the host's own address are still in use.
+        if let Some(nft) = &mut self.nft
+            && !desired.vips.values().any(|vip| vip.host_address)
+        {
+            nft.lifetime = Some(Duration::ZERO);
+            if let Err(error) = nft.apply(desired, &self.fence) {
+                warn!(%error, "failed to disable the nftables rules; they expire in {EXPIRY} s");
+            }
+        }
+    }
+
+    /// Whether the eBPF programs were loaded without IPv6 support.
+    pub fn lacks_ipv6(&self) -> bool {
+        self.kernel.as_ref().is_some_and(|kernel| !kernel.limits.ipv6)
+    }
+
+    /// Sets a callback that runs after each batch of Maglev tables, because thousands take seconds.
+    pub fn set_progress(&mut self, progress: impl Fn() + Send + Sync + 'static) {
+        if let Some(kernel) = &mut self.kernel {
+            kernel.map_sync.set_progress(progress);
+        }
+    }
+
+    /// Whether the eBPF data plane started empty, without a previous agent's state.
+    pub fn begins_anew(&self) -> bool {
+        self.kernel.as_ref().is_some_and(|kernel| kernel.begins_anew)
+    }
+
+    /// Whether IPv6 is needed and the programs lack it.
+    pub fn lacks(&self, ipv6: bool) -> bool {
+        ipv6 && self.lacks_ipv6()
+    }
+
+    /// Starts reloading the programs in the background, with the same maps. The attached programs keep running.
+    pub fn load_whole(&self, ipv6: bool) -> Option<Loading> {
+        let kernel = self.kernel.as_ref()?;
+        let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
+        let hook = if self.interfaces.uses_xdp() { Hook::Xdp } else { Hook::Tc };
+        Some(Loading::begin(
+            hook,
+            limits,
+            kernel.pins.as_ref()?,
+            Arc::clone(&kernel.object.maps.flow_tables),
+        ))
+    }
+
+    /// Adopts reloaded programs. The next [`apply`](Self::apply) attaches them.
+    pub fn take_up(&mut self, Loaded { mut object, limits }: Loaded) {
+        let Some(kernel) = &mut self.kernel else { return };
+        if let Some(pins) = &kernel.pins {
+            publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
+        }
+        // Readers keep the map handles and ring buffer mappings that they already have.
+        let maps = &mut object.maps;
+        maps.flow_tables = Arc::clone(&kernel.object.maps.flow_tables);
+        maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
+        (maps.events, maps.travels, maps.clock) = (None, None, None);
+        maps.records = [None, None];
+        kernel.object = *object;
+        kernel.limits = limits;
+        self.interfaces.renew();
+        info!("reloaded the eBPF programs with IPv6");
+    }
+
+    /// A handle to the fence, through which the election renews leases.
+    pub fn fence(&self) -> Fence {
+        self.fence.clone()
+    }
+
+    /// Takes the writer of `CLOCK`. Later calls return a no-op writer.
+    pub fn clock_writer(&mut self) -> ClockWriter {
+        ClockWriter::new(self.kernel.as_mut().and_then(|kernel| kernel.object.maps.clock.take()))
+    }
+
+    /// Takes the `EVENTS` ring buffer; `None` if it was already taken.
+    pub fn events(&mut self) -> Option<RingBuf<MapData>> {
+        self.kernel.as_mut()?.object.maps.events.take()
+    }
+
+    /// Takes the flow maps, for tracking the next hops of clients; `None` if they were already taken.
+    pub fn records(&mut self) -> Option<Records> {
+        self.kernel.as_mut()?.object.maps.records[0].take()
+    }
+
+    /// The session affinity state.
+    pub fn sessions(&mut self) -> Option<Sessions> {
+        let kernel = self.kernel.as_mut()?;
+        let sessions = kernel.map_sync.sessions();
+        if let Some(records) = kernel.object.maps.records[1].take() {
+            sessions.read_from(records);
+        }
+        Some(sessions)
+    }
+
+    /// Takes the handles for flow replication; `None` if they were already taken.
+    pub fn travels(&mut self) -> Option<ReplicationMaps> {
+        let kernel = self.kernel.as_mut()?;
+        let travels = kernel.object.maps.travels.take()?;
+        Some(ReplicationMaps { sessions: kernel.map_sync.sessions(), ..travels })
+    }
+
+    /// A snapshot of the maps. `desired` must have been applied.
+    pub fn world(&self, desired: &DataPlane, config: &Config) -> Option<MapSnapshot> {
+        Some(self.kernel.as_ref()?.map_sync.world(desired, config))
+    }
+
+    /// Updates the maps, leases and attachments to match `desired`.
+    ///
+    /// # Errors
+    ///
+    /// A write failed. Earlier writes remain, and the next call retries.
+    pub fn apply(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
+        let result = self.apply_changes(desired);
+        if let Some(kernel) = self.kernel.as_mut().filter(|_| result.is_err()) {
+            kernel.map_sync.force_resync();
+        }
+        result
+    }
+
+    /// Makes the next [`apply`](Self::apply) check the attachments and clear stale filter bits.
+    pub fn audit(&mut self) {
+        self.interfaces.audit();
+        if let Some(kernel) = &mut self.kernel {
+            kernel.map_sync.audit();
+        }
+    }
+
+    fn apply_changes(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
+        let Some(kernel) = &mut self.kernel else {
+            if let Some(nft) = &mut self.nft {
+                nft.apply(desired, &self.fence)?;
+            }
+            return Ok(Changes::default());
+        };
+        let mut addresses = kernel.map_sync.changed_vips(desired);
+        addresses.extend(self.fence.take_lapsed());
+        // End lost leases first, so that this host stops answering before anything else changes.
+        for (vip, index) in kernel.map_sync.lost_leases(&addresses, desired) {
+            self.fence.give_up(&vip, index)?;
+        }
+        let leases = kernel.map_sync.number_leases_of(&addresses, desired)?;
+        for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
+            self.fence.give_up(vip, *index)?;
+        }
+        let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
+        let changes = kernel.map_sync.apply(&mut kernel.object.maps, desired, closed)?;
+        let context = AttachContext {
+            object: &mut kernel.object,
+            pins: kernel.pins.as_ref(),
+            tag: kernel.tag,
+        };
+        self.interfaces.apply(context, desired)?;
+        if let Some(instance) = self.leftover.take()
+            && let Err(error) = nftables::remove_left(&instance)
+        {
+            warn!(%error, "failed to remove the nftables rules of a previous agent");
+        }
+        for (index, vip, grant) in leases {
+            if let Some(grant) = grant {
+                self.fence.take_up(&vip, index, grant.epoch)?;
+            }
+        }
+        if changes.vips > COMPACTION_THRESHOLD {
+            self.fence.pack();
+        }
+        self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
+        let needs_nat =
+            self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
+        self.own_clients.apply(desired, needs_nat);
+        Ok(changes)
+    }
+
+    /// The interfaces and how the programs are attached to them.
+    pub fn attachments(&self) -> impl Iterator<Item = (&String, &Attachment)> {
+        self.interfaces.iter()
+    }
+
+    /// Queries the kernel, and describes the first uplink with a missing or detached program.
+    pub fn trouble(&self) -> Option<String> {
+        let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
+        // A restart would not help a reply device, which may carry no reply at all.
+        self.attachments().filter(|(_, at)| at.role == Role::Uplink).find_map(|(name, at)| {
+            let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex: at.uplink.index };
+            if let Some(lost) = at.lost(&target) {
+                return Some(format!("{name}: another process has detached the {lost}"));
+            }
+            let reason = || at.reason.as_deref().unwrap_or("programs are missing");
+            (!at.is_whole()).then(|| format!("{name}: {}", reason()))
+        })
+    }
+
+    /// Why bridge ports lack their program.
+    pub(crate) fn port_errors(&self) -> impl Iterator<Item = &String> {
+        self.interfaces.bridge_ports.errors()
+    }
+
+    /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
+    pub fn strength(&self, interface: &str) -> FenceMechanism {
+        let mut attached = self.attachments().filter(|(name, _)| *name == interface);
+        match &self.nft {
+            Some(nft) if nft.fence_hook().is_some() => FenceMechanism::Rules,
+            Some(_) => FenceMechanism::Lifetime,
+            None if attached.any(|(_, at)| at.egress != Egress::None) => FenceMechanism::Programs,
+            None => FenceMechanism::None,
+        }
+    }
+
+    /// Whether the nftables fallback is in use.
+    pub fn has_rules(&self) -> bool {
+        self.nft.is_some()
+    }
+
+    pub fn balancer(&self) -> Balancer {
+        match &self.nft {
+            Some(nft) => match nft.unbalanced() {
+                None => Balancer::Rules,
+                Some(reason) => Balancer::Nobody(reason.to_owned()),
+            },
+            None if self.attachments().any(|(_, at)| at.ingress != Ingress::None) => {
+                Balancer::Programs
+            }
+            None => Balancer::Nobody("no eBPF program balances here".to_owned()),
+        }
+    }
+
+    /// Why the nftables fence is incomplete or missing, if it is.
+    pub fn unruled(&self) -> Option<&str> {
+        let nft = self.nft.as_ref()?;
+        match nft.fence_hook() {
+            Some(FenceHook::Egress) => None,
+            Some(FenceHook::Output) => {
+                Some("this kernel has no nftables egress hook, so packet sockets are not fenced")
+            }
+            None => nft.last_error(),
+        }
+    }
+
+    /// The cgroup programs that balance connections from local processes.
+    pub fn sockets(&self) -> &Sockets {
+        &self.sockets
+    }
+
+    /// The packets and bytes received for a frontend.
+    pub fn frontend_traffic(&self, port: &TransportAddr) -> Traffic {
+        let count = |kernel: &Kernel| {
+            let id = kernel.map_sync.frontend_id(port)?;
+            Some(counters::frontend(&kernel.object.maps, id))
+        };
+        self.kernel.as_ref().and_then(count).unwrap_or_default()
+    }
+
+    /// The used entries and the limit of each table.
+    pub(crate) fn usage(&self) -> impl Iterator<Item = (&'static str, (u64, u64))> {
+        self.kernel.iter().flat_map(|kernel| {
+            kernel.map_sync.usage().into_iter().chain(kernel.object.maps.flow_tables.usage())
+        })
+    }
+
+    /// The packets and bytes to and from a backend.
+    pub fn backend_traffic(&self, backend: &TransportAddr) -> BackendTraffic {
+        let count = |kernel: &Kernel| {
+            let id = kernel.map_sync.backend_id(backend)?;
+            Some(counters::backend(&kernel.object.maps, id))
+        };
+        self.kernel.as_ref().and_then(count).unwrap_or_default()
+    }
+
+    /// Whether several frontends add to a backend's counters.
+    pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
+        self.kernel.as_ref().is_some_and(|kernel| kernel.map_sync.is_shared(backend))
+    }
+
+    pub(crate) fn handshakes(&self) -> Option<Arc<super::HandshakeCounters>> {
+        self.kernel.as_ref().map(|kernel| Arc::clone(&kernel.object.maps.handshakes))
+    }
+
+    /// The non-zero packet counters, by reason.
+    pub fn reasons(&self) -> Vec<(Reason, u64)> {
+        self.kernel
+            .as_ref()
+            .map(|kernel| counters::reasons(&kernel.object.maps))
+            .unwrap_or_default()
+    }
+
+    /// Removes all kernel state. Returns the interfaces to which this instance added a clsact qdisc.
+    pub fn close(mut self) -> BTreeSet<u32> {
+        // Stop answering for the VIPs first.
+        if let Err(error) = self.fence.give_up_all() {
+            warn!(%error, "failed to end the VIP leases");
+        }
+        if let Some(nft) = &self.nft {
+            nft.close();
+        }
+        self.sockets.detach();
+        self.own_clients.close();
+        let pins = self.kernel.as_ref().and_then(|kernel| kernel.pins.as_ref());
+        let mut qdiscs = pins.map(Pins::qdiscs).unwrap_or_default();
+        qdiscs.extend(self.interfaces.clear());
+        if let Some(pins) = self.kernel.take().and_then(|kernel| kernel.pins)
+            && let Err(error) = pins.remove()
+        {
+            warn!(%error, "failed to remove the bpffs pins");
+        }
+        qdiscs
+    }
+}

@@ -1,0 +1,491 @@
+//! Session affinity: tracks each client's last backend, and keeps the client there when its Maglev slot changes.
+//!
+//! Sessions are read from the flow tables and replicated, so all hosts agree on them. Clients that a new table would
+//! move get an entry in `AFFINITIES` before the table is installed.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use kube_vip_common::affinity::Affinity;
+use kube_vip_common::hash;
+use kube_vip_common::table::{Slot, TableSize};
+use tokio::sync::Notify;
+
+use super::clock;
+use super::records::{Flow, Key, Records};
+use super::sys::SysError;
+use super::tables::TableSpec;
+use crate::config::TransportAddr;
+
+/// The limit on sessions across all frontends. The least recently seen are evicted.
+const MAX_SESSIONS: usize = 1 << 16;
+
+/// An active session is replicated again this many times per affinity timeout.
+const REFRESHES_PER_TIMEOUT: u32 = 8;
+
+/// A client's most recent connection to a frontend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Session {
+    /// The frontend.
+    pub port: TransportAddr,
+    pub client: IpAddr,
+    pub server: SocketAddr,
+    /// The `CLOCK` second in which the connection began.
+    pub seen: u32,
+}
+
+/// A shared handle to all affinity sessions.
+#[derive(Clone, Default)]
+pub struct Sessions(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    table_state: Mutex<SessionTable>,
+    /// The flow maps from which sessions are read, once set.
+    records: OnceLock<Records>,
+    /// Notified when `AFFINITIES` needs an update.
+    strayed: Notify,
+}
+
+#[derive(Default)]
+struct SessionTable {
+    ports: BTreeMap<TransportAddr, Clients>,
+    /// The frontends whose `AFFINITIES` entries may be out of date.
+    due: BTreeSet<TransportAddr>,
+    /// Local sessions that have yet to be replicated.
+    news: Vec<Session>,
+}
+
+#[derive(Default)]
+struct Clients {
+    /// How long a session lasts, in seconds.
+    timeout: u32,
+    /// `None` while only a previous agent's entries are known.
+    recipe: Option<Arc<TableSpec>>,
+    last: HashMap<IpAddr, LastConnection>,
+    /// The clients that have an entry in `AFFINITIES`.
+    entered: HashSet<IpAddr>,
+}
+
+/// A client's last connection.
+#[derive(Clone, Copy)]
+struct LastConnection {
+    server: SocketAddr,
+    seen: u32,
+    /// The value of `seen` when the session was last replicated.
+    replicated_at: u32,
+    /// The backend is on this host.
+    here: bool,
+}
+
+/// The desired `AFFINITIES` entries of a frontend.
+pub(crate) struct Entries {
+    pub(crate) port: TransportAddr,
+    /// `None` if the frontend no longer has session affinity.
+    pub(crate) size: Option<TableSize>,
+    pub(crate) by_client: BTreeMap<IpAddr, Affinity>,
+}
+
+impl Sessions {
+    fn table_state(&self) -> MutexGuard<'_, SessionTable> {
+        self.0.table_state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Enables affinity for a frontend, or updates its timeout and table.
+    pub(crate) fn follow(&self, port: TransportAddr, timeout: Duration, recipe: &Arc<TableSpec>) {
+        let mut table_state = self.table_state();
+        let clients = table_state.ports.entry(port).or_default();
+        clients.timeout = timeout.as_secs() as u32;
+        let same = clients.recipe.replace(Arc::clone(recipe)).is_some_and(|known| known == *recipe);
+        if !same {
+            table_state.due.insert(port);
+        }
+    }
+
+    pub(crate) fn forget(&self, port: &TransportAddr) {
+        let mut table_state = self.table_state();
+        if table_state.ports.remove(port).is_some() {
+            table_state.due.insert(*port);
+        }
+    }
+
+    /// Restores a session from a previous agent's map entry.
+    pub(crate) fn adopt(&self, Session { port, client, server, seen }: Session) {
+        let last = LastConnection { server, seen, replicated_at: seen, here: false };
+        self.table_state().ports.entry(port).or_default().last.insert(client, last);
+    }
+
+    /// Whether any frontend's entries need an update.
+    pub(crate) fn are_due(&self) -> bool {
+        !self.table_state().due.is_empty()
+    }
+
+    /// Returns the desired entries of the frontends that need an update, and marks them as up to date.
+    pub(crate) fn due(&self) -> Vec<Entries> {
+        let mut table_state = self.table_state();
+        let due = std::mem::take(&mut table_state.due);
+        let entries = due.into_iter().map(|port| match table_state.ports.get_mut(&port) {
+            Some(clients) => clients.entries(port),
+            None => Entries { port, size: None, by_client: BTreeMap::new() },
+        });
+        entries.collect()
+    }
+
+    /// Marks frontends as needing an update again, after a failed write.
+    pub(crate) fn remain_due(&self, ports: impl Iterator<Item = TransportAddr>) {
+        self.table_state().due.extend(ports);
+    }
+
+    /// The ports that have session affinity.
+    pub fn ports(&self) -> BTreeSet<TransportAddr> {
+        self.table_state().ports.keys().copied().collect()
+    }
+
+    /// Whether no port has session affinity.
+    pub fn are_unused(&self) -> bool {
+        self.table_state().ports.is_empty()
+    }
+
+    /// Sets the flow maps from which sessions are read.
+    pub(crate) fn read_from(&self, records: Records) {
+        let _ = self.0.records.set(records);
+    }
+
+    /// Scans the flow maps for new sessions, and expires old ones.
+    pub fn look(&self) -> Result<(), SysError> {
+        let (Some(records), ports) = (self.0.records.get(), self.ports()) else { return Ok(()) };
+        // NAT flows are already replicated, so their sessions are not sent again.
+        for delivered in [true, false] {
+            let mut found = Vec::new();
+            records.visits(delivered, |flow, server, seen| {
+                found.extend(session(flow, server, seen).filter(|it| ports.contains(&it.port)));
+            })?;
+            self.note(found, delivered);
+        }
+        self.expire();
+        Ok(())
+    }
+
+    /// Records the session of a flow. Returns false unless the flow has a local backend and affinity is in use.
+    pub fn follow_up(&self, key: &Key) -> bool {
+        let records = self.0.records.get().filter(|_| !self.are_unused());
+        let found = records.and_then(|records| records.delivery(key).ok().flatten());
+        let found = found.and_then(|(flow, server, seen)| session(&flow, server, seen));
+        found.is_some_and(|session| {
+            self.note([session], true);
+            true
+        })
+    }
+
+    /// Records sessions. `here` is true if their backends are on this host.
+    pub fn note(&self, found: impl IntoIterator<Item = Session>, here: bool) {
+        if self.table_state().note(found, here) {
+            self.0.strayed.notify_one();
+        }
+    }
+
+    /// Takes the sessions that have yet to be replicated.
+    pub fn news(&self) -> Vec<Session> {
+        std::mem::take(&mut self.table_state().news)
+    }
+
+    /// The sessions whose backend is on this host.
+    pub fn delivered(&self) -> Vec<Session> {
+        let table_state = self.table_state();
+        let all = table_state.ports.iter().flat_map(|(port, clients)| {
+            let here = clients.last.iter().filter(|(_, last)| last.here);
+            here.map(|(client, last)| last.of(*port, *client))
+        });
+        all.collect()
+    }
+
+    /// Removes timed-out sessions.
+    fn expire(&self) {
+        if self.table_state().expire(clock::seconds()) {
+            self.0.strayed.notify_one();
+        }
+    }
+
+    /// Waits until `AFFINITIES` needs an update.
+    pub async fn strayed(&self) {
+        self.0.strayed.notified().await;
+    }
+}
+
+impl SessionTable {
+    /// Records sessions, and returns whether `AFFINITIES` needs an update.
+    fn note(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
+        let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
+        let mut strayed = false;
+        for session in found {
+            let Some(clients) = self.ports.get_mut(&session.port) else { continue };
+            let Session { port, client, server, seen } = session;
+            let before = clients.last.get(&client).copied();
+            // Break ties by backend address, so that all hosts agree.
+            if before.is_some_and(|it| (seen, server, here) <= (it.seen, it.server, it.here)) {
+                continue;
+            }
+            let same = before.filter(|before| before.server == server);
+            let is_news = same.is_none_or(|it| {
+                seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1)
+            });
+            let replicated_at =
+                if is_news { seen } else { same.map_or(seen, |it| it.replicated_at) };
+            clients.last.insert(client, LastConnection { server, seen, replicated_at, here });
+            if same.is_none() {
+                moved.entry(port).or_default().push(session);
+            }
+            if is_news && here {
+                self.news.push(session);
+            }
+            // Refresh the entry's timestamp, from which a restarted agent restores the session.
+            if is_news && clients.entered.contains(&client) {
+                self.due.insert(port);
+                strayed = true;
+            }
+        }
+        for (port, some) in moved {
+            if self.ports.get(&port).is_some_and(|clients| clients.would_lose(&some)) {
+                self.due.insert(port);
+                strayed = true;
+            }
+        }
+        self.evict_oldest();
+        strayed
+    }
+
+    fn evict_oldest(&mut self) {
+        let count: usize = self.ports.values().map(|clients| clients.last.len()).sum();
+        // Without peers, this queue is never drained.
+        self.news.truncate(MAX_SESSIONS);
+        if count <= MAX_SESSIONS {
+            return;
+        }
+        // Break ties by frontend and client, so that all hosts evict the same sessions.
+        let all = self.ports.iter().flat_map(|(port, clients)| {
+            clients.last.iter().map(|(client, last)| (last.seen, *port, *client))
+        });
+        let mut all: Vec<_> = all.collect();
+        let (_, youngest, _) = all.select_nth_unstable(count - MAX_SESSIONS * 3 / 4);
+        for (port, clients) in &mut self.ports {
+            clients.last.retain(|client, last| (last.seen, *port, *client) > *youngest);
+        }
+    }
+
+    /// Removes timed-out sessions, and returns whether any had a map entry.
+    fn expire(&mut self, now: u32) -> bool {
+        let mut gone = false;
+        for (port, clients) in self.ports.iter_mut().filter(|(_, it)| it.recipe.is_some()) {
+            let Clients { last, entered, timeout, .. } = clients;
+            last.retain(|_, last| now.saturating_sub(last.seen) <= *timeout);
+            if entered.iter().any(|client| !last.contains_key(client)) {
+                self.due.insert(*port);
+                gone = true;
+            }
+        }
+        gone
+    }
+}
+
+/// `None` if the flow's protocol is not one that is balanced.
+fn session(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
+    // Treat a flow without a start time as current.
+    let seen = if seen == 0 { clock::seconds() } else { seen };
+    Some(Session { port: flow.port()?, client: flow.client.ip(), server, seen })
+}
+
+impl LastConnection {
+    fn of(self, port: TransportAddr, client: IpAddr) -> Session {
+        Session { port, client, server: self.server, seen: self.seen }
+    }
+}
+
+impl Clients {
+    fn entries(&mut self, port: TransportAddr) -> Entries {
+        let by_client = match &self.recipe {
+            Some(recipe) if !self.last.is_empty() => {
+                let last = self.last.iter().map(|(client, last)| last.of(port, *client));
+                let replicated_at =
+                    |client: &IpAddr| self.last.get(client).map_or(0, |last| last.replicated_at);
+                strays(recipe, last)
+                    .map(|(it, slot)| {
+                        (it.client, Affinity { slot, seen: replicated_at(&it.client) })
+                    })
+                    .collect()
+            }
+            _ => BTreeMap::new(),
+        };
+        self.entered = by_client.keys().copied().collect();
+        Entries { port, size: self.recipe.as_ref().map(|recipe| recipe.size), by_client }
+    }
+
+    /// Whether the table maps any of these clients to a different backend.
+    fn would_lose(&self, some: &[Session]) -> bool {
+        let recipe = self.recipe.as_ref();
+        recipe.is_some_and(|recipe| strays(recipe, some.iter().copied()).next().is_some())
+    }
+}
+
+/// The sessions whose backend is healthy but no longer in the client's slot, each with a slot value for that backend.
+fn strays(
+    recipe: &TableSpec,
+    sessions: impl Iterator<Item = Session>,
+) -> impl Iterator<Item = (Session, Slot)> {
+    let serving = recipe.entries().filter(|it| it.weight > 0 && !it.is_down);
+    let serving: HashMap<_, _> = serving
+        .map(|it| (SocketAddr::new(it.address, it.port), Slot::new(it.backend, it.node)))
+        .collect();
+    let (slots, seed, size) = (recipe.table().slots, recipe.seed, recipe.size.slots());
+    sessions.filter_map(move |session| {
+        let slot = *serving.get(&session.server)?;
+        let own = slots.get(hash::of_client(seed, session.client).slot(size) as usize)?;
+        (own.backend() != slot.backend()).then_some((session, slot))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_common::frontend::Protocol;
+
+    use super::*;
+    use crate::drivers::dataplane::ebpf::tables::Entry;
+
+    const PORT: TransportAddr =
+        (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)), 80, Protocol::Tcp);
+    const DAY: Duration = Duration::from_secs(86400);
+
+    fn server(number: u8) -> SocketAddr {
+        ([10, 1, 0, number], 8080).into()
+    }
+
+    fn client(number: u8) -> IpAddr {
+        [10, 9, 0, number].into()
+    }
+
+    fn recipe(servers: &[u8]) -> Arc<TableSpec> {
+        let entry = |number: &u8| Entry {
+            address: server(*number).ip(),
+            port: 8080,
+            weight: 1,
+            is_down: false,
+            backend: (*number).into(),
+            node: 1 + u16::from(number % 3),
+        };
+        let entries: Vec<_> = servers.iter().map(entry).collect();
+        Arc::new(TableSpec::new(TableSize::default(), 7, &entries, None))
+    }
+
+    /// The backend that the maps select for a client.
+    fn selected_backend(recipe: &TableSpec, entries: &Entries, client: IpAddr) -> u32 {
+        let own = hash::of_client(recipe.seed, client).slot(recipe.size.slots());
+        let own = recipe.table().slots[own as usize];
+        entries.by_client.get(&client).map_or(own, |entry| entry.slot.instead_of(own)).backend()
+    }
+
+    /// Creates 100 sessions, each with the backend in its client's slot.
+    fn visited(servers: &[u8]) -> (Sessions, Vec<Session>) {
+        let sessions = Sessions::default();
+        let recipe = recipe(servers);
+        sessions.follow(PORT, DAY, &recipe);
+        let nobody = sessions.due().remove(0);
+        let came = (0..100).map(|number| {
+            let client = client(number);
+            let server = server(selected_backend(&recipe, &nobody, client) as u8);
+            Session { port: PORT, client, server, seen: 100 }
+        });
+        let came: Vec<_> = came.collect();
+        sessions.note(came.clone(), true);
+        assert_eq!(sessions.news().len(), 100);
+        assert!(sessions.due().is_empty(), "no client is displaced");
+        (sessions, came)
+    }
+
+    #[test]
+    fn a_client_keeps_its_backend_while_that_serves_whatever_comes_and_goes() {
+        let (sessions, came) = visited(&[1, 2, 3, 4]);
+        for servers in [&[1, 2, 3, 4, 5][..], &[1, 3, 4, 5], &[1, 3, 4, 6, 7, 8], &[1, 2, 3, 4]] {
+            let recipe = recipe(servers);
+            sessions.follow(PORT, DAY, &recipe);
+            let entries = sessions.due().remove(0);
+            let is_there =
+                |it: &&Session| servers.iter().any(|number| server(*number) == it.server);
+            for session in came.iter().filter(is_there) {
+                let there = server(selected_backend(&recipe, &entries, session.client) as u8);
+                assert_eq!(there, session.server, "{servers:?}");
+            }
+            assert!(entries.by_client.len() < 100, "most slots stay");
+        }
+        let same = recipe(&[1, 2, 3, 4]);
+        sessions.follow(PORT, DAY, &same);
+        assert!(sessions.due().is_empty(), "nothing has changed");
+    }
+
+    #[test]
+    fn latest_connection_wins_and_only_changes_are_replicated() {
+        let (sessions, came) = visited(&[1, 2, 3]);
+        let first = came[0];
+        let others = [1, 2, 3].map(server).into_iter().find(|it| *it != first.server).unwrap();
+        sessions.note([first], true);
+        let earlier = Session { server: others, seen: 99, ..first };
+        sessions.note([earlier], true);
+        assert!(sessions.due().is_empty() && sessions.news().is_empty());
+        let later = Session { seen: 101, ..earlier };
+        sessions.note([later], false);
+        assert_eq!(sessions.news(), [], "remote sessions are not replicated again");
+        let entries = sessions.due().remove(0);
+        assert_eq!(entries.by_client.keys().copied().collect::<Vec<_>>(), [first.client]);
+        assert_eq!(sessions.delivered().len(), 99);
+        let again = Session { seen: 200_000, ..first };
+        sessions.note([again], true);
+        assert_eq!(sessions.news(), [again]);
+    }
+
+    #[test]
+    fn an_entry_says_when_its_client_came_so_that_the_next_agent_knows() {
+        let (sessions, _) = visited(&[1, 2, 3]);
+        sessions.follow(PORT, DAY, &recipe(&[1, 2, 3, 4]));
+        let (client, entry) = sessions.due().remove(0).by_client.pop_first().unwrap();
+        assert_eq!(entry.seen, 100);
+        let came = sessions.delivered().into_iter().find(|it| it.client == client).unwrap();
+        sessions.note([Session { seen: 101, ..came }], true);
+        assert!(sessions.due().is_empty(), "one second is below the refresh interval");
+        let eighth = 100 + 86400 / REFRESHES_PER_TIMEOUT;
+        sessions.note([Session { seen: eighth, ..came }], true);
+        assert_eq!(sessions.due().remove(0).by_client[&client].seen, eighth);
+    }
+
+    #[test]
+    fn sessions_end_and_ports_are_forgotten() {
+        let (sessions, _) = visited(&[1, 2, 3]);
+        sessions.follow(PORT, Duration::from_secs(50), &recipe(&[1, 2, 3, 4]));
+        assert!(!sessions.due().remove(0).by_client.is_empty());
+        assert!(!sessions.table_state().expire(150));
+        assert!(sessions.table_state().expire(151), "some had entries");
+        assert!(sessions.due().remove(0).by_client.is_empty());
+        sessions.forget(&PORT);
+        assert!(sessions.due().remove(0).size.is_none() && sessions.are_unused());
+    }
+
+    #[test]
+    fn the_oldest_go_where_there_are_too_many() {
+        for a_second in [1, MAX_SESSIONS as u32 * 2] {
+            let (sessions, _) = visited(&[1, 2, 3]);
+            let many = (0..MAX_SESSIONS as u32).map(|number| Session {
+                port: PORT,
+                client: std::net::Ipv4Addr::from_bits(0x0b00_0000 | number).into(),
+                server: server(1),
+                seen: 1000 + number / a_second,
+            });
+            sessions.note(many, true);
+            let left = sessions.delivered();
+            assert!(
+                (MAX_SESSIONS / 2..=MAX_SESSIONS).contains(&left.len()),
+                "{a_second}: {}",
+                left.len()
+            );
+            assert!(left.iter().all(|it| it.seen >= 1000));
+        }
+    }
+}

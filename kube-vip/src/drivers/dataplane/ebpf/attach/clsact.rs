@@ -1,0 +1,106 @@
+//! Manages our filters on a clsact qdisc, for kernels without TCX.
+//!
+//! A filter has no link to pin, so an instance finds its own by their handle.
+
+use aya::programs::links::Link as _;
+use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions};
+use aya::programs::{ProgramError, SchedClassifier};
+use nix::net::if_::if_nametoindex;
+
+use super::{Direction, Order};
+use crate::linux::tc_filters::{self, Filter};
+
+/// The priority of a filter that no foreign one precedes. Every version of the agent looks for it there.
+const PRIORITY: u16 = 4989;
+
+/// The priority that runs first. Within it, the newest filter leads (`net/sched/cls_bpf.c`, `cls_bpf_change`).
+const FIRST: u16 = 1;
+
+/// The filters in one direction of an interface, in the order in which they run.
+pub(crate) struct Filters {
+    interface: String,
+    direction: Direction,
+    /// The instance's handle. Its complement is used too, so that two filters fit into one priority.
+    tag: u32,
+    all: Vec<Filter>,
+}
+
+impl Filters {
+    pub(crate) fn read(
+        interface: &str,
+        direction: Direction,
+        tag: u32,
+    ) -> Result<Self, ProgramError> {
+        let all = match if_nametoindex(interface) {
+            Ok(ifindex) => tc_filters::list(ifindex, direction == Direction::Ingress)?,
+            Err(_) => Vec::new(),
+        };
+        Ok(Self { interface: interface.to_owned(), direction, tag, all })
+    }
+
+    fn own(&self) -> impl Iterator<Item = &Filter> {
+        self.all.iter().filter(|it| it.is_kube_vip && [self.tag, !self.tag].contains(&it.handle))
+    }
+
+    pub(crate) fn order(&self) -> Order {
+        let Some(own) = self.own().next() else { return Order::Detached };
+        let mut ahead = self.all.iter().take_while(|it| *it != own);
+        if ahead.all(|it| it.is_kube_vip) { Order::First } else { Order::Behind }
+    }
+
+    /// Replaces the program of the instance's filter, or adds a filter. The qdisc must exist.
+    pub(crate) fn install(
+        &self,
+        program: &mut SchedClassifier,
+    ) -> Result<SchedClassifierLink, ProgramError> {
+        let Some(last) = self.own().last() else { return self.add(program, PRIORITY, self.tag) };
+        let id = program.attach_to_link(self.link(last)?)?;
+        let link = program.take_link(id)?;
+        // Remove the duplicate that an agent leaves if it is killed while moving its filter.
+        self.own().filter(|it| *it != last).try_for_each(|it| self.link(it)?.detach())?;
+        Ok(link)
+    }
+
+    /// Adds a second filter ahead of the instance's own, and ahead of any foreign one.
+    pub(crate) fn prepend(
+        &self,
+        program: &mut SchedClassifier,
+    ) -> Result<SchedClassifierLink, ProgramError> {
+        match self.own().next() {
+            Some(own) if own.priority == FIRST => self.add(program, FIRST, !own.handle),
+            Some(own) if self.order() == Order::First => {
+                self.add(program, own.priority - 1, self.tag)
+            }
+            _ => self.add(program, FIRST, self.tag),
+        }
+    }
+
+    /// Removes the instance's filters, and returns whether there were any.
+    pub(crate) fn remove(&self) -> Result<bool, ProgramError> {
+        self.own().try_for_each(|it| self.link(it)?.detach())?;
+        Ok(self.order() != Order::Detached)
+    }
+
+    fn add(
+        &self,
+        program: &mut SchedClassifier,
+        priority: u16,
+        handle: u32,
+    ) -> Result<SchedClassifierLink, ProgramError> {
+        let options =
+            TcAttachOptions::Netlink(NlOptions { priority, handle: handle.into(), classid: None });
+        let id = program.attach_with_options(&self.interface, self.direction.into(), options)?;
+        program.take_link(id)
+    }
+
+    fn link(&self, filter: &Filter) -> Result<SchedClassifierLink, ProgramError> {
+        let (direction, handle) = (self.direction.into(), filter.handle.into());
+        Ok(SchedClassifierLink::attached(
+            &self.interface,
+            direction,
+            filter.priority,
+            handle,
+            None,
+        )?)
+    }
+}

@@ -1,0 +1,217 @@
+//! Attaches a TC program ahead of those of other products, which may end the chain with `TC_ACT_OK`.
+
+use std::fs;
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use aya::programs::links::FdLink;
+use aya::programs::tc::{SchedClassifierLink, TcAttachOptions, qdisc_add_clsact};
+use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
+
+use super::clsact::Filters;
+use super::{Target, adopt};
+use crate::drivers::dataplane::ebpf::object::{Direction, Object};
+use crate::drivers::dataplane::ebpf::pins::{Pins, TCX_EGRESS, TCX_INGRESS};
+use crate::drivers::dataplane::ebpf::sys;
+use crate::linux::tc_filters::has_ingress_qdisc;
+
+impl From<Direction> for TcAttachType {
+    fn from(direction: Direction) -> Self {
+        match direction {
+            Direction::Ingress => Self::Ingress,
+            Direction::Egress => Self::Egress,
+        }
+    }
+}
+
+/// The position of a program in its chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Only other instances of kube-vip run before it.
+    First,
+    /// A foreign program runs before it.
+    Behind,
+    Detached,
+}
+
+/// An attached program. Dropping it detaches the program, unless it is pinned.
+pub(super) struct TcLink {
+    direction: Direction,
+    handle: Handle,
+    /// The clsact qdisc was added for it.
+    pub(super) added_qdisc: bool,
+}
+
+enum Handle {
+    Tcx { _link: FdLink, program: u32, pin: Option<PathBuf> },
+    Clsact(SchedClassifierLink),
+}
+
+impl TcLink {
+    /// Attaches the program, or replaces that of an earlier agent in its position.
+    pub(super) fn attach(
+        object: &mut Object,
+        target: &Target<'_>,
+        direction: Direction,
+    ) -> Result<Self> {
+        Self::attach_program(object.classifier(direction)?, target, direction)
+    }
+
+    pub(super) fn attach_program(
+        program: &mut SchedClassifier,
+        target: &Target<'_>,
+        direction: Direction,
+    ) -> Result<Self> {
+        let pin = pin(target, direction);
+        if !is_clsact_forced() {
+            let fd = program.fd()?.as_fd();
+            let link = match pin.as_deref().and_then(|pin| adopt(pin, fd)) {
+                Some(link) => Some(link),
+                // Fails before Linux 6.6.
+                None => match attach_first(program, target.name, direction) {
+                    Ok(link) => Some(replace_pin(link, pin.as_deref())?),
+                    Err(_) => None,
+                },
+            };
+            if let Some(link) = link {
+                let handle = Handle::Tcx { _link: link, program: id(program)?, pin };
+                return Ok(Self { direction, handle, added_qdisc: false });
+            }
+        }
+        if direction == Direction::Egress && has_ingress_qdisc(target.ifindex) {
+            bail!(ingress_qdisc_error(target.name));
+        }
+        let added_qdisc = qdisc_add_clsact(target.name).is_ok();
+        if let Some(pins) = target.pins {
+            pins.note_filter(target.ifindex);
+            if added_qdisc {
+                pins.note_qdisc(target.ifindex);
+            }
+        }
+        let link = Filters::read(target.name, direction, target.tag)?.install(program)?;
+        let _ = pin.map(fs::remove_file);
+        Ok(Self { direction, handle: Handle::Clsact(link), added_qdisc })
+    }
+
+    pub(super) fn is_tcx(&self) -> bool {
+        matches!(self.handle, Handle::Tcx { .. })
+    }
+
+    /// Queries the kernel. A failed query counts as no change.
+    pub(super) fn order(&self, target: &Target<'_>) -> Order {
+        let Handle::Tcx { program, .. } = self.handle else {
+            return Filters::read(target.name, self.direction, target.tag)
+                .map_or(Order::First, |it| it.order());
+        };
+        let Ok(chain) = sys::tcx_programs(target.ifindex, self.direction == Direction::Ingress)
+        else {
+            return Order::First;
+        };
+        let Some(position) = chain.iter().position(|id| *id == program) else {
+            return Order::Detached;
+        };
+        let is_ours =
+            |id| Pins::attached_programs(pin_name(self.direction), target.ifindex).contains(id);
+        if chain[..position].iter().all(is_ours) { Order::First } else { Order::Behind }
+    }
+
+    /// Attaches the program at the front, and only then detaches it from its old position.
+    pub(super) fn move_first(&mut self, object: &mut Object, target: &Target<'_>) -> Result<()> {
+        let mut program = object.classifier(self.direction)?;
+        self.handle = match &self.handle {
+            Handle::Clsact(_) => Handle::Clsact(
+                Filters::read(target.name, self.direction, target.tag)?.prepend(program)?,
+            ),
+            Handle::Tcx { program: attached, pin, .. } => {
+                // TCX takes no program twice (kernel/bpf/mprog.c, `bpf_mprog_attach`), so a copy is loaded.
+                if id(program)? == *attached {
+                    program.unload()?;
+                    program = object.classifier(self.direction)?;
+                }
+                let link = replace_pin(
+                    attach_first(program, target.name, self.direction)?,
+                    pin.as_deref(),
+                )?;
+                Handle::Tcx { _link: link, program: id(program)?, pin: pin.clone() }
+            }
+        };
+        Ok(())
+    }
+
+    pub(super) fn detach(self) -> Result<()> {
+        match &self.handle {
+            Handle::Tcx { pin: Some(pin), .. } if pin.exists() => Ok(fs::remove_file(pin)?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Leaves the program attached for the next [`attach`](Self::attach).
+    pub(super) fn keep(self) {
+        if let Handle::Clsact(filter) = self.handle {
+            std::mem::forget(filter);
+        }
+    }
+}
+
+/// Why the egress program cannot be attached to an interface, if that is known in advance.
+pub(crate) fn egress_obstacle(name: &str, ifindex: u32) -> Option<String> {
+    let has_tcx = !is_clsact_forced() && sys::tcx_programs(ifindex, false).is_ok();
+    (!has_tcx && has_ingress_qdisc(ifindex)).then(|| ingress_qdisc_error(name))
+}
+
+fn ingress_qdisc_error(name: &str) -> String {
+    format!(
+        "{name} has an ingress qdisc, which leaves no egress hook before Linux 6.6 (move its \
+         filters to a clsact qdisc)"
+    )
+}
+
+/// Detaches the program that an earlier agent left, if there is one.
+pub(super) fn detach_inherited(target: &Target<'_>, direction: Direction) -> Result<()> {
+    if let Some(pin) = pin(target, direction).filter(|pin| pin.exists()) {
+        // Closing the last descriptor detaches at once; removing a pin alone does so later.
+        let _link = sys::pinned(&pin);
+        fs::remove_file(pin)?;
+    }
+    Filters::read(target.name, direction, target.tag)?.remove()?;
+    Ok(())
+}
+
+/// Attaches a program at the front of an interface's TCX chain.
+pub(crate) fn attach_first(
+    program: &mut SchedClassifier,
+    interface: &str,
+    direction: Direction,
+) -> Result<FdLink> {
+    let first = TcAttachOptions::TcxOrder(LinkOrder::first());
+    let id = program.attach_with_options(interface, direction.into(), first)?;
+    Ok(program.take_link(id)?.try_into()?)
+}
+
+fn replace_pin(link: FdLink, pin: Option<&Path>) -> Result<FdLink> {
+    let Some(pin) = pin else { return Ok(link) };
+    pin.parent().map(fs::create_dir_all).transpose()?;
+    let _ = fs::remove_file(pin);
+    Ok(link.pin(pin)?.into())
+}
+
+fn pin(target: &Target<'_>, direction: Direction) -> Option<PathBuf> {
+    target.pins.map(|pins| pins.link(pin_name(direction), target.ifindex))
+}
+
+fn pin_name(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Ingress => TCX_INGRESS,
+        Direction::Egress => TCX_EGRESS,
+    }
+}
+
+fn id(program: &SchedClassifier) -> Result<u32> {
+    Ok(sys::program_id(program.fd()?.as_fd())?)
+}
+
+/// The variable lets tests use clsact on a kernel that has TCX.
+fn is_clsact_forced() -> bool {
+    std::env::var_os("KUBE_VIP_EGRESS").is_some_and(|value| value == "clsact")
+}

@@ -1,0 +1,109 @@
+//! Attaches the XDP program: by a link of its own, or behind another instance's program.
+
+use std::os::fd::AsFd as _;
+
+use anyhow::{Context as _, Result, bail};
+use aya::programs::ProgramError;
+use aya::programs::links::FdLink;
+use aya::programs::xdp::XdpMode;
+
+use super::{Ingress, Target, adopt};
+use crate::drivers::dataplane::ebpf::kernel::publish_xdp_program;
+use crate::drivers::dataplane::ebpf::object::Object;
+use crate::drivers::dataplane::ebpf::pins::{XDP_GENERIC, XDP_NATIVE};
+use crate::drivers::dataplane::ebpf::sys;
+use crate::drivers::dataplane::ebpf::xdp_chain::ChainPosition;
+
+/// The attached program. Dropping it detaches the program, unless it is pinned.
+pub(super) struct XdpLink {
+    /// Native or generic.
+    pub(super) mode: Ingress,
+    position: Option<ChainPosition>,
+    /// Held open, so that the link outlives its pin. `None` if chained behind another instance's program.
+    link: Option<FdLink>,
+}
+
+impl XdpLink {
+    /// Attaches the program, or replaces that of an earlier agent.
+    pub(super) fn attach(object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<Self> {
+        object.xdp()?;
+        if let Some(pins) = target.pins {
+            publish_xdp_program(object, std::slice::from_ref(pins.maps()), pins);
+        }
+        let (program, position) = (object.xdp()?, position(target));
+        let pin = target.pins.map(|pins| pins.link(pin_name(mode), target.ifindex));
+        if let Some(pin) = &pin
+            && let Some(link) = adopt(pin, program.fd()?.as_fd())
+        {
+            return Ok(Self { mode, position, link: Some(link) });
+        }
+        let flags = if mode == Ingress::Native { XdpMode::Driver } else { XdpMode::Skb };
+        let id = match program.attach_to_if_index(target.ifindex, flags) {
+            Err(error) if is_occupied(&error) => return Self::share(position),
+            result => result.context(pin_name(mode))?,
+        };
+        // If the kernel rejects a link, aya falls back to netlink. That attachment cannot be pinned, so it fails
+        // here.
+        let mut link = FdLink::try_from(program.take_link(id)?)?;
+        if let Some(pin) = pin {
+            link = link.pin(pin)?.into();
+        }
+        Ok(Self { mode, position, link: Some(link) })
+    }
+
+    fn share(position: Option<ChainPosition>) -> Result<Self> {
+        let first = position.as_ref().map(ChainPosition::take).transpose();
+        let mode =
+            match first.context("failed to chain behind another instance's program")?.flatten() {
+                Some(XDP_NATIVE) => Ingress::Native,
+                Some(_) => Ingress::Generic,
+                None => bail!("another XDP program is attached (`bpftool net` shows it)"),
+            };
+        Ok(Self { mode, position, link: None })
+    }
+
+    pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
+        match (&self.position, &self.link) {
+            (Some(position), None) => !position.is_held(),
+            _ => target
+                .pins
+                .is_some_and(|pins| pins.is_detached(pin_name(self.mode), target.ifindex)),
+        }
+    }
+
+    pub(super) fn detach(self) -> Result<()> {
+        Ok(self.position.as_ref().map_or(Ok(()), ChainPosition::leave)?)
+    }
+}
+
+/// The mode of the instance's pinned link.
+pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
+    let pins = target.pins?;
+    [Ingress::Native, Ingress::Generic]
+        .into_iter()
+        .find(|mode| pins.link(pin_name(*mode), target.ifindex).exists())
+}
+
+/// Detaches the program that an earlier agent left, if there is one.
+pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
+    // Closing the last descriptor detaches at once; removing a pin alone does so later.
+    let pin = target
+        .pins
+        .zip(pinned_mode(target))
+        .map(|(pins, mode)| pins.link(pin_name(mode), target.ifindex));
+    let _link = pin.map(|pin| sys::pinned(&pin));
+    Ok(position(target).as_ref().map_or(Ok(()), ChainPosition::leave)?)
+}
+
+fn position(target: &Target<'_>) -> Option<ChainPosition> {
+    target.pins.map(|pins| ChainPosition { place: pins.maps().clone(), ifindex: target.ifindex })
+}
+
+fn pin_name(mode: Ingress) -> &'static str {
+    if mode == Ingress::Native { XDP_NATIVE } else { XDP_GENERIC }
+}
+
+fn is_occupied(error: &ProgramError) -> bool {
+    let ProgramError::SyscallError(error) = error else { return false };
+    matches!(error.io_error.raw_os_error(), Some(libc::EBUSY | libc::EEXIST))
+}

@@ -1,0 +1,228 @@
+//! Attaches the socket programs to a cgroup, so that local processes can connect to the VIPs.
+
+pub(crate) mod root;
+
+use std::fs::File;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use aya::programs::CgroupAttachMode;
+use aya::programs::links::{FdLink, PinnedLink};
+use kube_vip_common::client::PROGRAMS;
+use tracing::{info, warn};
+
+use super::attach::chain;
+use super::object::Object;
+use super::pins::Pins;
+use super::sys::{network_namespace, update_link};
+use crate::config::LocalClients;
+use crate::linux::memory;
+use crate::plan::Clients;
+
+/// The delay before a failed attach is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The cgroup socket programs. Pinned links survive a drop.
+#[derive(Default)]
+pub struct Sockets {
+    wanted: Option<Clients>,
+    attached: Option<Attached>,
+    /// Why the programs are not attached, or do not cover the requested clients.
+    reason: Option<String>,
+    tried: Option<Instant>,
+}
+
+struct Attached {
+    cgroup: PathBuf,
+    /// In the order of [`PROGRAMS`].
+    links: Vec<CgroupLink>,
+}
+
+/// The link that keeps a program attached.
+enum CgroupLink {
+    Pinned(PinnedLink),
+    Open(#[expect(dead_code, reason = "closing it detaches the program")] FdLink),
+}
+
+impl Sockets {
+    /// The cgroup to which the programs are attached.
+    pub fn cgroup(&self) -> Option<&Path> {
+        self.attached.as_ref().map(|attached| attached.cgroup.as_path())
+    }
+
+    /// Why the programs are not attached, or do not cover the requested clients.
+    pub fn reason(&self) -> Option<&str> {
+        self.reason.as_deref()
+    }
+
+    /// Attaches or detaches the programs. A failure is logged and retried later.
+    pub(crate) fn apply(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
+        let changed = self.wanted.as_ref() != Some(clients);
+        let again = self.attached.is_none()
+            && clients.whose != LocalClients::None
+            && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY_INTERVAL);
+        if !changed && !again {
+            return;
+        }
+        let before = (self.cgroup().map(Path::to_owned), self.reason.clone());
+        self.wanted = Some(clients.clone());
+        self.tried = Some(Instant::now());
+        self.reason = None;
+        if clients.whose == LocalClients::None {
+            self.detach();
+            remove_others(pins, None);
+            self.reason = Some("localClients: none".to_owned());
+        } else {
+            self.attach(object, pins, clients);
+        }
+        match (self.cgroup(), &self.reason) {
+            now if (now.0.map(Path::to_owned), now.1.clone()) == before => {}
+            (Some(cgroup), None) => {
+                info!(cgroup = %cgroup.display(), "socket load balancing enabled for local clients");
+            }
+            (Some(cgroup), Some(reason)) => warn!(
+                cgroup = %cgroup.display(),
+                %reason,
+                "socket load balancing enabled for local clients, with a limitation"
+            ),
+            (None, reason) => info!(
+                reason = %reason.as_deref().unwrap_or_default(),
+                "socket load balancing disabled; local clients connect through the VIP's owner"
+            ),
+        }
+    }
+
+    fn attach(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
+        let found = root::find(clients.cgroup.as_deref());
+        if self.attached.is_some() && found.as_deref().ok() != self.cgroup() {
+            self.detach();
+        }
+        if self.attached.is_none() {
+            match found.and_then(|cgroup| Attached::new(object, pins, &cgroup)) {
+                Ok(attached) => {
+                    self.attached = Some(attached);
+                    memory::return_freed();
+                }
+                Err(reason) => {
+                    remove_others(pins, None);
+                    self.reason = Some(reason);
+                    return;
+                }
+            }
+        }
+        if clients.whose == LocalClients::Host && network_namespace().is_none() {
+            self.reason = Some(
+                "this kernel has no network namespace cookies (added in Linux 5.14): clients \
+                 in the initial namespace are balanced, even if the agent runs in another"
+                    .to_owned(),
+            );
+        }
+    }
+
+    /// Detaches the programs. Open connections continue, but now see the backend's address as their peer.
+    pub(crate) fn detach(&mut self) {
+        if let Some(attached) = self.attached.take() {
+            attached.detach();
+        }
+    }
+}
+
+impl Attached {
+    /// Attaches all programs or none, because a redirected socket must still see the VIP as its peer.
+    fn new(object: &mut Object, pins: Option<&Pins>, cgroup: &Path) -> Result<Self, String> {
+        let error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
+        let directory = File::open(cgroup).map_err(error)?;
+        // The inode number is the cgroup id (kernfs).
+        let number = directory.metadata().map_err(error)?.ino();
+        remove_others(pins, Some(number));
+        let mut attached = Self { cgroup: cgroup.to_owned(), links: Vec::new() };
+        for name in PROGRAMS {
+            let pin = pins.map(|pins| pins.socket_link(name, number));
+            match attach(object, name, &directory, pin.as_deref()) {
+                Ok(link) => attached.links.push(link),
+                Err(error) => {
+                    attached.detach();
+                    return Err(format!(
+                        "failed to attach {name} to {}: {error}",
+                        cgroup.display()
+                    ));
+                }
+            }
+        }
+        Ok(attached)
+    }
+
+    fn detach(self) {
+        // Detach the redirecting programs before those that restore the VIP.
+        for link in self.links.into_iter().rev() {
+            if let CgroupLink::Pinned(link) = link
+                && let Err(error) = link.unpin()
+            {
+                warn!(%error, "failed to detach a cgroup socket program");
+            }
+        }
+    }
+}
+
+fn attach(
+    object: &mut Object,
+    name: &'static str,
+    directory: &File,
+    pin: Option<&Path>,
+) -> Result<CgroupLink, String> {
+    let program = object.socket(name).map_err(|error| chain(&error))?;
+    if let Some(pin) = pin.filter(|pin| pin.exists()) {
+        let fd = program.fd().map_err(|error| chain(&error))?;
+        match update_link(pin, fd.as_fd()) {
+            Ok(()) => {
+                return PinnedLink::from_pin(pin)
+                    .map(CgroupLink::Pinned)
+                    .map_err(|error| chain(&error));
+            }
+            // The cgroup it was attached to is gone.
+            Err(error) => {
+                info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
+                std::fs::remove_file(pin).map_err(|error| error.to_string())?;
+            }
+        }
+    }
+    // `Single` sets no flag. Links always allow multiple programs, and the kernel rejects any flag with `EINVAL`
+    // (kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`).
+    let id = program
+        .attach(directory, CgroupAttachMode::Single)
+        .map_err(|error| format!("{}{}", chain(&error), hint(&error)))?;
+    let link = program.take_link(id).map_err(|error| chain(&error))?;
+    let link = FdLink::try_from(link).map_err(|error| chain(&error))?;
+    match pin {
+        Some(pin) => link.pin(pin).map(CgroupLink::Pinned).map_err(|error| chain(&error)),
+        None => Ok(CgroupLink::Open(link)),
+    }
+}
+
+/// The likely causes of an attach error, to append to its message.
+fn hint(error: &aya::programs::ProgramError) -> &'static str {
+    let aya::programs::ProgramError::SyscallError(error) = error else {
+        return "";
+    };
+    match error.io_error.raw_os_error() {
+        Some(libc::EPERM) => {
+            " (NET_ADMIN is missing, or another program is attached in exclusive mode: \
+             `bpftool cgroup tree` shows it)"
+        }
+        _ => "",
+    }
+}
+
+/// Removes a previous agent's links to any cgroup other than `cgroup`.
+fn remove_others(pins: Option<&Pins>, cgroup: Option<u64>) {
+    let Some(pins) = pins else {
+        return;
+    };
+    for pin in PROGRAMS.iter().rev().flat_map(|name| pins.other_socket_links(name, cgroup)) {
+        if let Err(error) = std::fs::remove_file(&pin) {
+            warn!(path = %pin.display(), %error, "failed to remove a stale cgroup link");
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Looks up a flow in a running agent's maps.
+
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use kube_vip_common::address::Address;
+use kube_vip_common::affinity::Affinity;
+use kube_vip_common::backend::Backend;
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, FrontendKey};
+use kube_vip_common::hash;
+use kube_vip_common::node::{Node, THIS_NODE, Uplink};
+use kube_vip_common::pool::{CHUNK_CELLS, PooledTable};
+use kube_vip_common::rate::Client;
+use kube_vip_common::stray::Stray;
+use kube_vip_common::table::{DEFAULT_TABLE_SLOTS, SLOTS_PER_LINE, Slot};
+
+use super::record::Record;
+use crate::drivers::dataplane::ebpf::history::Words;
+use crate::drivers::dataplane::ebpf::records::{Flow, Key};
+use crate::drivers::dataplane::ebpf::sys::{self, RawMap, SysError};
+use crate::drivers::dataplane::ebpf::table_pins::TablePins;
+use crate::view::Mac;
+
+/// An agent's maps, opened through their pins.
+pub struct Live {
+    place: PathBuf,
+    tables: TablePins,
+}
+
+/// The result of looking up a flow in a frontend's Maglev table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TableLookup {
+    pub slot: u32,
+    /// The size of the table.
+    pub slots: u32,
+    /// `None` if the slot is empty.
+    pub backend: Option<SocketAddr>,
+    /// Session affinity chose the backend, overriding the table.
+    pub stays: bool,
+}
+
+/// The recorded state of an active flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlowRecord {
+    /// Delivered to this local backend.
+    Delivered(SocketAddr),
+    /// Delivered to this local backend, but the handshake is incomplete.
+    HalfOpen(SocketAddr),
+    /// Forwarded to this backend with NAT.
+    Translated(SocketAddr),
+    /// Reported by the peer with this address.
+    Elsewhere(IpAddr),
+}
+
+/// The outgoing interface and destination of a forwarded frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    pub interface: u32,
+    /// The destination host; `None` for a router or a host without an agent.
+    pub host: Option<IpAddr>,
+}
+
+impl Live {
+    pub(super) fn at(place: &Path) -> Self {
+        Self { place: place.to_owned(), tables: TablePins::at(place) }
+    }
+
+    fn map(&self, name: &'static str) -> Result<OwnedFd, SysError> {
+        let error = |source| SysError { call: "BPF_OBJ_GET", what: name, source };
+        sys::pinned(&self.place.join(name)).map_err(error)
+    }
+
+    fn get<K: aya::Pod, V: aya::Pod + Default>(
+        &self,
+        name: &'static str,
+        key: &K,
+    ) -> Result<Option<V>, SysError> {
+        sys::lookup(self.map(name)?.as_fd(), name, key)
+    }
+
+    /// The MAC address of an uplink; `None` for other interfaces.
+    pub fn own_mac(&self, interface: u32) -> Result<Option<Mac>, SysError> {
+        let uplink: Option<Uplink> = self.get("UPLINKS", &interface)?;
+        Ok(uplink.map(|uplink| Mac(uplink.mac.octets)))
+    }
+
+    /// Whether an address is this host's own.
+    pub fn is_here(&self, address: IpAddr) -> Result<bool, SysError> {
+        let here: Option<Node> = self.get("NODES", &u32::from(THIS_NODE))?;
+        let address = Address::from(address);
+        Ok(here.is_some_and(|here| [here.v4, here.v6].contains(&address)))
+    }
+
+    /// Selects the backend for a flow; `None` if it matches no frontend.
+    pub fn chosen(&self, flow: &Flow) -> Result<Option<TableLookup>, SysError> {
+        let (vip, protocol) = (flow.vip, flow.protocol.into());
+        let key = FrontendKey { address: vip.ip().into(), port: vip.port(), protocol, pad: 0 };
+        let Some(Frontend { seed, id, slots, flags, .. }) = self.get("FRONTENDS", &key)? else {
+            return Ok(None);
+        };
+        let hash = match flags & CLIENT_AFFINITY {
+            0 => hash::of_flow(seed, flow.client, vip, flow.protocol),
+            _ => Some(hash::of_client(seed, flow.client.ip())),
+        };
+        let Some(slot) = hash.map(|hash| hash.slot(slots)) else { return Ok(None) };
+        let outer = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
+        let client = Client { address: flow.client.ip().into(), frontend: id, pad: 0 };
+        let affinity: Option<Affinity> = match flags & CLIENT_AFFINITY {
+            0 => None,
+            _ => self.get("AFFINITIES", &client)?,
+        };
+        let known = affinity.map(|it| it.slot).or(self.pooled_slot(id, slot)?);
+        let backend = match (known, sys::inner_id(self.map(outer)?.as_fd(), outer, id)?) {
+            (Some(slot), _) => self.backend_in(slot)?,
+            (None, Some(table)) => self.backend(id, table, slot)?,
+            (None, None) => None,
+        };
+        Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
+    }
+
+    /// `None` unless the frontend's table is pooled.
+    fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
+        let Some(cell) = self.get("POOL_CELLS", &id)?.and_then(|cell: u32| cell.checked_sub(1))
+        else {
+            return Ok(None);
+        };
+        let Some(chunk) = self.tables.chunk(cell / CHUNK_CELLS) else { return Ok(None) };
+        let table: Option<PooledTable> =
+            sys::lookup(chunk.as_fd(), "POOL_CHUNK", &(cell % CHUNK_CELLS))?;
+        Ok(table.and_then(|table| Some(table.entry(slot as usize)?.slot)))
+    }
+
+    /// Reads the backend in a slot of frontend `id`. `table` is the kernel's map id.
+    fn backend(&self, id: u32, table: u32, slot: u32) -> Result<Option<SocketAddr>, SysError> {
+        let what = "a table";
+        let error = |source| SysError { call: "BPF_MAP_GET_FD_BY_ID", what, source };
+        let opened = self.tables.get(id, table).map_or_else(|| sys::map_by_id(table), Ok);
+        let table = opened.map_err(error)?;
+        // The header is the first line.
+        let line: Option<Words> = sys::lookup(table.as_fd(), what, &(1 + slot / SLOTS_PER_LINE))?;
+        let slot = line.map(|line| Slot::from_bits(line[(slot % SLOTS_PER_LINE) as usize]));
+        slot.map_or(Ok(None), |slot| self.backend_in(slot))
+    }
+
+    fn backend_in(&self, slot: Slot) -> Result<Option<SocketAddr>, SysError> {
+        if !slot.is_some() {
+            return Ok(None);
+        }
+        let backend: Option<Backend> = self.get("BACKENDS", &slot.backend())?;
+        Ok(backend.map(|backend| SocketAddr::new(backend.address.to_ip(), backend.port)))
+    }
+
+    /// Looks up a flow in the flow, NAT and stray maps.
+    pub fn known(&self, flow: &Flow) -> Result<Option<FlowRecord>, SysError> {
+        type Kind = fn(SocketAddr) -> FlowRecord;
+        let ipv4 = flow.vip.is_ipv4();
+        let [flows, half_open, nat, strays] = if ipv4 {
+            ["FLOWS4", "HALF4", "NAT4", "STRAYS4"]
+        } else {
+            ["FLOWS6", "HALF6", "NAT6", "STRAYS6"]
+        };
+        let key = Key::of(flow.client, flow.vip, flow.protocol);
+        let value =
+            |name: &'static str| RawMap::pinned(&self.place.join(name), name)?.get(key.bytes());
+        let kinds: [(_, Kind); 3] = [
+            (flows, FlowRecord::Delivered),
+            (half_open, FlowRecord::HalfOpen),
+            (nat, FlowRecord::Translated),
+        ];
+        for (name, kind) in kinds {
+            let record = value(name)?.and_then(|value| Record::read(flow, name, &value));
+            if let Some(record) = record.filter(|record| !record.over) {
+                return Ok(Some(kind(record.server)));
+            }
+        }
+        let stray = value(strays)?.and_then(|value| sys::read(&value));
+        let Some(Stray { node, .. }) = stray else { return Ok(None) };
+        let node: Option<Node> = self.get("NODES", &node)?;
+        Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
+    }
+
+    /// Finds the next hop with these source and destination MAC addresses.
+    pub fn next_hop(&self, own: Mac, to: Mac, ipv4: bool) -> Result<Option<NextHop>, SysError> {
+        let mut found = None;
+        sys::read_batches(self.map("NODES")?.as_fd(), "NODES", |_: &[u32], nodes: &[Node]| {
+            let hop = |node: &Node| {
+                let hop = if ipv4 { node.hop4 } else { node.hop6 };
+                let same = (hop.source_mac.octets, hop.mac.octets) == (own.0, to.0);
+                let host = address_of(node, ipv4);
+                (same && hop.ifindex != 0).then_some(NextHop { interface: hop.ifindex, host })
+            };
+            found = found.or_else(|| nodes.iter().find_map(hop));
+        })?;
+        Ok(found)
+    }
+}
+
+/// A node's IPv4 or IPv6 address, if it has one.
+fn address_of(node: &Node, ipv4: bool) -> Option<IpAddr> {
+    let address = if ipv4 { node.v4 } else { node.v6 };
+    (address != Address::default()).then(|| address.to_ip())
+}

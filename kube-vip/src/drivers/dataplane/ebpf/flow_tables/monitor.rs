@@ -1,0 +1,80 @@
+//! Checks the flow tables periodically, and when the programs report a low budget.
+//!
+//! It has its own thread, because a burst of connections cannot wait for a reconciliation.
+
+use std::io::{PipeReader, PipeWriter, pipe};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use aya::maps::{Map, MapData, RingBuf};
+use kube_vip_common::growth::Group;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+use super::FlowTables;
+use crate::drivers::dataplane::ebpf::sys;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Large tables are counted less often: the pause is at least this multiple of the time taken.
+const PAUSE_FACTOR: u32 = 100;
+
+/// Stops the thread on drop, after any growth in progress.
+pub(crate) struct Monitor(Option<(PipeWriter, JoinHandle<()>)>);
+
+impl Monitor {
+    pub(crate) fn start(tables: &Arc<FlowTables>) -> anyhow::Result<Self> {
+        let ring =
+            RingBuf::try_from(Map::RingBuf(MapData::from_fd(tables.low_budgets.try_clone()?)?))?;
+        let ((stopped, stop), tables) = (pipe()?, Arc::clone(tables));
+        let thread = thread::Builder::new()
+            .name("flow-tables".to_owned())
+            .spawn(move || run(&tables, ring, &stopped))?;
+        Ok(Self(Some((stop, thread))))
+    }
+}
+
+impl Drop for Monitor {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            let _ = thread.join();
+        }
+    }
+}
+
+fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
+    let mut due = Instant::now();
+    thread::scope(|scope| {
+        loop {
+            let mut sources = [stopped.as_fd(), tables.low_budgets.as_fd()]
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            let timeout = due
+                .saturating_duration_since(Instant::now())
+                .try_into()
+                .unwrap_or(PollTimeout::MAX);
+            let is_due = poll(&mut sources, timeout) == Ok(0) || due <= Instant::now();
+            if sources[0].any() == Some(true) {
+                return;
+            }
+            while let Some(record) = ring.next() {
+                let Some(&group) =
+                    sys::read(&record).and_then(|index: u32| Group::ALL.get(index as usize))
+                else {
+                    continue;
+                };
+                // One group's growth must not delay another's.
+                let check = move || tables.check(group, 0);
+                if thread::Builder::new().spawn_scoped(scope, check).is_err() {
+                    check();
+                }
+            }
+            if is_due {
+                let began = Instant::now();
+                Group::ALL.into_iter().for_each(|group| tables.check(group, 0));
+                due = Instant::now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+            }
+        }
+    });
+}

@@ -1,0 +1,198 @@
+//! One flow table: access to its entries, and the steps that replace its map.
+
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use aya::Pod;
+use kube_vip_common::growth::{CURRENT, PREVIOUS};
+
+use super::sizes::Spec;
+use crate::drivers::dataplane::ebpf::sys::{self, MapTemplate, RawMap, SysError};
+
+/// The accessors treat the current and the previous map as the programs do.
+pub(crate) struct FlowTable {
+    pub(super) spec: Spec,
+    outer: OwnedFd,
+    maps: RwLock<Generations>,
+}
+
+#[derive(Clone)]
+struct Generations {
+    current: Arc<RawMap>,
+    previous: Option<Arc<RawMap>>,
+}
+
+impl Generations {
+    /// The previous map first.
+    fn all(&self) -> impl DoubleEndedIterator<Item = BorrowedFd<'_>> {
+        self.previous.iter().chain([&self.current]).map(|map| map.map().as_fd())
+    }
+}
+
+impl FlowTable {
+    pub(super) fn new(spec: Spec, outer: OwnedFd, map: OwnedFd) -> Result<Self, SysError> {
+        let maps = Generations { current: Arc::new(RawMap::of(map, spec.name)?), previous: None };
+        Ok(Self { spec, outer, maps: RwLock::new(maps) })
+    }
+
+    fn maps(&self) -> RwLockReadGuard<'_, Generations> {
+        self.maps.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_maps(&self, maps: Generations) {
+        *self.maps.write().unwrap_or_else(PoisonError::into_inner) = maps;
+    }
+
+    pub(super) fn current(&self) -> Arc<RawMap> {
+        Arc::clone(&self.maps().current)
+    }
+
+    pub(super) fn max_entries(&self) -> u32 {
+        self.maps().current.info.max_entries
+    }
+
+    pub(crate) fn lookup<K: Pod, V: Pod + Default>(&self, key: &K) -> Result<Option<V>, SysError> {
+        self.maps()
+            .all()
+            .rev()
+            .find_map(|map| sys::lookup(map, self.spec.name, key).transpose())
+            .transpose()
+    }
+
+    /// Returns false if the key exists.
+    pub(crate) fn insert<K: Pod, V: Pod + Default>(
+        &self,
+        key: &K,
+        value: &V,
+    ) -> Result<bool, SysError> {
+        let is_new = self.lookup::<K, V>(key)?.is_none();
+        Ok(is_new && sys::insert(self.maps().current.map().as_fd(), self.spec.name, key, value)?)
+    }
+
+    pub(crate) fn update<K: Pod, V: Pod>(&self, key: &K, value: &V) -> Result<(), SysError> {
+        sys::update(self.maps().current.map().as_fd(), self.spec.name, key, value)
+    }
+
+    pub(crate) fn update_batch<K: Pod, V: Pod>(
+        &self,
+        keys: &[K],
+        values: &[V],
+    ) -> Result<(), SysError> {
+        sys::update_batch(self.maps().current.map().as_fd(), self.spec.name, keys, values)
+    }
+
+    pub(crate) fn remove<K: Pod>(&self, key: &K) -> Result<(), SysError> {
+        self.maps().all().try_for_each(|map| sys::remove(map, self.spec.name, key))
+    }
+
+    /// Entries may be seen twice, the newer value last.
+    pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
+        &self,
+        mut each: impl FnMut(&[K], &[V]),
+    ) -> Result<(), SysError> {
+        let maps = self.maps().clone();
+        maps.all().try_for_each(|map| sys::read_batches(map, self.spec.name, &mut each))
+    }
+
+    /// Returns once no program runs that began before the write (Linux kernel/bpf/syscall.c,
+    /// `maybe_wait_bpf_programs`).
+    fn set_slots<const N: usize>(
+        &self,
+        slots: [u32; N],
+        maps: [&RawMap; N],
+    ) -> Result<(), SysError> {
+        sys::update_batch(
+            self.outer.as_fd(),
+            self.spec.outer,
+            &slots,
+            &maps.map(|it| sys::number(it.map().as_fd())),
+        )
+    }
+
+    /// Makes the table available to newly loaded programs.
+    pub(super) fn install(&self) -> Result<(), SysError> {
+        match sys::inner_id(self.outer.as_fd(), self.spec.outer, CURRENT)? {
+            Some(_) => Ok(()),
+            None => self.set_slots([CURRENT], [&self.current()]),
+        }
+    }
+
+    /// Directs new entries to a new map. [`finish_growth`](Self::finish_growth) must follow.
+    pub(super) fn begin_growth(&self, entries: u32, pins: Option<&Path>) -> Result<(), SysError> {
+        let what = self.spec.name;
+        let map = MapTemplate::of(self.current().map().as_fd(), what)?
+            .create(entries, sys::Length::One)?;
+        if let Some(pins) = pins {
+            sys::pin(&self.new_pin(pins), map.as_fd()).map_err(|source| SysError {
+                call: "BPF_OBJ_PIN",
+                what,
+                source,
+            })?;
+        }
+        self.switch_to(RawMap::of(map, what)?)
+    }
+
+    fn switch_to(&self, new: RawMap) -> Result<(), SysError> {
+        let (old, new) = (self.current(), Arc::new(new));
+        self.set_maps(Generations { current: Arc::clone(&new), previous: Some(Arc::clone(&old)) });
+        self.set_slots([PREVIOUS, CURRENT], [&old, &new])
+    }
+
+    /// Copies the previous map, if there is one, and releases it.
+    pub(super) fn finish_growth(&self, pins: Option<&Path>) -> Result<(), SysError> {
+        let Generations { current, previous: Some(previous) } = self.maps().clone() else {
+            return Ok(());
+        };
+        let length = previous.info.key_size as usize;
+        previous.read(|keys, _| {
+            keys.chunks(length).try_for_each(|key| copy(key, &previous, &current))
+        })?;
+        // A program may have missed an entry in the current map, and be about to try the previous one.
+        self.set_slots([CURRENT], [&current])?;
+        if let Some(pins) = pins {
+            let what = self.spec.name;
+            std::fs::rename(self.new_pin(pins), pins.join(what)).map_err(|source| SysError {
+                call: "rename",
+                what,
+                source,
+            })?;
+        }
+        self.set_maps(Generations { current, previous: None });
+        sys::remove(self.outer.as_fd(), self.spec.outer, &PREVIOUS)
+    }
+
+    /// Completes a growth during which the previous agent exited.
+    pub(super) fn recover(spec: Spec, pins: &Path) -> Result<(), SysError> {
+        let [Ok(outer), Ok(map)] =
+            [spec.outer, spec.name].map(|name| sys::pinned(&pins.join(name)))
+        else {
+            return Ok(());
+        };
+        let table = Self::new(spec, outer, map)?;
+        if let Ok(new) = RawMap::pinned(&table.new_pin(pins), spec.name) {
+            table.switch_to(new)?;
+            table.finish_growth(Some(pins))?;
+        } else if sys::inner_id(table.outer.as_fd(), spec.outer, PREVIOUS)?.is_some() {
+            sys::remove(table.outer.as_fd(), spec.outer, &PREVIOUS)?;
+        }
+        Ok(())
+    }
+
+    fn new_pin(&self, pins: &Path) -> PathBuf {
+        pins.join(format!("{}_NEW", self.spec.name))
+    }
+}
+
+/// Until the insert, the programs still change or remove the old entry, so it is read again afterwards.
+fn copy(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
+    let Some(value) = from.get(key)? else { return Ok(()) };
+    if !to.insert(key, &value)? {
+        return Ok(());
+    }
+    let latest = from.get(key)?;
+    if latest.as_ref() == Some(&value) || to.get(key)? != Some(value) {
+        return Ok(());
+    }
+    latest.map_or_else(|| to.remove(key), |latest| to.write(key, &latest))
+}

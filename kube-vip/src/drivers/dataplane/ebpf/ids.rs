@@ -1,0 +1,154 @@
+//! Allocates the ids of frontends, backends, nodes and leases.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::linux::memory::pack;
+
+/// Assigns each key an id below a limit, which is stable until released.
+#[derive(Clone, Debug)]
+pub(crate) struct Ids<K> {
+    first: u32,
+    limit: u32,
+    next: u32,
+    taken: BTreeMap<K, u32>,
+    free: BTreeSet<u32>,
+    /// Reused ids whose counters have not been reset yet.
+    reused: BTreeSet<u32>,
+    /// A previous process may have used any id.
+    is_old: bool,
+}
+
+/// All ids are in use.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error("the limit of {limit} {what} is reached; {}", self.remedy())]
+pub struct CapacityError {
+    pub limit: u32,
+    /// The resource's key under `limits` in the configuration.
+    pub what: &'static str,
+}
+
+impl CapacityError {
+    fn remedy(&self) -> String {
+        match self.what {
+            "nodes" | "VIPs" => "use fewer".to_owned(),
+            key => format!("raise `limits.{key}` and restart"),
+        }
+    }
+}
+
+impl<K: Ord + Clone> Ids<K> {
+    /// Allocates from `first..limit`.
+    pub(crate) fn new(first: u32, limit: u32) -> Self {
+        Self {
+            first,
+            limit,
+            next: first,
+            taken: BTreeMap::new(),
+            free: BTreeSet::new(),
+            reused: BTreeSet::new(),
+            is_old: false,
+        }
+    }
+
+    pub(crate) fn get(&self, key: &K) -> Option<u32> {
+        self.taken.get(key).copied()
+    }
+
+    /// Returns the id of `key`, allocating one if needed.
+    pub(crate) fn get_or_take(
+        &mut self,
+        key: &K,
+        what: &'static str,
+    ) -> Result<u32, CapacityError> {
+        self.get(key).map_or_else(|| self.take(key.clone(), what), Ok)
+    }
+
+    /// Allocates an id for a key that has none.
+    pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, CapacityError> {
+        let id = match self.free.pop_first() {
+            Some(id) => {
+                self.reused.insert(id);
+                id
+            }
+            None if self.next < self.limit => {
+                self.next += 1;
+                self.next - 1
+            }
+            None => return Err(CapacityError { limit: self.limit, what }),
+        };
+        self.taken.insert(key, id);
+        Ok(id)
+    }
+
+    /// Whether the id's counters may hold a previous key's values. Clears the id's reuse flag.
+    pub(crate) fn take_reused(&mut self, id: u32) -> bool {
+        self.reused.remove(&id) || self.is_old
+    }
+
+    /// Treats all ids as reused, because the maps come from a previous process.
+    pub(crate) fn mark_inherited(&mut self) {
+        self.is_old = true;
+    }
+
+    /// Restores a key's id after a restart, unless either is already in use.
+    pub(crate) fn adopt(&mut self, key: K, id: u32) {
+        // Every id below `next` is either in `free` or taken.
+        let is_taken = id < self.next && !self.free.contains(&id);
+        if id < self.first || id >= self.limit || is_taken || self.taken.contains_key(&key) {
+            return;
+        }
+        self.free.extend(self.next..id);
+        self.free.remove(&id);
+        self.next = self.next.max(id + 1);
+        self.taken.insert(key, id);
+    }
+
+    pub(crate) fn release(&mut self, key: &K) -> Option<u32> {
+        let id = self.taken.remove(key)?;
+        self.free.insert(id);
+        Some(id)
+    }
+
+    /// The number of ids in use, and of all.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        (self.taken.len() as u64, (self.limit - self.first).into())
+    }
+
+    /// Releases spare memory.
+    pub(crate) fn pack(&mut self) {
+        pack(&mut self.taken);
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, u32)> {
+        self.taken.iter().map(|(key, id)| (key, *id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_stay_and_come_back() {
+        let mut ids = Ids::new(1, 4);
+        assert_eq!(ids.get_or_take(&"a", "backends"), Ok(1));
+        assert_eq!(ids.get_or_take(&"b", "backends"), Ok(2));
+        assert_eq!(ids.get_or_take(&"a", "backends"), Ok(1));
+        assert_eq!(ids.release(&"a"), Some(1));
+        assert_eq!(ids.get_or_take(&"c", "backends"), Ok(1));
+        assert_eq!(ids.get_or_take(&"d", "backends"), Ok(3));
+        assert_eq!(
+            ids.get_or_take(&"e", "backends"),
+            Err(CapacityError { limit: 4, what: "backends" })
+        );
+    }
+
+    #[test]
+    fn adopted_numbers_are_not_given_twice() {
+        let mut ids = Ids::new(1, 10);
+        ids.adopt("c", 3);
+        let more: Vec<_> =
+            ["a", "b", "d"].iter().map(|key| ids.get_or_take(key, "backends")).collect();
+        assert_eq!(more, [Ok(1), Ok(2), Ok(4)]);
+    }
+}

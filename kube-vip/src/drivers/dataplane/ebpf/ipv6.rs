@@ -1,0 +1,117 @@
+//! Replaces programs that were loaded without IPv6 when the first IPv6 VIP appears.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
+
+use super::attach::chain;
+use super::flow_tables::FlowTables;
+use super::object::{Hook, LoadError, Object};
+use super::pins::Pins;
+use crate::config::Limits;
+use crate::drivers::dataplane::driver::Driver;
+
+/// The delay before a failed load is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The progress of loading the programs with IPv6.
+#[derive(Default)]
+pub struct Ipv6Upgrade {
+    retry_at: Option<Instant>,
+    loading: Option<Loading>,
+    /// Why the last attempt failed.
+    pub refused: Option<String>,
+}
+
+/// The former name of [`Ipv6Upgrade`].
+#[deprecated = "use `Ipv6Upgrade`"]
+pub type Whole = Ipv6Upgrade;
+
+impl Ipv6Upgrade {
+    /// Whether IPv6 is needed and the programs lack it. Starts the load if so.
+    pub fn is_pending(&mut self, driver: &Driver, ipv6: bool) -> bool {
+        let is_pending = driver.lacks(ipv6);
+        self.retry_at.take_if(|at| *at <= Instant::now());
+        if is_pending && self.loading.is_none() && self.retry_at.is_none() {
+            self.loading = driver.load_whole(ipv6);
+        }
+        is_pending
+    }
+
+    /// The time until a failed load is retried.
+    pub fn retry_in(&self) -> Option<Duration> {
+        Some(self.retry_at?.saturating_duration_since(Instant::now()))
+    }
+
+    /// As [`default`](Self::default).
+    #[deprecated = "use `default`"]
+    pub fn to_come(_has_much: bool) -> Self {
+        Self::default()
+    }
+
+    /// As [`is_pending`](Self::is_pending).
+    #[deprecated = "use `is_pending`"]
+    pub fn is_missing(&mut self, driver: &Driver, ipv6: bool, _owns: bool) -> bool {
+        self.is_pending(driver, ipv6)
+    }
+
+    /// As [`retry_in`](Self::retry_in).
+    #[deprecated = "use `retry_in`"]
+    pub fn changes_in(&self, _owns: bool) -> Option<Duration> {
+        self.retry_in()
+    }
+
+    /// Waits for a running load, which would otherwise create pins after the cleanup.
+    pub async fn settle(&mut self) {
+        if let Some(Loading { task, .. }) = self.loading.take() {
+            let _ = task.await;
+        }
+    }
+
+    /// Waits for the programs; `None` if loading failed. Never completes if no load is running.
+    pub async fn loaded(&mut self) -> Option<Loaded> {
+        let Some(Loading { task, limits }) = &mut self.loading else { return pending().await };
+        let (result, limits) = (task.await, limits.clone());
+        self.loading = None;
+        let refused = match result {
+            Ok(Ok(object)) => {
+                self.refused = None;
+                return Some(Loaded { object: Box::new(object), limits });
+            }
+            Ok(Err(error)) => chain(&error),
+            Err(error) => error.to_string(),
+        };
+        self.refused =
+            Some(format!("failed to load the programs with IPv6; only IPv4 is served: {refused}"));
+        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+        None
+    }
+}
+
+/// A program load that runs in the background.
+pub struct Loading {
+    task: JoinHandle<Result<Object, LoadError>>,
+    limits: Limits,
+}
+
+/// Reloaded programs, ready to replace the attached ones.
+pub struct Loaded {
+    pub(crate) object: Box<Object>,
+    /// The limits with which the programs were loaded.
+    pub(crate) limits: Limits,
+}
+
+impl Loading {
+    /// Starts loading with the pinned maps, after growing the IPv6 flow tables.
+    pub(crate) fn begin(hook: Hook, limits: Limits, pins: &Pins, tables: Arc<FlowTables>) -> Self {
+        let (maps, of) = (pins.maps().clone(), limits.clone());
+        let load = move || {
+            tables.raise_limits(&of)?;
+            Object::load_for(hook, &of, Some(&maps))
+        };
+        Self { task: spawn_blocking(load), limits }
+    }
+}

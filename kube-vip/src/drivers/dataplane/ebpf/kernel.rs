@@ -1,0 +1,206 @@
+//! Loads an instance's eBPF programs and maps, or takes them over from a previous agent.
+
+use std::collections::BTreeSet;
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+
+use kube_vip_common::settings::VACATED;
+use tracing::{info, warn};
+
+use super::attach::chain;
+use super::cleanup::remove_filters;
+use super::closed_port::ClosedPort;
+use super::flow_tables::{FlowTables, Monitor, sizes};
+use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, refused};
+use super::pins::{Leftover, Pins};
+use super::preload::PreloadedPrograms;
+use super::sync::MapSync;
+use super::table_pins::TablePins;
+use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
+use super::xdp_chain;
+use crate::config::Limits;
+use crate::instance::tag;
+use crate::linux::capabilities;
+
+pub(crate) struct Kernel {
+    pub(crate) object: Object,
+    /// The limits with which the programs were loaded.
+    pub(crate) limits: Limits,
+    pub(crate) map_sync: MapSync,
+    pub(crate) pins: Option<Pins>,
+    pub(crate) closed: Option<ClosedPort>,
+    /// No state was inherited from a previous agent.
+    pub(crate) begins_anew: bool,
+    /// Distinguishes this instance's filters from another's.
+    pub(crate) tag: u32,
+    _monitor: Option<Monitor>,
+}
+
+impl Kernel {
+    pub(crate) fn open(
+        instance: &str,
+        limits: &Limits,
+        hook: Hook,
+        preloaded: Option<PreloadedPrograms>,
+    ) -> Result<Self, LoadError> {
+        let mut pins = Pins::of(instance);
+        match pins.as_ref().map(Pins::restrict_to_root) {
+            None => {
+                warn!(
+                    "bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits"
+                );
+            }
+            Some(Err(error)) => {
+                warn!(
+                    %error,
+                    "failed to restrict access to the pin directory; the data plane stops when the agent exits"
+                );
+                pins = None;
+            }
+            Some(Ok(())) => {}
+        }
+        let preloaded =
+            preloaded.zip(pins.as_ref()).and_then(|(it, pins)| it.put_in_place(pins, limits));
+        // Without pins, programs with IPv6 could not replace these later.
+        let ipv6 = limits.ipv6 || pins.is_none();
+        let mut limits = Limits { ipv6, ..limits.clone() };
+        let (mut adopt, mut taken) = (false, None);
+        if let Some(found) = pins.as_ref().filter(|_| preloaded.is_none()) {
+            if let Err(error) = FlowTables::recover(found.maps()) {
+                warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
+            }
+            match found.left() {
+                Ok(left) if left.is_empty() => {}
+                Ok(left) if found.are(&left) && fits(found, &left[0], &limits)? => adopt = true,
+                Ok(left) => match take_over(found, &left, &limits, hook, tag(instance)) {
+                    Ok(object) => (adopt, taken) = (true, Some(object)),
+                    Err(error) => {
+                        let error = chain(&error);
+                        warn!(
+                            %error,
+                            "failed to take over the previous data plane; replacing it and dropping its connections"
+                        );
+                        if let Err(error) = found.remove() {
+                            warn!(%error, "failed to remove the bpffs pins");
+                        }
+                    }
+                },
+                Err(error) => warn!(path = %found, %error, "failed to read the pin directory"),
+            }
+            if let Err(error) = found.create() {
+                warn!(%error, "failed to create the pin directory; the data plane stops when the agent exits");
+                pins = None;
+            }
+        }
+        let object = match taken {
+            Some(object) => object,
+            None => {
+                let load = || Object::load_for(hook, &limits, pins.as_ref().map(Pins::maps));
+                let mut object = preloaded.map_or_else(load, Ok)?;
+                if let Some(pins) = &pins {
+                    let left = std::slice::from_ref(pins.maps());
+                    publish_xdp_program(&mut object, left, pins);
+                }
+                object
+            }
+        };
+        if let Some(pins) = pins.as_ref().filter(|_| !adopt)
+            && let Err(error) = pin_layout(pins, &pinned_layout(pins))
+        {
+            warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
+        }
+        let mut map_sync = MapSync::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
+        if let Some(pins) = &pins {
+            pins.note_object(&fingerprint());
+            map_sync.pin_tables(TablePins::beside(pins));
+        }
+        if adopt {
+            info!("taking over the previous agent's data plane");
+            map_sync.recover(&object.maps);
+        }
+        let closed = ClosedPort::take()
+            .inspect_err(
+                |error| warn!(%error, "failed to reserve the closed port used for TCP resets"),
+            )
+            .ok();
+        let tables = &object.maps.flow_tables;
+        tables.set_pins(pins.as_ref().map(Pins::maps));
+        let monitor = match Monitor::start(tables) {
+            Ok(monitor) => Some(monitor),
+            Err(error) => {
+                warn!("failed to watch the flow tables; allocating them whole: {error:#}");
+                limits.grows = false;
+                tables.raise_limits(&limits)?;
+                None
+            }
+        };
+        let (begins_anew, tag) = (!adopt, tag(instance));
+        let mut kernel =
+            Self { object, limits, map_sync, pins, closed, begins_anew, tag, _monitor: monitor };
+        // Addresses are added before the first plan rewrites the settings.
+        kernel.set_vacated(false);
+        Ok(kernel)
+    }
+
+    pub(crate) fn set_vacated(&mut self, is_vacated: bool) {
+        let map = &mut self.object.maps.settings;
+        let written = map.get(&0, 0).and_then(|mut settings| {
+            settings.flags = settings.flags & !VACATED | if is_vacated { VACATED } else { 0 };
+            map.set(0, settings, 0)
+        });
+        if let Err(error) = written {
+            warn!(error = %chain(&error), "failed to update SETTINGS");
+        }
+    }
+}
+
+/// Removes the instance's pin directory, and any programs of a previous agent.
+pub(crate) fn clear(instance: &str) {
+    let Some(pins) = Pins::of(instance) else { return };
+    remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
+    if Pins::instance_dirs().len() > 1 && capabilities::missing_for_programs().is_some() {
+        // Another instance may be chained behind the old program, and unlinking it safely needs BPF capabilities.
+        info!(
+            path = %pins,
+            "keeping a previous agent's eBPF programs; they yield once this host announces a VIP"
+        );
+    } else if let Err(error) = pins.remove() {
+        warn!(%error, "failed to remove the bpffs pins");
+    }
+}
+
+/// Pins the XDP program for other instances, and substitutes it in their chains for the programs pinned in `left`.
+pub(crate) fn publish_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) {
+    let replaces_one = left.iter().any(|place| place.join(xdp_chain::PROGRAM).exists());
+    if !object.hands_on || !object.has_xdp() && !replaces_one {
+        return;
+    }
+    let program = object.xdp().and_then(|it| it.fd().map_err(|error| refused(XDP, &error)));
+    let shown = program.map_err(|error| chain(&error)).and_then(|program| {
+        xdp_chain::succeed(left, pins.maps(), program.as_fd()).map_err(|error| chain(&error))
+    });
+    if let Err(error) = shown {
+        warn!(%error, "failed to pin the XDP program; other instances cannot share its interfaces");
+    }
+}
+
+/// Whether the pinned maps have the required layout and sizes.
+fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
+    let wanted = Unloaded::make(limits)?;
+    let layout = wanted.layout();
+    let same = match read_layout(left) {
+        Some(known) => known == layout,
+        // Early releases pinned no layout description; their directory's version number implies this one.
+        None => pin_layout(pins, &layout).is_ok(),
+    };
+    let expected = |name: &str, entries: u32| {
+        let mut info = wanted.info(name)?;
+        if let Some((group, spec)) = sizes::all().find(|(_, spec)| spec.name == name) {
+            // The table may have grown.
+            info.max_entries =
+                entries.max(info.max_entries).min(sizes::entries(group, spec, limits, u32::MAX));
+        }
+        Some(info)
+    };
+    Ok(same && pins.fit(expected))
+}

@@ -1,0 +1,409 @@
+//! Loads the embedded eBPF object.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::panic::resume_unwind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
+
+use aya::maps::MapError;
+use aya::programs::{CgroupSockAddr, Program, ProgramError, ProgramType, SchedClassifier, Xdp};
+use aya::sys::{BpfHelper, is_helper_supported};
+use aya::{Ebpf, EbpfLoader};
+use kube_vip_common::event::Event;
+use tracing::debug;
+
+use super::flow_tables::{FlowTables, sizes};
+use super::layout::{Elements, Layout, Types};
+use super::maps::{self, Maps, map_fd};
+use super::signal_mask::with_signals_blocked;
+use super::sys::{self, MapInfo, map_info};
+use super::trace;
+use super::{capture, context_tags};
+use crate::config::Limits;
+use crate::linux::memory;
+
+/// Aligned, as the ELF parser requires.
+pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBPF_OBJECT"));
+
+pub(crate) const XDP: &str = "kube_vip_xdp";
+/// A small XDP program that needs the same kernel features as the balancer.
+const CHECK: &str = "kube_vip_check";
+const TC: &str = "kube_vip_tc";
+const EGRESS: &str = "kube_vip_egress";
+const BRIDGE_PORT: &str = "kube_vip_port";
+
+/// The hook whose balancer is verified at once. The other one is loaded when it is first used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hook {
+    /// Native or generic XDP.
+    Xdp,
+    /// TC ingress.
+    Tc,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Ingress,
+    Egress,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("this kube-vip was built without its eBPF programs; build it with `cargo xtask build`")]
+    Empty,
+    #[error("failed to load the eBPF programs")]
+    Aya(#[from] aya::EbpfError),
+    #[error("failed to load program {name}: {said}")]
+    Program {
+        name: &'static str,
+        /// The kernel's error, with the verifier's conclusion.
+        said: String,
+    },
+    #[error("failed to load program {XDP}: the kernel lacks multi-buffer XDP (xdp.frags)")]
+    Frames,
+    #[error("failed to load program {XDP}: the kernel cannot combine tail calls and subprograms")]
+    TailCalls,
+    /// The kernel cannot verify global functions.
+    #[error(
+        "failed to load program {0}: the kernel has no BTF; use one with \
+         CONFIG_DEBUG_INFO_BTF=y, or a 64-bit Linux 6.8 or later"
+    )]
+    NoBtf(&'static str),
+    /// The object is from another version.
+    #[error("the eBPF object has no {0}")]
+    Missing(&'static str),
+    #[error("failed to prepare the eBPF maps")]
+    Mirror(#[source] crate::drivers::dataplane::SyncError),
+    #[error("map {name} has an unexpected type")]
+    Map { name: &'static str, source: MapError },
+}
+
+impl From<sys::SysError> for LoadError {
+    fn from(error: sys::SysError) -> Self {
+        Self::Mirror(error.into())
+    }
+}
+
+/// The loaded programs with their maps. Dropping it detaches what is not pinned.
+pub struct Object {
+    /// The programs; the maps have been taken out.
+    pub programs: Ebpf,
+    pub maps: Maps,
+    /// Whether the XDP program can tail-call the next instance's program.
+    pub(crate) hands_on: bool,
+}
+
+impl Object {
+    /// Loads the programs, reusing the maps that are pinned in `pins`.
+    ///
+    /// Needs Linux 5.10, for inner maps of different sizes.
+    ///
+    /// # Errors
+    ///
+    /// The kernel rejected a map or program. The caller must remove any new pins.
+    pub fn load(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
+        Self::load_for(Hook::Xdp, limits, pins)
+    }
+
+    /// Like [`load`](Self::load), but verifies the balancer for `hook` first.
+    pub fn load_for(
+        hook: Hook,
+        limits: &Limits,
+        pins: Option<&PathBuf>,
+    ) -> Result<Self, LoadError> {
+        match Self::load_object(&object()?, hook, limits, pins) {
+            Err(LoadError::Frames) => {
+                Self::load_object(&without_frags(&object()?), hook, limits, pins)
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`load`](Self::load), for kernels before 5.18, which lack multi-buffer XDP.
+    pub fn load_without_frags(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
+        Self::load_from(&without_frags(&object()?), limits, pins)
+    }
+
+    /// Like [`load`](Self::load), from another ELF object with the same programs and maps.
+    pub fn load_from(
+        object: &[u8],
+        limits: &Limits,
+        pins: Option<&PathBuf>,
+    ) -> Result<Self, LoadError> {
+        Self::load_object(object, Hook::Xdp, limits, pins)
+    }
+
+    fn load_object(
+        object: &[u8],
+        hook: Hook,
+        limits: &Limits,
+        pins: Option<&PathBuf>,
+    ) -> Result<Self, LoadError> {
+        match Self::load_as(object, limits, pins, hook, true) {
+            Err(LoadError::TailCalls) => Self::load_as(object, limits, pins, hook, false),
+            result => result,
+        }
+    }
+
+    fn load_as(
+        object: &[u8],
+        limits: &Limits,
+        pins: Option<&PathBuf>,
+        hook: Hook,
+        hands_on: bool,
+    ) -> Result<Self, LoadError> {
+        let mut loader = loader(limits);
+        let number = if hands_on { &1_u8 } else { &0 };
+        loader.override_global("HAS_TAIL_CALLS", number, false);
+        if let Some(pins) = pins {
+            loader.map_pin_path(capture::SECTION, pins.join(capture::PIN));
+            for name in maps::names() {
+                loader.map_pin_path(name, pins.join(name));
+            }
+        }
+        let mut programs = loader.load(object)?;
+        let tables = Arc::new(FlowTables::new(&programs, limits, pins)?);
+        thread::scope(|scope| {
+            let installed = scope.spawn(|| tables.install());
+            with_signals_blocked(|| load_both(&mut programs, hook))?;
+            installed.join().unwrap_or_else(|panic| resume_unwind(panic)).map_err(LoadError::from)
+        })?;
+        trace::forward(&mut programs);
+        let maps = Maps::take(&mut programs, tables)?;
+        if limits.grows {
+            // These descriptors would keep outgrown maps alive.
+            sizes::all().for_each(|(_, spec)| drop(programs.take_map(spec.name)));
+        }
+        memory::return_freed();
+        Ok(Self { maps, programs, hands_on })
+    }
+
+    /// Loads the XDP program on first use.
+    pub fn xdp(&mut self) -> Result<&mut Xdp, LoadError> {
+        let program = xdp(&mut self.programs)?;
+        if program.fd().is_err() {
+            with_signals_blocked(|| load_xdp(program))?;
+        }
+        Ok(program)
+    }
+
+    pub(crate) fn has_xdp(&self) -> bool {
+        self.programs.program(XDP).is_some_and(|program| program.fd().is_ok())
+    }
+
+    /// Loads a socket program on first use, since a host without cgroups needs none.
+    pub(crate) fn socket(&mut self, name: &'static str) -> Result<&mut CgroupSockAddr, LoadError> {
+        let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
+        let program: &mut CgroupSockAddr =
+            program.try_into().map_err(|error| refused(name, &error))?;
+        match with_signals_blocked(|| program.load()) {
+            Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
+            Err(error) => Err(refused(name, &error)),
+        }
+    }
+
+    /// The TC egress program.
+    pub fn egress(&mut self) -> Result<&mut SchedClassifier, LoadError> {
+        self.classifier(Direction::Egress)
+    }
+
+    /// The TC ingress program.
+    pub fn tc(&mut self) -> Result<&mut SchedClassifier, LoadError> {
+        self.classifier(Direction::Ingress)
+    }
+
+    pub(crate) fn classifier(
+        &mut self,
+        direction: Direction,
+    ) -> Result<&mut SchedClassifier, LoadError> {
+        self.load_classifier(if direction == Direction::Ingress { TC } else { EGRESS })
+    }
+
+    pub(crate) fn bridge_port(&mut self) -> Result<&mut SchedClassifier, LoadError> {
+        self.load_classifier(BRIDGE_PORT)
+    }
+
+    fn load_classifier(&mut self, name: &'static str) -> Result<&mut SchedClassifier, LoadError> {
+        let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
+        let program: &mut SchedClassifier =
+            program.try_into().map_err(|error| refused(name, &error))?;
+        if program.fd().is_err() {
+            with_signals_blocked(|| program.load()).map_err(|error| refused(name, &error))?;
+        }
+        Ok(program)
+    }
+}
+
+/// The verifier's error if it cannot combine tail calls and subprograms.
+const NO_TAIL_CALLS: &str = "tail_calls are not allowed";
+
+/// The verifier's error if the kernel has no BTF (kernel/bpf/btf.c, `btf_is_prog_ctx_type`).
+const NO_BTF: &str = "btf_vmlinux is malformed";
+
+/// Loads the ingress and egress programs in parallel, to shorten verification.
+fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
+    let name = if hook == Hook::Xdp { XDP } else { CHECK };
+    let (mut xdp, mut tc, mut egress) = (None, None, None);
+    for (known, program) in programs.programs_mut() {
+        match program {
+            Program::Xdp(program) if known == name => xdp = Some(program),
+            Program::SchedClassifier(program) => match known {
+                EGRESS => egress = Some(program),
+                TC if hook == Hook::Tc => tc = Some(program),
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+    let xdp = xdp.ok_or(LoadError::Missing(name))?;
+    let egress = egress.ok_or(LoadError::Missing(EGRESS))?;
+    thread::scope(|scope| {
+        let egress = scope.spawn(|| egress.load().map_err(|error| refused(EGRESS, &error)));
+        let load_tc =
+            |()| tc.map_or(Ok(()), SchedClassifier::load).map_err(|error| refused(TC, &error));
+        let loaded = load_xdp(xdp).and_then(load_tc);
+        let egress = egress.join().unwrap_or_else(|panic| resume_unwind(panic));
+        loaded.and(egress)
+    })
+}
+
+/// An `EINVAL` without a verifier log means that the kernel does not know the multi-buffer flag.
+fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
+    program.load().map_err(|error| match &error {
+        ProgramError::LoadError { io_error, verifier_log }
+            if io_error.raw_os_error() == Some(libc::EINVAL)
+                && verifier_log.to_string().is_empty() =>
+        {
+            LoadError::Frames
+        }
+        ProgramError::LoadError { verifier_log, .. }
+            if verifier_log.to_string().contains(NO_TAIL_CALLS) =>
+        {
+            LoadError::TailCalls
+        }
+        _ => refused(XDP, &error),
+    })
+}
+
+/// Loads only the XDP program, without multi-buffer support.
+pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadError> {
+    let mut programs = loader.load(&without_frags(&object()?))?;
+    FlowTables::new(&programs, &Limits::default(), None)?.install()?;
+    let program = xdp(&mut programs)?;
+    with_signals_blocked(|| load_xdp(program))?;
+    Ok(programs)
+}
+
+/// Turns off multi-buffer support by renaming the `xdp.frags` section in place.
+fn without_frags(object: &[u8]) -> Vec<u8> {
+    const NAME: &[u8] = b"xdp.frags\0";
+    const PLAIN: &[u8] = b"xdp\0\0\0\0\0\0\0";
+    let mut object = object.to_vec();
+    let found = object.windows(NAME.len()).enumerate().filter(|(_, name)| *name == NAME);
+    let places: Vec<_> = found.map(|(at, _)| at).collect();
+    places.into_iter().for_each(|at| object[at..at + NAME.len()].copy_from_slice(PLAIN));
+    object
+}
+
+fn object() -> Result<Cow<'static, [u8]>, LoadError> {
+    if OBJECT.is_empty() {
+        return Err(LoadError::Empty);
+    }
+    let tagged = context_tags::are_needed().then(|| context_tags::add(OBJECT)).flatten();
+    Ok(tagged.map_or(Cow::Borrowed(OBJECT), Cow::Owned))
+}
+
+fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
+    let mut loader = sys::loader();
+    trace::configure(&mut loader);
+    for (name, size) in maps::sizes(limits) {
+        loader.map_max_entries(name, size);
+    }
+    // Leaving out IPv6 halves the verifier's work, which saves half a second at startup.
+    loader.override_global("HAS_IPV6", if limits.ipv6 { &1_u8 } else { &0 }, false);
+    let retval = is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
+    let number = if retval.unwrap_or(false) { &1_u8 } else { &0 };
+    loader.override_global("HAS_SET_RETVAL", number, false);
+    loader
+}
+
+/// The key and value fields of this build's maps.
+pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
+    let types = Types::of(OBJECT);
+    let elements = |name: &str| {
+        let (types, info) = (types.as_ref()?, info(name)?);
+        let key = types.fields(info.btf_key_type_id)?;
+        let value = types.fields(info.btf_value_type_id)?;
+        Some((name.to_owned(), Elements { key, value }))
+    };
+    Layout(maps::names().filter_map(elements).collect())
+}
+
+/// This build's maps without programs, for comparison with pinned ones. Each has one element, because full-size
+/// copies would double the agent's memory.
+pub(crate) struct Unloaded {
+    maps: Ebpf,
+    sizes: BTreeMap<&'static str, u32>,
+}
+
+impl Unloaded {
+    pub(crate) fn make(limits: &Limits) -> Result<Self, LoadError> {
+        let sizes: BTreeMap<_, _> = maps::sizes(limits).collect();
+        let mut loader = loader(limits);
+        for name in sizes.keys() {
+            loader.map_max_entries(name, 1);
+        }
+        Ok(Self { maps: loader.load(&object()?)?, sizes })
+    }
+
+    /// The map's properties at its configured size.
+    pub(crate) fn info(&self, name: &str) -> Option<MapInfo> {
+        let mut info = map_info(map_fd(&self.maps, name)?, "a new map").ok()?;
+        info.max_entries = self.sizes.get(name).copied().unwrap_or(info.max_entries);
+        Some(info)
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        layout_of(|name| self.info(name))
+    }
+}
+
+/// Summarises a load error on one line. The full verifier log goes to the debug log.
+pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
+    let said = match error {
+        ProgramError::LoadError { io_error, verifier_log } => {
+            let log = verifier_log.to_string();
+            debug!(program = name, %log, "verification failed");
+            if log.contains(NO_BTF) && !context_tags::are_needed() {
+                return LoadError::NoBtf(name);
+            }
+            let statistics = ["verification time", "stack depth", "subprog ", "processed "];
+            let conclusion = log
+                .lines()
+                .rfind(|line| !line.is_empty() && !statistics.iter().any(|s| line.starts_with(s)));
+            format!("{io_error}: {}", conclusion.unwrap_or("no verifier log"))
+        }
+        error => error.to_string(),
+    };
+    LoadError::Program { name, said }
+}
+
+pub(crate) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {
+    let program = programs.program_mut(XDP).ok_or(LoadError::Missing(XDP))?;
+    program.try_into().map_err(|error| refused(XDP, &error))
+}
+
+/// Distinguishes the programs of this build from those of another.
+pub(crate) fn fingerprint() -> String {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(OBJECT);
+    format!("{:016x}", hasher.finish())
+}
+
+/// Parses a record of the `EVENTS` ring buffer.
+pub fn event(bytes: &[u8]) -> Option<Event> {
+    sys::read(bytes)
+}

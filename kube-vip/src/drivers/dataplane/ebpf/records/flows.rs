@@ -1,0 +1,110 @@
+//! Reads and writes local flows (`FLOWS4`, `FLOWS6`) and strays, the flows that peers report (`STRAYS4`, `STRAYS6`).
+
+use std::net::SocketAddr;
+
+use kube_vip_common::stray::Stray;
+
+use super::ip_version::{Version, flow};
+use super::{Flow, Put, Recorded};
+use crate::drivers::dataplane::ebpf::flow_tables::FlowTable;
+use crate::drivers::dataplane::ebpf::sys::SysError;
+
+/// The tolerance for comparing start times, in seconds. Peers report ages in whole seconds, and with a delay.
+const AGE_TOLERANCE: u32 = 3;
+
+/// Whether start time `one` is so much later than `other` that it must belong to a new connection with the same
+/// ports.
+fn is_newer(one: u32, other: u32) -> bool {
+    one != 0 && other != 0 && one > other.saturating_add(AGE_TOLERANCE)
+}
+
+/// Visits the flows that are still open.
+pub(super) fn live<V: Version>(
+    map: &FlowTable,
+    each: &mut impl FnMut(Recorded),
+) -> Result<(), SysError> {
+    map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
+        for (key, endpoint) in keys.iter().zip(values) {
+            if let Some(since) = V::since(endpoint) {
+                each(Recorded { flow: flow::<V>(key), since });
+            }
+        }
+    })
+}
+
+pub(super) fn get<V: Version>(
+    map: &FlowTable,
+    key: &V::Tuple,
+) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
+    let found = map.lookup::<_, V::Endpoint>(key)?;
+    Ok(found.map(|endpoint| {
+        let (server, since) = V::server(&endpoint);
+        (flow::<V>(key), server, since)
+    }))
+}
+
+pub(super) fn all<V: Version>(
+    map: &FlowTable,
+    each: &mut impl FnMut(&Flow, SocketAddr, u32),
+) -> Result<(), SysError> {
+    map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
+        for (key, endpoint) in keys.iter().zip(values) {
+            let (server, stamp) = V::server(endpoint);
+            each(&flow::<V>(key), server, stamp);
+        }
+    })
+}
+
+pub(super) fn put_strays<'a, V: Version>(
+    flows: &FlowTable,
+    strays: &FlowTable,
+    reported: impl Iterator<Item = &'a Recorded>,
+    node: u32,
+) -> Result<Vec<Recorded>, SysError> {
+    let (mut keys, mut values, mut newer) = (Vec::new(), Vec::new(), Vec::new());
+    for Recorded { flow, since } in reported {
+        let key = V::tuple(flow.client, flow.vip, flow.protocol);
+        let (here, other) = conflicting_flows::<V>(flows, strays, &key, node)?;
+        let last = here.max(other).unwrap_or(0);
+        if is_newer(last, *since) {
+            newer.push(Recorded { flow: *flow, since: last });
+            continue;
+        }
+        if here.is_some_and(|here| is_newer(*since, here)) {
+            flows.remove(&key)?;
+        }
+        keys.push(key);
+        values.push(Stray { node, since: *since });
+    }
+    strays.update_batch(&keys, &values)?;
+    Ok(newer)
+}
+
+pub(super) fn offer_stray<V: Version>(
+    flows: &FlowTable,
+    strays: &FlowTable,
+    reported: &Recorded,
+    node: u32,
+) -> Result<(Put, Option<Recorded>), SysError> {
+    let Recorded { flow, since } = *reported;
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    let (here, other) = conflicting_flows::<V>(flows, strays, &key, node)?;
+    if let Some(last) = here.max(other) {
+        return Ok((Put::Kept, is_newer(last, since).then_some(Recorded { flow, since: last })));
+    }
+    // Without a start time, any other host's report overrides this entry.
+    strays.update(&key, &Stray { node, since: 0 })?;
+    Ok((Put::Written, None))
+}
+
+/// The start times of conflicting flows with the same key: a local one, and one on a host other than `node`.
+fn conflicting_flows<V: Version>(
+    flows: &FlowTable,
+    strays: &FlowTable,
+    key: &V::Tuple,
+    node: u32,
+) -> Result<(Option<u32>, Option<u32>), SysError> {
+    let here = flows.lookup::<_, V::Endpoint>(key)?;
+    let other = strays.lookup::<_, Stray>(key)?;
+    Ok((here.and_then(|it| V::since(&it)), other.filter(|it| it.node != node).map(|it| it.since)))
+}

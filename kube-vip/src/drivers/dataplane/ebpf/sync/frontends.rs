@@ -1,0 +1,376 @@
+//! Writes the Maglev tables (`POOL`, `TABLES`, `TABLES_SIZED`), `FRONTENDS` and the frontend cache.
+
+use std::array::from_fn;
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::panic::resume_unwind;
+use std::sync::{Arc, PoisonError};
+use std::thread::{self, ScopedJoinHandle, available_parallelism};
+
+use kube_vip_common::frontend::{
+    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HOST_ADDRESS, Protocol,
+    RESTRICTED, SILENT,
+};
+use kube_vip_common::history::Hosts;
+use kube_vip_common::pool::PooledTable;
+use kube_vip_common::rate;
+use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, TableSize};
+
+use super::delta::Delta;
+use super::{MapSync, SyncError, ignore_missing, map_error};
+use crate::config::TransportAddr;
+use crate::drivers::dataplane::ebpf::history::{PreviousTable, Words};
+use crate::drivers::dataplane::ebpf::maps::Maps;
+use crate::drivers::dataplane::ebpf::sys::{self, Length};
+use crate::drivers::dataplane::ebpf::tables::TableSpec;
+use crate::drivers::dataplane::ebpf::{clock, counters};
+
+/// Tables installed per system call. A batch takes as long as a single update, but needs a descriptor per table.
+const BATCH_SIZE: usize = 512;
+
+/// The smallest number of tables that justifies a thread.
+const MIN_TABLES_PER_THREAD: usize = 32;
+
+/// Lower frontend ids keep a map of their own. That costs at most 4 MiB, and their connections survive a downgrade to
+/// a version without the pool.
+const FIRST_POOLED_ID: u32 = 256;
+
+/// A table that is not installed yet.
+struct Filled {
+    /// The frontend id.
+    id: u32,
+    recipe: Arc<TableSpec>,
+    storage: Storage,
+}
+
+enum Storage {
+    Pooled(Box<PooledTable>),
+    Map {
+        table: OwnedFd,
+        /// The table has a temporary pin, which must replace the old one after installation.
+        succeeds: bool,
+    },
+}
+
+impl Filled {
+    fn own_map(&self) -> Option<(u32, u32)> {
+        let Storage::Map { table, .. } = &self.storage else { return None };
+        Some((self.id, sys::number(table.as_fd())))
+    }
+
+    fn pooled(&self) -> Option<&PooledTable> {
+        let Storage::Pooled(table) = &self.storage else { return None };
+        Some(table)
+    }
+}
+
+/// A map of tables, and its name.
+type Outer<'a> = (BorrowedFd<'a>, &'static str);
+
+/// The inputs of slot histories, other than the tables.
+struct HistoryInputs {
+    /// The hosts that may remain in a history.
+    kept: Hosts,
+    /// The nodes that are NAT next hops.
+    hops: Hosts,
+    /// No existing history names a host outside `kept`.
+    all_kept: bool,
+}
+
+impl MapSync {
+    /// Builds and installs new tables. Each inherits the slot histories of its predecessor, without the hosts outside
+    /// `kept`.
+    pub(super) fn swap_tables(
+        &mut self,
+        maps: &Maps,
+        mut recipes: Vec<(TransportAddr, Arc<TableSpec>)>,
+        kept: &BTreeSet<u32>,
+    ) -> Result<usize, SyncError> {
+        let known = HistoryInputs {
+            kept: from_fn(|node| kept.contains(&(node as u32))),
+            hops: from_fn(|node| self.is_hop(node as u32)),
+            all_kept: self.remembered.is_subset(kept),
+        };
+        if !known.all_kept {
+            self.add_others(&mut recipes);
+        }
+        self.remembered.extend(kept);
+        let mut numbered = Vec::with_capacity(recipes.len());
+        for (port, recipe) in &recipes {
+            let id = self.frontends.get_or_take(&(*port, recipe.size), "frontends")?;
+            numbered.push((id, recipe));
+        }
+        let mut placed = Vec::new();
+        let result = self.replace_tables(maps, &numbered, &known, &mut placed);
+        let count = placed.len();
+        for (id, recipe) in placed {
+            self.leftover_tables.remove(&id);
+            self.recipes.insert(id, recipe);
+        }
+        result?;
+        self.remembered.clone_from(kept);
+        Ok(count)
+    }
+
+    /// Builds and installs tables, and appends them to `placed`. Installing is slow, so the next batch is built
+    /// meanwhile.
+    fn replace_tables(
+        &self,
+        maps: &Maps,
+        recipes: &[(u32, &Arc<TableSpec>)],
+        known: &HistoryInputs,
+        placed: &mut Vec<(u32, Arc<TableSpec>)>,
+    ) -> Result<(), SyncError> {
+        thread::scope(|scope| {
+            let mut under_way: Option<ScopedJoinHandle<'_, _>> = None;
+            let mut parts = recipes.chunks(BATCH_SIZE).peekable();
+            while let Some(some) = parts.next() {
+                let filled = self.fill_all(maps, some, known);
+                if let Some(before) = under_way.take() {
+                    placed.extend(joined(before)?);
+                }
+                let filled = filled?;
+                if parts.peek().is_some() {
+                    under_way = Some(scope.spawn(|| self.place(maps, filled)));
+                } else {
+                    placed.extend(self.place(maps, filled)?);
+                }
+                (self.progress)();
+            }
+            Ok(())
+        })
+    }
+
+    /// Installs tables in the outer maps.
+    fn place(
+        &self,
+        maps: &Maps,
+        filled: Vec<Filled>,
+    ) -> Result<Vec<(u32, Arc<TableSpec>)>, SyncError> {
+        for usual in [true, false] {
+            let (map, name) = outer(maps, usual);
+            let tables = filled.iter().filter(|it| it.recipe.size.is_usual() == usual);
+            let (ids, fds): (Vec<u32>, Vec<u32>) = tables.filter_map(Filled::own_map).unzip();
+            sys::update_batch(map, name, &ids, &fds)?;
+        }
+        let successors =
+            filled.iter().filter(|it| matches!(it.storage, Storage::Map { succeeds: true, .. }));
+        successors.for_each(|it| self.table_pins.replace(it.id));
+        let tables: Vec<_> = filled.iter().map(|it| (it.id, it.pooled())).collect();
+        self.pool.write().unwrap_or_else(PoisonError::into_inner).set(
+            maps,
+            &self.table_pins,
+            &tables,
+        )?;
+        Ok(filled.into_iter().map(|it| (it.id, it.recipe)).collect())
+    }
+
+    /// Builds replacements for outdated tables. Large batches use all CPUs, because clients wait for them at startup.
+    fn fill_all(
+        &self,
+        maps: &Maps,
+        recipes: &[(u32, &Arc<TableSpec>)],
+        known: &HistoryInputs,
+    ) -> Result<Vec<Filled>, SyncError> {
+        let fill = |some: &[(u32, &Arc<TableSpec>)]| -> Result<Vec<Filled>, SyncError> {
+            let filled = some.iter().map(|(id, recipe)| self.fill(maps, *id, recipe, known));
+            filled.filter_map(Result::transpose).collect()
+        };
+        if recipes.len() <= MIN_TABLES_PER_THREAD {
+            return fill(recipes);
+        }
+        let processors = available_parallelism().map_or(1, usize::from);
+        thread::scope(|scope| {
+            let each = recipes.len().div_ceil(processors).max(MIN_TABLES_PER_THREAD);
+            let parts = recipes.chunks(each);
+            let parts: Vec<_> = parts.map(|some| scope.spawn(move || fill(some))).collect();
+            let mut filled = Vec::with_capacity(recipes.len());
+            for part in parts {
+                filled.extend(joined(part)?);
+            }
+            Ok(filled)
+        })
+    }
+
+    /// Builds a frontend's new table; `None` if the current one is up to date.
+    fn fill(
+        &self,
+        maps: &Maps,
+        id: u32,
+        recipe: &Arc<TableSpec>,
+        HistoryInputs { kept, hops, all_kept }: &HistoryInputs,
+    ) -> Result<Option<Filled>, SyncError> {
+        let same = self.recipes.get(&id).is_some_and(|known| known == recipe);
+        if same && *all_kept {
+            return Ok(None);
+        }
+        let before = self.table_before(maps, id, recipe.size)?;
+        if same && before.as_ref().is_none_or(|before| !before.names_other_than(kept)) {
+            return Ok(None);
+        }
+        let mut new = recipe.table();
+        let before = before.unwrap_or_else(|| match recipe.without_this_host() {
+            Some(others) => PreviousTable::of(&others.table().slots),
+            None => PreviousTable::of(&new.slots),
+        });
+        let pasts = before.follow(&mut new.slots, kept, hops);
+        let filled = |storage| Ok(Some(Filled { id, recipe: Arc::clone(recipe), storage }));
+        if id >= FIRST_POOLED_ID
+            && let Some(table) = PooledTable::new(&new.slots, &new.locals, &pasts, clock::seconds())
+        {
+            return filled(Storage::Pooled(Box::new(table)));
+        }
+        let lines = new.lines(&pasts, clock::seconds());
+        // Default-size tables have a fixed length, and their unused lines stay empty.
+        let (entries, length) = match recipe.size.is_usual() {
+            true => (DEFAULT_TABLE_LINES, Length::One),
+            false => (lines.len() as u32, Length::Any),
+        };
+        let table = self.pattern.create(entries, length)?;
+        let keys: Vec<u32> = (0..lines.len() as u32).collect();
+        sys::update_batch::<u32, Line>(table.as_fd(), "a table", &keys, &lines)?;
+        let is_first = !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id);
+        let succeeds = self.table_pins.prepare(id, table.as_fd(), is_first);
+        filled(Storage::Map { table, succeeds })
+    }
+
+    /// Appends the table inputs of all unchanged frontends.
+    fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
+        let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
+        let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
+        let known =
+            others.filter_map(|(port, it)| Some((*port, Arc::clone(self.recipes.get(&it.id)?))));
+        recipes.extend(known);
+    }
+
+    /// Reads the frontend's current table from the kernel.
+    fn table_before(
+        &self,
+        maps: &Maps,
+        id: u32,
+        size: TableSize,
+    ) -> Result<Option<PreviousTable>, SyncError> {
+        if !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id) {
+            return Ok(None);
+        }
+        if let Some(table) =
+            self.pool.read().unwrap_or_else(PoisonError::into_inner).get(maps, id)?
+        {
+            return Ok(Some(PreviousTable::pooled(&table, size.slots())));
+        }
+        let (map, name) = outer(maps, size.is_usual());
+        let Some(number) = sys::inner_id(map, name, id)? else {
+            return Ok(None);
+        };
+        let opened = self.table_pins.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
+        let Ok(table) = opened else {
+            // An unpinned table needs `CAP_SYS_ADMIN` to open. Recompute its slots, without their histories.
+            return Ok(self
+                .recipes
+                .get(&id)
+                .map(|recipe| PreviousTable::of(&recipe.table().slots)));
+        };
+        let mut lines = Vec::new();
+        sys::read_batches(table.as_fd(), "a table", |_: &[u32], some: &[Words]| {
+            lines.extend_from_slice(some);
+        })?;
+        Ok(PreviousTable::read(&lines, size.slots()))
+    }
+
+    pub(super) fn switch_frontends(
+        &mut self,
+        maps: &mut Maps,
+        Delta { changed, gone, .. }: &Delta,
+    ) -> Result<usize, SyncError> {
+        let (mut keys, mut values, mut old) = (Vec::new(), Vec::new(), Vec::new());
+        for (port, frontend) in changed {
+            let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
+            let affinity = frontend.affinity == Affinity::ClientIp;
+            // The service proxy may have connections that were never recorded here, or were evicted.
+            let is_shared = frontend.host_address || frontend.delegated.is_some();
+            let flags = if affinity { CLIENT_AFFINITY } else { 0 }
+                | if is_shared { HOST_ADDRESS } else { 0 }
+                | if frontend.from_node { FROM_NODE } else { 0 }
+                | if frontend.sources.is_some() { RESTRICTED } else { 0 }
+                | if frontend.silent { SILENT } else { 0 };
+            let (seed, slots) = (frontend.seed, frontend.size.slots());
+            let interval = frontend.rate_limit.map_or(0, rate::interval);
+            let value = Frontend { seed, id, slots, flags, interval };
+            let before = self.ports.get(port).copied();
+            if before == Some(value) {
+                continue;
+            }
+            if before.is_none_or(|before| before.id != id) && self.frontends.take_reused(id) {
+                counters::clear(&mut maps.frontend_stats, id);
+            }
+            keys.push(key(port));
+            values.push(value);
+            old.extend(before.and_then(|before| {
+                let size = TableSize::from_slots(before.slots)?;
+                (before.id != id).then_some((*port, size))
+            }));
+        }
+        sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
+        for (key, value) in keys.iter().zip(&values) {
+            self.ports.insert(port(key), *value);
+        }
+        for port in gone {
+            ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
+            self.partial.remove(port);
+            let size = self.ports.remove(port).map(|it| it.slots);
+            old.extend(size.and_then(TableSize::from_slots).map(|size| (*port, size)));
+        }
+        self.update_cache(maps, &keys, gone)?;
+        for identity in old {
+            if let Some(id) = self.frontends.release(&identity) {
+                self.recipes.remove(&id);
+                self.leftover_tables.remove(&id);
+                // The outer map keeps the old table until the id is reused, because each removal waits for an RCU
+                // grace period.
+            }
+        }
+        Ok(keys.len() + gone.len())
+    }
+
+    pub(super) fn update_cache(
+        &mut self,
+        maps: &Maps,
+        changed: &[FrontendKey],
+        gone: &[TransportAddr],
+    ) -> Result<(), SyncError> {
+        let changed: Vec<_> = if self.places.are_unknown() {
+            self.ports.iter().map(|(port, it)| (key(port), *it)).collect()
+        } else {
+            changed.iter().filter_map(|key| Some((*key, *self.ports.get(&port(key))?))).collect()
+        };
+        let gone: Vec<_> = gone.iter().map(key).collect();
+        Ok(self.places.update(maps, &changed, &gone)?)
+    }
+}
+
+fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// The outer map for default-size tables if `usual`, otherwise that for other sizes.
+fn outer(maps: &Maps, usual: bool) -> Outer<'_> {
+    let (map, name) =
+        if usual { (&maps.tables, "TABLES") } else { (&maps.tables_sized, "TABLES_SIZED") };
+    (map.fd().as_fd(), name)
+}
+
+pub(super) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
+    FrontendKey { address: (*address).into(), port: *port, protocol: *protocol as u16, pad: 0 }
+}
+
+pub(super) fn port(key: &FrontendKey) -> TransportAddr {
+    (key.address.to_ip(), key.port, protocol_of(key.protocol))
+}
+
+pub(super) fn protocol_of(number: u16) -> Protocol {
+    match number {
+        number if number == Protocol::Udp as u16 => Protocol::Udp,
+        number if number == Protocol::Sctp as u16 => Protocol::Sctp,
+        _ => Protocol::Tcp,
+    }
+}

@@ -1,0 +1,465 @@
+//! Synchronises the eBPF maps with the desired state: adds new entries, switches over, then removes old ones.
+//!
+//! Writes are ordered so that no packet meets a gap: nodes and backends; filters with old and new addresses; VIPs;
+//! tables; source ranges; frontends; last, the removal of what is unused, and its filter bits. Tables are read back
+//! from the kernel, so the agent keeps no copy.
+
+mod addresses;
+mod affinities;
+mod backend_refs;
+mod backends;
+mod delta;
+mod drains;
+mod egress;
+mod frontends;
+mod leases;
+mod nodes;
+mod snapshot;
+mod source_ranges;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use aya::maps::MapError;
+use kube_vip_base::{CowMap, Symbol};
+use kube_vip_common::address::{Address, MacAddress};
+use kube_vip_common::backend::{Backend, DOWN, IN_USE};
+use kube_vip_common::frontend::{Frontend, Protocol};
+use kube_vip_common::lease::LEASES;
+use kube_vip_common::node::{Node, Range4, Range6, THIS_NODE};
+use kube_vip_common::settings::{
+    ADDRESSES_EXPIRE, ALL_CLIENTS, LIMITS_ERRORS, LOG, PARTITIONED, REDIRECT_WITHOUT_AGENT,
+    REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, SKIP_UDP_SOCKETS, Settings, TRANSLATES,
+};
+use kube_vip_common::table::TableSize;
+use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL, Vip};
+use tracing::{info, warn};
+
+use self::addresses::{VipInputs, closed_ports};
+use self::affinities::Affinities;
+use self::backend_refs::RefCounts;
+use self::backends::local_backends;
+use self::delta::Delta;
+use self::drains::Drains;
+use self::frontends::{port, protocol_of};
+use super::frontend_cache::FrontendCache;
+use super::ids::{CapacityError, Ids};
+use super::maps::Maps;
+use super::snapshot::FrontendSnapshot;
+use super::sys::{MapTemplate, SysError, network_namespace};
+use super::table_pins::TablePins;
+use super::table_pool::TablePool;
+use super::tables::TableSpec;
+use crate::config::{Limits, LocalClients, TransportAddr};
+use crate::linux::memory::pack;
+use crate::plan::{self, DataPlane};
+
+/// A map could not be written.
+#[derive(Debug, thiserror::Error)]
+pub enum SyncError {
+    /// An aya map operation failed.
+    #[error("failed to write the eBPF map {map}")]
+    Map { map: &'static str, source: MapError },
+    /// A direct `bpf` system call failed.
+    #[error(transparent)]
+    Sys(#[from] SysError),
+    /// The map is full.
+    #[error(transparent)]
+    Full(#[from] CapacityError),
+}
+
+/// An update with more changes than this is followed by compacting the in-memory state.
+pub(crate) const COMPACTION_THRESHOLD: usize = 100;
+
+/// Builds a backend's key from its protocol and socket address.
+pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
+    (address.ip(), address.port(), protocol)
+}
+
+/// Writes the maps, and tracks their contents in order to write only changes.
+pub struct MapSync {
+    nodes: Ids<String>,
+    node_values: BTreeMap<u32, Node>,
+    /// A previous agent's nodes that have not been matched to the plan yet.
+    leftover_nodes: BTreeMap<u32, Node>,
+    peers: BTreeMap<MacAddress, u32>,
+    peer_ips: BTreeMap<IpAddr, u32>,
+    backends: Ids<TransportAddr>,
+    /// Reference counts, by backend id.
+    uses: Vec<RefCounts>,
+    /// The tables that `uses` currently counts.
+    counted: BTreeMap<TransportAddr, Arc<TableSpec>>,
+    /// The backends flagged `DOWN` in the map.
+    down: BTreeSet<TransportAddr>,
+    /// A change of size is a new table, so the size is part of the identity.
+    frontends: Ids<(TransportAddr, TableSize)>,
+    /// The contents of `FRONTENDS`.
+    ports: BTreeMap<TransportAddr, Frontend>,
+    /// The last applied frontends; empty after a restart or a failed update.
+    frontends_from: CowMap<TransportAddr, Arc<plan::Frontend>>,
+    /// The applied frontends with their tables, for snapshots.
+    balanced: CowMap<TransportAddr, FrontendSnapshot>,
+    /// The frontends with a backend on a node that is not known yet.
+    partial: BTreeSet<TransportAddr>,
+    /// The last update completed, so the next can be incremental.
+    is_synced: bool,
+    /// The contents of `SOURCE_RANGES`.
+    sources: BTreeSet<source_ranges::Range>,
+    places: FrontendCache,
+    recipes: BTreeMap<u32, Arc<TableSpec>>,
+    /// Hosts that histories in the tables may name.
+    remembered: BTreeSet<u32>,
+    /// Frontends whose table is an earlier agent's.
+    leftover_tables: BTreeSet<u32>,
+    vips: BTreeMap<IpAddr, Vip>,
+    /// The inputs from which `vips` was last written.
+    vips_from: Option<VipInputs>,
+    /// The number of addresses removed since `FILTER` was rebuilt, whose bits are still set.
+    stale_bits: usize,
+    leases: Ids<IpAddr>,
+    /// The lease indices found in a previous agent's maps.
+    leftover_leases: BTreeMap<IpAddr, u32>,
+    /// Current and former local backends. Connections to a removed backend continue, so its replies must still be
+    /// rewritten.
+    served: BTreeSet<TransportAddr>,
+    drains: Drains,
+    affinities: Affinities,
+    table_pins: TablePins,
+    /// Tables are built and installed on several threads.
+    pool: RwLock<TablePool>,
+    pattern: MapTemplate,
+    /// As in [`Settings::namespace`].
+    namespace: u64,
+    /// Called after each batch of tables.
+    progress: Box<dyn Fn() + Send + Sync>,
+}
+
+/// The number of entries that a reconciliation changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Tables computed and swapped.
+    pub tables: usize,
+    /// Frontends added, changed or removed.
+    pub frontends: usize,
+    /// Addresses added, changed or removed.
+    pub vips: usize,
+}
+
+impl Changes {
+    /// Logs the counts, unless all are zero.
+    pub(crate) fn log(self) {
+        let Self { tables, frontends, vips } = self;
+        if self != Self::default() {
+            info!(tables, frontends, vips, "data plane changed");
+        }
+    }
+}
+
+fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
+    move |source| SyncError::Map { map, source }
+}
+
+impl MapSync {
+    pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
+        [("frontends", self.frontends.usage()), ("backends", self.backends.usage())]
+    }
+
+    /// Creates the state for empty maps.
+    ///
+    /// # Errors
+    ///
+    /// Querying the `TABLE` map failed.
+    pub fn new(maps: &Maps, limits: &Limits) -> Result<Self, SyncError> {
+        Ok(Self {
+            nodes: Ids::new(u32::from(THIS_NODE) + 1, 256),
+            node_values: BTreeMap::new(),
+            leftover_nodes: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            peer_ips: BTreeMap::new(),
+            // Id 0 means no backend.
+            backends: Ids::new(1, limits.backends),
+            uses: Vec::new(),
+            counted: BTreeMap::new(),
+            down: BTreeSet::new(),
+            frontends: Ids::new(0, limits.frontends),
+            ports: BTreeMap::new(),
+            frontends_from: CowMap::new(),
+            balanced: CowMap::new(),
+            partial: BTreeSet::new(),
+            is_synced: false,
+            sources: BTreeSet::new(),
+            places: FrontendCache::default(),
+            recipes: BTreeMap::new(),
+            remembered: BTreeSet::new(),
+            leftover_tables: BTreeSet::new(),
+            vips: BTreeMap::new(),
+            vips_from: None,
+            stale_bits: 0,
+            leases: Ids::new(0, LEASES as u32),
+            leftover_leases: BTreeMap::new(),
+            served: BTreeSet::new(),
+            drains: Drains::default(),
+            affinities: Affinities::default(),
+            table_pins: TablePins::default(),
+            pool: RwLock::new(TablePool::new(maps)?),
+            pattern: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
+            namespace: network_namespace().unwrap_or(0),
+            progress: Box::new(|| {}),
+        })
+    }
+
+    /// Sets a callback that runs after each batch of tables.
+    pub(crate) fn set_progress(&mut self, progress: impl Fn() + Send + Sync + 'static) {
+        self.progress = Box::new(progress);
+    }
+
+    /// Pins tables from now on.
+    pub(crate) fn pin_tables(&mut self, pins: TablePins) {
+        self.table_pins = pins;
+    }
+
+    /// Reads a previous agent's state from the maps, so that the ids in existing flows stay valid.
+    pub fn recover(&mut self, maps: &Maps) {
+        self.backends.mark_inherited();
+        self.frontends.mark_inherited();
+        self.places = FrontendCache::unknown();
+        for (key, frontend) in maps.frontends.iter().filter_map(Result::ok) {
+            if let Some(size) = TableSize::from_slots(frontend.slots) {
+                let port = port(&key);
+                self.frontends.adopt((port, size), frontend.id);
+                self.leftover_tables.insert(frontend.id);
+                self.ports.insert(port, frontend);
+            }
+        }
+        let pool = self.pool.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = pool.recover(maps, &self.table_pins) {
+            warn!(%error, "failed to read the table pool; its free cells stay unused");
+        }
+        self.sources = source_ranges::recover(maps);
+        let known = |(address, vip): (Address, Vip)| (address.to_ip(), vip);
+        self.vips = maps.vips.iter().filter_map(Result::ok).map(known).collect();
+        let is_here =
+            |address: &IpAddr| self.vips.get(address).is_some_and(|vip| vip.flags & SERVED != 0);
+        for id in 1..maps.backends.len() {
+            match maps.backends.get(&id, 0) {
+                Ok(Backend { address, port, flags, protocol, .. }) if flags & IN_USE != 0 => {
+                    let address = address.to_ip();
+                    let server = (address, port, protocol_of(protocol.into()));
+                    self.backends.adopt(server, id);
+                    if flags & DOWN != 0 {
+                        self.down.insert(server);
+                    }
+                    if is_here(&address) {
+                        self.served.insert(server);
+                    }
+                }
+                _ => {}
+            }
+        }
+        match drains::recover(maps) {
+            Ok(servers) => self.served.extend(servers),
+            Err(error) => {
+                warn!(%error, "failed to read the flow maps; connections to removed backends may break");
+            }
+        }
+        if let Err(error) = self.recover_affinities(maps) {
+            warn!(%error, "failed to restore session affinity; clients may switch backends");
+        }
+        for id in u32::from(THIS_NODE) + 1..maps.nodes.len() {
+            match maps.nodes.get(&id, 0) {
+                // An unwritten entry is all zeros, whereas the default has `EMPTY` Pod ranges.
+                Ok(node)
+                    if Node { pods4: Range4::EMPTY, pods6: Range6::EMPTY, ..node }
+                        != Node::default() =>
+                {
+                    self.leftover_nodes.insert(id, node);
+                }
+                _ => {}
+            }
+        }
+        let fenced = self.vips.iter().filter(|(_, vip)| vip.flags & (VIRTUAL | ROUTED) == VIRTUAL);
+        self.leftover_leases = fenced.map(|(address, vip)| (*address, vip.lease)).collect();
+        self.peers = maps
+            .peers
+            .iter()
+            .filter_map(Result::ok)
+            .map(|(key, peer)| (key.mac, peer.node))
+            .collect();
+        self.peer_ips = maps
+            .peer_ips
+            .iter()
+            .filter_map(Result::ok)
+            .map(|(address, peer)| (address.to_ip(), peer.node))
+            .collect();
+    }
+
+    /// A frontend's index into `FRONTEND_STATS`.
+    pub fn frontend_id(&self, port: &TransportAddr) -> Option<u32> {
+        self.ports.get(port).map(|it| it.id)
+    }
+
+    /// A backend's index into `BACKEND_STATS`.
+    pub fn backend_id(&self, backend: &TransportAddr) -> Option<u32> {
+        self.backends.get(backend)
+    }
+
+    /// Updates the maps to match `desired`. `closed` is the port used for TCP resets, or 0.
+    ///
+    /// # Errors
+    ///
+    /// A write failed. Earlier writes remain, and the maps stay usable.
+    pub fn apply(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        closed: u16,
+    ) -> Result<Changes, SyncError> {
+        let addresses = self.changed_vips(desired);
+        let sure = std::mem::replace(&mut self.is_synced, false);
+        if !sure {
+            // The maps may hold a partial update, so resynchronise everything.
+            (self.frontends_from, self.balanced) = Default::default();
+            self.uses.clear();
+            self.counted.clear();
+            self.vips_from = None;
+        }
+        let changes = self.change(maps, desired, &addresses, closed, sure)?;
+        self.frontends_from = desired.frontends.clone();
+        self.is_synced = true;
+        if changes.frontends > COMPACTION_THRESHOLD {
+            self.pack();
+        }
+        Ok(changes)
+    }
+
+    /// Releases spare memory after a bulk update.
+    fn pack(&mut self) {
+        self.backends.pack();
+        self.frontends.pack();
+        self.leases.pack();
+        self.places.pack();
+        pack(&mut self.counted);
+        pack(&mut self.ports);
+        pack(&mut self.recipes);
+        pack(&mut self.vips);
+        pack(&mut self.served);
+        self.uses.shrink_to_fit();
+    }
+
+    /// Makes the next [`apply`](Self::apply) a full resynchronisation.
+    pub(crate) fn force_resync(&mut self) {
+        self.is_synced = false;
+    }
+
+    /// Makes the next [`apply`](Self::apply) rebuild `FILTER`.
+    pub(crate) fn audit(&mut self) {
+        self.stale_bits = usize::MAX;
+    }
+
+    /// Writes the changes. `addresses` lists the VIPs whose plan may differ.
+    fn change(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        addresses: &[IpAddr],
+        closed: u16,
+        sure: bool,
+    ) -> Result<Changes, SyncError> {
+        let settings = self.settings(desired, closed);
+        maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
+        self.add_nodes(maps, desired)?;
+        self.write_egress_tunnels(maps, desired)?;
+        let delta = self.delta(desired, sure);
+        let recipes = self.add_backends(maps, desired, &delta.changed)?;
+        let here = local_backends(&delta.changed);
+        self.number_leases_of(addresses, desired)?;
+        let served = here.into_iter().chain(closed_ports(desired, closed));
+        let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
+        let changes = self.change_ports(maps, desired, &delta, &recipes, sure)?;
+        self.note_balanced(&delta);
+        // The remaining steps only remove unreferenced entries.
+        self.remove_vips(maps, desired, &unwanted)?;
+        self.release_nodes(maps, desired)?;
+        for (vip, _) in self.lost_leases(addresses, desired) {
+            self.leases.release(&vip);
+        }
+        Ok(Changes { vips: vips + unwanted.len(), ..changes })
+    }
+
+    /// Updates the frontends and their tables, then releases unused backends.
+    fn change_ports(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        delta: &Delta,
+        recipes: &[(TransportAddr, Arc<TableSpec>)],
+        sure: bool,
+    ) -> Result<Changes, SyncError> {
+        let clients = self.add_affinities(maps, delta, recipes)?;
+        let stopped = desired.stopped.iter().filter_map(|name| self.node_id(desired, name));
+        let kept = &self.kept_nodes(desired) - &stopped.collect();
+        let tables = self.swap_tables(maps, recipes.to_vec(), &kept)?;
+        let besides = match sure {
+            true => Vec::new(),
+            false => self.backends.iter().map(|(it, _)| it).chain(&self.served).copied().collect(),
+        };
+        let touched = self.count_uses(recipes, &delta.gone, besides);
+        self.mark_down(maps, &touched)?;
+        let ranges_change = !sure || delta.restricted;
+        let sources = ranges_change.then(|| self.add_sources(maps, desired)).transpose()?;
+        let frontends = self.switch_frontends(maps, delta)?;
+        self.remove_affinities(maps, clients)?;
+        if let Some(sources) = sources {
+            self.remove_sources(maps, sources)?;
+        }
+        self.drains.note(&self.served, &touched);
+        self.release_backends(maps, &touched)?;
+        self.drains.end(maps, desired)?;
+        Ok(Changes { tables, frontends, vips: 0 })
+    }
+
+    fn settings(&self, desired: &DataPlane, closed: u16) -> Settings {
+        let local = desired.local().map(|(name, _)| Symbol::from(name));
+        let owns = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
+        let mut flags = LIMITS_ERRORS | if desired.logging { LOG } else { 0 };
+        flags |= if desired.clients.whose == LocalClients::All { ALL_CLIENTS } else { 0 };
+        flags |= if desired.clients.leaves_udp { SKIP_UDP_SOCKETS } else { 0 };
+        // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
+        flags |= if owns || desired.replicates { TRANSLATES } else { 0 };
+        flags |= if desired.replicates { REPLICATES } else { 0 };
+        flags |= self.affinities.flag();
+        flags |= if desired.vips.values().any(|vip| vip.held) { REDIRECT_WITHOUT_AGENT } else { 0 };
+        flags |= if desired.addresses_expire { ADDRESSES_EXPIRE } else { 0 };
+        let first_vip = desired.vips.values().find(|vip| !vip.host_address);
+        flags |= if first_vip.is_some_and(|vip| vip.routed) { ROUTED_VIPS } else { 0 };
+        flags |= if desired.routes_expire { ROUTES_EXPIRE } else { 0 };
+        flags |= if desired.cut_off { PARTITIONED } else { 0 };
+        Settings {
+            flags,
+            closed_port: closed,
+            probe_port: desired.probe_port,
+            digest: desired.digest,
+            namespace: self.namespace,
+            nat_ports: desired.nat_ports,
+            udp_idle: desired.udp_idle.as_secs() as u32,
+            mss4: desired.mss.v4,
+            mss6: desired.mss.v6,
+            abandoned_after: desired.abandoned_after.as_secs() as u32,
+        }
+    }
+}
+
+/// Treats the removal of a missing key as success.
+fn ignore_missing(result: Result<(), MapError>) -> Result<(), MapError> {
+    match result {
+        Err(MapError::SyscallError(error))
+            if error.io_error.raw_os_error() == Some(libc::ENOENT) =>
+        {
+            Ok(())
+        }
+        Err(MapError::KeyNotFound) => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,77 @@
+//! Builds a [`MapSnapshot`] from the synchronised state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kube_vip_base::Symbol;
+use kube_vip_common::frontend::Affinity;
+
+use super::MapSync;
+use super::delta::Delta;
+use crate::config::Config;
+use crate::drivers::dataplane::ebpf::records::Link;
+use crate::drivers::dataplane::ebpf::snapshot::{FrontendSnapshot, MapSnapshot};
+use crate::plan::{DataPlane, NextHop};
+use crate::view::Mac;
+
+impl MapSync {
+    /// A snapshot of the maps. `desired` must have been applied.
+    pub fn world(&self, desired: &DataPlane, config: &Config) -> MapSnapshot {
+        let uplinks = desired.uplinks.iter().map(|(name, it)| (name.clone(), (it.index, it.mac)));
+        let uplinks: BTreeMap<_, _> = uplinks.collect();
+        let mut world = MapSnapshot {
+            frontends: self.balanced.clone(),
+            vips: desired.vips.clone(),
+            local: desired.local().map(|(name, _)| Symbol::from(name)),
+            uplink: uplinks.get(&config.interface).copied(),
+            records: config.vips.clone(),
+            uplinks,
+            ..MapSnapshot::default()
+        };
+        for (name, node) in &desired.nodes {
+            if let Some(id) = self.node_id(desired, name).filter(|_| !node.local) {
+                world.nodes.insert(name.clone(), id);
+                world.names.insert(id as u8, name.into());
+            }
+        }
+        for (name, detour) in &desired.detours {
+            if let Some(id) = self.node_id(desired, name) {
+                world.names.insert(id as u8, (&detour.peer).into());
+            }
+        }
+        let link = |hop: &NextHop| {
+            Some(Link { interface: hop.interface, there: hop.mac, own: source(desired, hop)? })
+        };
+        let nodes = desired.nodes.iter().filter(|(_, node)| !node.local);
+        let nodes = nodes.map(|(name, node)| (name, [true, false].map(|v4| node.hop(v4))));
+        let detours = desired.detours.iter();
+        let detours = detours.map(|(name, it)| (name, [true, false].map(|v4| it.hop(v4))));
+        let hops = desired.hops.iter().map(|(name, hop)| (name, [Some(hop); 2]));
+        let ways = nodes.chain(detours).chain(hops).filter_map(|(name, hops)| {
+            Some((self.node_id(desired, name)? as u16, hops.map(|hop| hop.and_then(link))))
+        });
+        world.ways = ways.collect();
+        world
+    }
+
+    /// Updates the snapshot entries of the changed frontends.
+    pub(super) fn note_balanced(&mut self, delta: &Delta) {
+        for (port, frontend) in &delta.changed {
+            let recipe = self.ports.get(port).and_then(|it| self.recipes.get(&it.id));
+            let balanced = recipe.map(|recipe| FrontendSnapshot {
+                from_node: frontend.from_node,
+                by_client: frontend.affinity == Affinity::ClientIp,
+                frontend: Arc::clone(frontend),
+                recipe: Arc::clone(recipe),
+            });
+            self.balanced.set(port, balanced);
+        }
+        delta.gone.iter().for_each(|port| self.balanced.remove(port));
+    }
+}
+
+/// The MAC address of a next hop's outgoing interface.
+fn source(desired: &DataPlane, hop: &NextHop) -> Option<Mac> {
+    let uplink = desired.uplinks.values().find(|uplink| uplink.index == hop.interface);
+    Some(uplink?.mac)
+}

@@ -1,0 +1,352 @@
+//! The fence: writes each VIP's ownership deadline into the kernel, which enforces it.
+//!
+//! The election repeatedly *offers* terms. The driver activates their grant with `take_up` once the data plane is
+//! ready. From then on each offer is written immediately, bypassing the main loop. After `give_up`, offers have no
+//! effect.
+//!
+//! A killed agent's lease ends when its successor starts, because the new process does not know what the old one
+//! was granted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use aya::maps::{Array, MapData, MapError};
+use kube_vip_common::lease::{LEASES, Lease};
+
+use super::ebpf::sys::read_batches;
+use super::nftables::{NftFence, TunnelFence};
+use crate::linux::boot_time;
+use crate::linux::memory::pack;
+
+/// A shared handle to the kernel-enforced VIP leases.
+#[derive(Clone)]
+pub struct Fence {
+    inner: Arc<Mutex<Inner>>,
+}
+
+struct Inner {
+    leases: Leases,
+    /// The lease state of each VIP.
+    known: BTreeMap<IpAddr, LeaseState>,
+    /// The lease indices known to have ended, which need no further map lookup.
+    ended: BTreeSet<u32>,
+    /// The VIPs whose active grant has been withdrawn.
+    lapsed: BTreeSet<IpAddr>,
+    /// The WireGuard fence, which receives a copy of each term.
+    tunnels: Option<TunnelFence>,
+}
+
+/// The kernel's store of lease deadlines.
+enum Leases {
+    /// The eBPF map `LEASES`, with a second descriptor for batch reads.
+    Map(Array<MapData, Lease>, OwnedFd),
+    /// nftables rules.
+    Rules(NftFence),
+    /// Deadlines are not enforced.
+    None,
+}
+
+#[derive(Default)]
+struct LeaseState {
+    offered: Option<Term>,
+    /// The lease index and epoch of the active grant.
+    taken_up: Option<(u32, u64)>,
+}
+
+/// A period of VIP ownership that the election offers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Term {
+    /// Identifies the grant.
+    pub epoch: u64,
+    /// The deadline in nanoseconds since boot ([`boot_time`]); `u64::MAX` for none.
+    pub until: u64,
+}
+
+/// A lease could not be written.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to write lease {index}")]
+pub struct FenceError {
+    pub index: u32,
+    pub source: LeaseError,
+}
+
+/// The cause of a failed lease update.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaseError {
+    /// Accessing the `LEASES` map failed.
+    #[error(transparent)]
+    Map(#[from] MapError),
+    /// Updating the nftables rules failed.
+    #[error(transparent)]
+    Rules(#[from] io::Error),
+}
+
+impl Fence {
+    /// Creates the eBPF fence. `again` is a second descriptor of `leases`.
+    pub fn new(leases: Array<MapData, Lease>, again: OwnedFd) -> Self {
+        Self::around(Leases::Map(leases, again))
+    }
+
+    /// Creates the nftables fence.
+    pub(super) fn of_rules(nft_fence: NftFence) -> Self {
+        Self::around(Leases::Rules(nft_fence))
+    }
+
+    /// Creates a fence that enforces nothing.
+    pub fn none() -> Self {
+        Self::around(Leases::None)
+    }
+
+    fn around(leases: Leases) -> Self {
+        Self {
+            inner: Arc::new(Mutex::new(Inner {
+                leases,
+                known: BTreeMap::new(),
+                ended: BTreeSet::new(),
+                lapsed: BTreeSet::new(),
+                tunnels: None,
+            })),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Offers a term, which takes effect immediately if its grant is active.
+    pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        inner.known.entry(*vip).or_default().offered = Some(term);
+        inner.write(vip)
+    }
+
+    /// Ends ownership immediately, and discards the offered term.
+    pub fn withdraw(&self, vip: &IpAddr) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        let Some(known) = inner.known.get_mut(vip) else { return Ok(()) };
+        known.offered = None;
+        let Some((index, _)) = known.taken_up else { return Ok(()) };
+        inner.end(index)?;
+        inner.write_tunnel(vip).map_err(|error| failed(index, error))?;
+        // Clear this only after the writes succeed, or a retry would falsely report success.
+        if let Some(known) = inner.known.get_mut(vip) {
+            known.taken_up = None;
+        }
+        if matches!(inner.leases, Leases::Map(..)) {
+            inner.lapsed.insert(*vip);
+        }
+        Ok(())
+    }
+
+    /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
+    /// withdrawal, it must be reactivated although the plan is unchanged.
+    pub(super) fn take_lapsed(&self) -> BTreeSet<IpAddr> {
+        std::mem::take(&mut self.lock().lapsed)
+    }
+
+    /// Activates a grant, starting or continuing ownership until the offered deadline. `index` is the lease's index
+    /// in the map.
+    pub fn take_up(&self, vip: &IpAddr, index: u32, epoch: u64) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        let taken_up = Some((index, epoch));
+        // The map already holds the latest offer, but nftables rules may have been flushed.
+        let same = inner.known.get(vip).is_some_and(|known| known.taken_up == taken_up);
+        if same && matches!(inner.leases, Leases::Map(..)) {
+            return Ok(());
+        }
+        inner.known.entry(*vip).or_default().taken_up = taken_up;
+        let written = inner.write(vip);
+        if written.is_err()
+            && let Some(known) = inner.known.get_mut(vip)
+        {
+            known.taken_up = None;
+        }
+        written
+    }
+
+    /// Ends ownership immediately. Offers have no effect until the next [`take_up`](Self::take_up).
+    pub fn give_up(&self, vip: &IpAddr, index: u32) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        if let Some(known) = inner.known.get_mut(vip) {
+            known.taken_up = None;
+        }
+        // End the lease even if it is unknown here, since a previous agent may have written it.
+        inner.end(index)?;
+        inner.write_tunnel(vip).map_err(|error| failed(index, error))
+    }
+
+    /// Ends ownership of all VIPs.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error after trying all leases.
+    pub fn give_up_all(&self) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        let taken = inner.known.values_mut().filter_map(|known| known.taken_up.take());
+        let indices: Vec<u32> = taken.map(|(index, _)| index).collect();
+        let results = indices.into_iter().map(|index| inner.end(index));
+        results.fold(Ok(()), Result::and)
+    }
+
+    /// Ends the leases of a previous agent.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error after trying all leases.
+    pub fn end_left(&self) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        let now = boot_time();
+        let left = match &inner.leases {
+            Leases::Map(_, map) => held(map.as_fd(), now).map_err(|error| failed(0, error))?,
+            Leases::Rules(_) => (0..LEASES as u32).collect(),
+            Leases::None => return Ok(()),
+        };
+        let results = left.into_iter().map(|index| inner.end(index));
+        results.fold(Ok(()), Result::and)
+    }
+
+    /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
+    pub fn lets_speak(&self, vip: &IpAddr) -> bool {
+        let kept = match &self.lock().leases {
+            Leases::Map(..) => true,
+            Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),
+            Leases::None => false,
+        };
+        !kept || self.remaining(vip).is_some()
+    }
+
+    /// Lets the WireGuard tunnels at these listen ports send only while this host owns their VIPs.
+    pub(crate) fn fence_tunnels(
+        &self,
+        instance: &str,
+        ports: &BTreeMap<IpAddr, u16>,
+    ) -> io::Result<()> {
+        let write_rules = match &mut self.lock().tunnels {
+            Some(tunnels) => tunnels.configure(ports),
+            none => none.insert(TunnelFence::open(instance)?).configure(ports),
+        };
+        write_rules()?;
+        ports.keys().try_for_each(|vip| self.lock().write_tunnel(vip))
+    }
+
+    /// Whether a VIP's tunnel may send now.
+    pub(crate) fn is_tunnel_open(&self, vip: &IpAddr) -> bool {
+        self.lock().tunnels.as_ref().is_some_and(|it| it.is_open(vip, boot_time()))
+    }
+
+    /// Removes the WireGuard fence. The tunnels must be deleted first.
+    pub(crate) fn close_tunnels(&self) -> io::Result<()> {
+        let tunnels = self.lock().tunnels.take();
+        tunnels.map_or(Ok(()), TunnelFence::close)
+    }
+
+    /// Releases spare memory after a bulk update.
+    pub(super) fn pack(&self) {
+        let mut inner = self.lock();
+        pack(&mut inner.known);
+        pack(&mut inner.ended);
+    }
+
+    /// The nanoseconds left of a VIP's lease; `None` if it is not held, `u64::MAX` if it has no deadline.
+    pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
+        let inner = self.lock();
+        let (index, _) = inner.known.get(vip)?.taken_up?;
+        let lease = match &inner.leases {
+            Leases::Rules(nft_fence) => nft_fence.written(index),
+            leases => leases.get(index).ok()?,
+        };
+        let now = boot_time();
+        match lease.until {
+            u64::MAX => Some(u64::MAX),
+            until => lease.holds_at(now).then(|| until - now),
+        }
+    }
+}
+
+impl Inner {
+    /// Writes the offered term if it belongs to the active grant.
+    fn write(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
+        let Some(LeaseState { offered: Some(term), taken_up: Some((index, epoch)) }) =
+            self.known.get(vip)
+        else {
+            return Ok(());
+        };
+        let (term, index) = (*term, *index);
+        if term.epoch != *epoch {
+            return Ok(());
+        }
+        let old = self.leases.get(index)?;
+        let now = boot_time();
+        let goes_on = old.epoch == term.epoch && old.holds_at(now);
+        let since = if goes_on { old.since } else { now };
+        self.ended.remove(&index);
+        // The writer logs a failure, and the earlier deadline stands.
+        let _ = self.write_tunnel(vip);
+        self.leases.set(index, Lease { since, until: term.until, epoch: term.epoch })
+    }
+
+    /// Gives a VIP's tunnel the term that is in force, if any.
+    fn write_tunnel(&self, vip: &IpAddr) -> io::Result<()> {
+        let Some(tunnels) = &self.tunnels else { return Ok(()) };
+        let known = self.known.get(vip).and_then(|it| it.offered.zip(it.taken_up));
+        let term = known.filter(|(term, (_, epoch))| term.epoch == *epoch);
+        tunnels
+            .set(vip, Lease { until: term.map_or(0, |(term, _)| term.until), ..Lease::default() })
+    }
+
+    /// Ends a lease by setting its deadline to now, which preserves its start time.
+    fn end(&mut self, index: u32) -> Result<(), FenceError> {
+        if matches!(self.leases, Leases::Map(..)) && self.ended.contains(&index) {
+            return Ok(());
+        }
+        let old = self.leases.get(index)?;
+        let now = boot_time();
+        if old.until > now {
+            self.leases.set(index, Lease { until: now, ..old })?;
+        }
+        self.ended.insert(index);
+        Ok(())
+    }
+}
+
+impl Leases {
+    fn get(&self, index: u32) -> Result<Lease, FenceError> {
+        match self {
+            Self::Map(map, _) => map.get(&index, 0).map_err(|error| failed(index, error)),
+            Self::Rules(nft_fence) => Ok(nft_fence.get(index)),
+            Self::None => Ok(Lease::default()),
+        }
+    }
+
+    fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
+        match self {
+            Self::Map(map, _) => map.set(index, lease, 0).map_err(|error| failed(index, error)),
+            // The driver waits for all new leases together.
+            Self::Rules(nft_fence) if lease.holds_at(boot_time()) => {
+                nft_fence.queue(index, lease);
+                Ok(())
+            }
+            Self::Rules(nft_fence) => {
+                nft_fence.set(index, lease).map_err(|error| failed(index, error))
+            }
+            Self::None => Ok(()),
+        }
+    }
+}
+
+/// The indices of the unexpired leases.
+fn held(map: BorrowedFd<'_>, now: u64) -> io::Result<Vec<u32>> {
+    let mut held = Vec::new();
+    let read = read_batches(map, "LEASES", |indices: &[u32], leases: &[Lease]| {
+        let all = indices.iter().zip(leases);
+        held.extend(all.filter(|(_, lease)| lease.until > now).map(|(index, _)| *index));
+    });
+    read.map(|()| held).map_err(|error| error.source)
+}
+
+fn failed(index: u32, source: impl Into<LeaseError>) -> FenceError {
+    FenceError { index, source: source.into() }
+}

@@ -1,0 +1,168 @@
+//! The data plane for hosts without eBPF. The kernel answers for the VIPs; nftables rules restrict that to valid
+//! leases, and balance connections.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube_vip_common::lease::LEASES;
+use tracing::warn;
+
+use super::draining::DrainingBackends;
+use super::untranslated::Untranslated;
+use super::{BalancerSpec, FenceHook, FenceSpec, NftFence};
+use crate::drivers::dataplane::driver::DriverError;
+use crate::drivers::dataplane::ebpf::ids::Ids;
+use crate::drivers::dataplane::ebpf::sync::SyncError;
+use crate::drivers::dataplane::fence::{Fence, Term};
+use crate::plan::{DataPlane, Vip};
+
+/// The nftables fence and load balancer.
+pub(crate) struct NftDataPlane {
+    nft_fence: Option<NftFence>,
+    /// The lease index of each VIP.
+    numbers: Ids<IpAddr>,
+    /// Why the fence is not installed.
+    last_error: Option<String>,
+    /// Why load balancing is disabled.
+    unbalanced: Option<String>,
+    /// See [`FenceSpec::lifetime`].
+    pub(crate) lifetime: Option<Duration>,
+    drains: DrainingBackends,
+    untranslated: Untranslated,
+}
+
+impl NftDataPlane {
+    /// Connects to nftables. [`NftDataPlane::last_error`] reports a failure.
+    pub(crate) fn open(instance: &str) -> Self {
+        let (nft_fence, last_error) = match NftFence::open(instance) {
+            Ok(nft_fence) => (Some(nft_fence), None),
+            Err(error) => (None, Some(error.to_string())),
+        };
+        let unbalanced = last_error.clone();
+        Self {
+            nft_fence,
+            numbers: Ids::new(0, LEASES as u32),
+            last_error,
+            unbalanced,
+            lifetime: None,
+            drains: DrainingBackends::default(),
+            untranslated: Untranslated::default(),
+        }
+    }
+
+    /// A fence backed by these rules.
+    pub(crate) fn fence(&self) -> Fence {
+        self.nft_fence.clone().map_or_else(Fence::none, Fence::of_rules)
+    }
+
+    /// The hook of the fence rules, if they are installed.
+    pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
+        self.nft_fence.as_ref()?.fence_hook()
+    }
+
+    /// Why the fence is not installed.
+    pub(crate) fn last_error(&self) -> Option<&str> {
+        self.last_error.as_deref()
+    }
+
+    /// Why load balancing is disabled.
+    pub(crate) fn unbalanced(&self) -> Option<&str> {
+        self.unbalanced.as_deref()
+    }
+
+    /// Blocks announcements of VIPs without a lease on these interfaces. Returns whether the fence is installed.
+    pub(crate) fn set_vips<'v>(
+        &mut self,
+        interfaces: BTreeMap<String, u32>,
+        vips: impl Iterator<Item = &'v IpAddr>,
+    ) -> Result<bool, DriverError> {
+        let number = |vip: &IpAddr| {
+            let number = self.numbers.get_or_take(vip, "VIPs");
+            number.map(|number| (*vip, number)).map_err(SyncError::from)
+        };
+        let vips = vips.map(number).collect::<Result<_, _>>()?;
+        let Some(nft_fence) = &self.nft_fence else { return Ok(false) };
+        let result = nft_fence.set_vips(FenceSpec {
+            interfaces,
+            vips,
+            lifetime: self.lifetime,
+            tunnels: false,
+        });
+        let last_error = result.err().map(|error| error.to_string());
+        if let Some(last_error) = last_error.as_ref().filter(|_| self.last_error != last_error) {
+            warn!(error = %last_error, "failed to install the nftables fence");
+        }
+        self.last_error = last_error;
+        Ok(self.last_error.is_none())
+    }
+
+    /// Ends lost leases, updates the rules, then starts new leases.
+    pub(crate) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
+        let known: Vec<_> = self.numbers.iter().map(|(vip, index)| (*vip, index)).collect();
+        for (vip, index) in known {
+            if desired.vips.get(&vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip)) {
+                fence.give_up(&vip, index)?;
+            }
+            if !desired.has_lease(&vip) {
+                self.numbers.release(&vip);
+            }
+        }
+        if let Some(nft_fence) = &self.nft_fence {
+            nft_fence.balance(BalancerSpec::of(desired));
+        }
+        let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
+        let vips =
+            desired.vips.iter().filter(|(_, vip)| !vip.host_address && (vip.held || !vip.routed));
+        if self.set_vips(interfaces.collect(), vips.map(|(address, _)| address))? {
+            for (vip, grant) in desired.leases() {
+                if let (Some(grant), Some(index)) = (grant, self.numbers.get(vip)) {
+                    fence.take_up(vip, index, grant.epoch)?;
+                }
+            }
+            for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
+                if let Some(index) = self.numbers.get(vip) {
+                    fence.offer(vip, UNLIMITED_TERM)?;
+                    fence.take_up(vip, index, UNLIMITED_TERM.epoch)?;
+                }
+            }
+        }
+        if let Some(nft_fence) = &self.nft_fence {
+            let unbalanced = nft_fence.settle();
+            if let Some(reason) = unbalanced.as_ref().filter(|_| self.unbalanced != unbalanced) {
+                warn!(%reason, "load balancing is disabled");
+            }
+            self.unbalanced = unbalanced;
+            if let Err(error) = self.untranslated.forget(desired) {
+                warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
+            }
+            // This must follow the rule update, or new flows could still reach those backends.
+            if let Err(error) = self.drains.end(desired) {
+                warn!(%error, "failed to delete the conntrack entries of removed backends");
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts the rules' lifetime. The writer logs a failure.
+    pub(crate) fn refresh(&self) {
+        if let Some(nft_fence) = self.nft_fence.as_ref().filter(|_| self.lifetime.is_some()) {
+            nft_fence.settle();
+        }
+    }
+
+    /// Removes the rules.
+    pub(crate) fn close(&self) {
+        if let Some(Err(error)) = self.nft_fence.as_ref().map(NftFence::close) {
+            warn!(%error, "failed to remove the nftables rules");
+        }
+    }
+}
+
+/// An unlimited term for VIPs that all hosts hold, because the rules balance only VIPs with a lease.
+const UNLIMITED_TERM: Term = Term { epoch: 0, until: u64::MAX };
+
+/// Whether this host holds a VIP without having been elected for it.
+fn is_shared(vip: &Vip) -> bool {
+    vip.routed && vip.held && vip.grant.is_none()
+}

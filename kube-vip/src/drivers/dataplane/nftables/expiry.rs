@@ -1,0 +1,31 @@
+//! Disables the rules of a dead agent, which would otherwise block a successor for ever.
+//!
+//! Rules that drop or redirect begin with [`UNLESS_EXPIRED`], a lookup in a set whose elements time out. Every
+//! transaction refreshes them. They outlast the agent's addresses, so no address is left without its fence.
+
+use std::time::Duration;
+
+use crate::linux::netfilter::{Batch, Element, Expression, Meta, Register, Set, Table};
+
+const SET: &str = "attended";
+
+/// IPv4, ARP and IPv6: the lookup needs a key that every packet has.
+const ETHERTYPES: [[u8; 2]; 3] = [[0x08, 0x00], [0x08, 0x06], [0x86, 0xdd]];
+
+/// Ends a rule once the table has expired.
+pub(super) const UNLESS_EXPIRED: [Expression<'static>; 2] =
+    [Expression::Load(Meta::Protocol, Register::One), Expression::In(Register::One, SET)];
+
+pub(super) fn add_set(batch: &mut Batch, table: Table<'_>) {
+    /// `TYPE_ETHERTYPE` of nft.
+    const KIND: u32 = 10;
+    batch.add_set(table, Set { name: SET, kind: KIND, length: 2, map: false, timeout: true });
+}
+
+/// Keeps the table's rules in force for `lifetime`, or for ever.
+pub(super) fn refresh(batch: &mut Batch, table: Table<'_>, lifetime: Option<Duration>) {
+    batch.empty_set(table, SET);
+    for key in ETHERTYPES.iter().filter(|_| lifetime != Some(Duration::ZERO)) {
+        batch.add_element(table, SET, Element { key, verdict: None, lifetime });
+    }
+}

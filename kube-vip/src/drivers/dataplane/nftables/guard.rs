@@ -1,0 +1,102 @@
+//! `enable_service_security` with nftables: drops new connections to ports of a VIP that no Service has.
+//!
+//! The chain runs before destination NAT, so it also closes node ports and host ports, as the eBPF programs do.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::balance;
+use super::expiry::{self, UNLESS_EXPIRED};
+use crate::config::TransportAddr;
+use crate::linux::netfilter::{
+    Batch, Comparison, ConntrackKey, Element, Expression, Family, Hook, Meta, Register, Set, Table,
+    Verdict, destination, key, octets, port_set,
+};
+use crate::plan::DataPlane;
+
+const VIPS: &str = "vips";
+const PORTS: &str = "ports";
+const ENTRY: &str = "prerouting";
+const GUARD: &str = "guard";
+
+const LOOPBACK_INDEX: [u8; 4] = 1_u32.to_ne_bytes();
+/// `NF_CT_STATE_BIT` of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
+const ESTABLISHED_OR_RELATED: [u8; 4] = 6_u32.to_ne_bytes();
+
+/// The guarded VIPs and their open ports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Guard {
+    vips: BTreeSet<IpAddr>,
+    ports: BTreeSet<TransportAddr>,
+}
+
+/// The name of the tables, from that of the instance's fence.
+pub(super) fn name(fence: &str) -> String {
+    format!("{fence}.{GUARD}")
+}
+
+impl Guard {
+    pub(super) fn of(desired: &DataPlane) -> Self {
+        let vips = desired.vips.iter().filter(|(_, vip)| vip.guarded).map(|(address, _)| *address);
+        Self { vips: vips.collect(), ports: desired.service_proxy_ports.clone() }
+    }
+
+    /// Replaces the tables, which take effect with [`refresh`](Self::refresh).
+    pub(super) fn write(&self, batch: &mut Batch, name: &str, owned: bool) {
+        balance::remove(batch, name);
+        for (table, v4) in self.tables(name) {
+            batch.add_table(table, owned);
+            expiry::add_set(batch, table);
+            self.sets(batch, table, v4);
+            chains(batch, table, v4);
+        }
+    }
+
+    /// Keeps the rules in force for `lifetime`, or for ever.
+    pub(super) fn refresh(&self, batch: &mut Batch, name: &str, lifetime: Option<Duration>) {
+        self.tables(name).for_each(|(table, _)| expiry::refresh(batch, table, lifetime));
+    }
+
+    /// The tables that have VIPs, with true for IPv4.
+    fn tables<'n>(&self, name: &'n str) -> impl Iterator<Item = (Table<'n>, bool)> {
+        let tables = balance::tables(name).into_iter().map(|it| (it, it.family == Family::Ipv4));
+        tables.filter(|(_, v4)| self.vips.iter().any(|vip| vip.is_ipv4() == *v4))
+    }
+
+    fn sets(&self, batch: &mut Batch, table: Table<'_>, v4: bool) {
+        // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
+        let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
+        batch.add_set(table, Set { name: VIPS, kind, length, map: false, timeout: false });
+        batch.add_set(table, port_set(PORTS, v4));
+        let vips = self.vips.iter().filter(|it| it.is_ipv4() == v4).map(|it| (VIPS, octets(it)));
+        let ports = self.ports.iter().filter(|it| it.0.is_ipv4() == v4);
+        for (set, key) in vips.chain(ports.map(|it| (PORTS, key(it.0, it.1, it.2)))) {
+            batch.add_element(table, set, Element { key: &key, verdict: None, lifetime: None });
+        }
+    }
+}
+
+fn chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
+    use Comparison::{Different, Equal};
+    use Expression::{Compare, Count, Do, In, Load, Mask, Track};
+    let (one, icmp) = (Register::One, [if v4 { 1 } else { 58 }]);
+    let [address, protocol, port] = destination(v4);
+    let allowed: [&[Expression<'_>]; 4] = [
+        &[address, protocol, port, In(one, PORTS)],
+        &[
+            Track(ConntrackKey::State, one),
+            Mask(one, &ESTABLISHED_OR_RELATED),
+            Compare(one, Different, &[0; 4]),
+        ],
+        &[Load(Meta::Transport, one), Compare(one, Equal, &icmp)],
+        &[Load(Meta::InputInterface, one), Compare(one, Equal, &LOOPBACK_INDEX)],
+    ];
+    batch.add_chain(table, GUARD, None);
+    for condition in allowed {
+        batch.add_rule(table, GUARD, &[condition, &[Do(Verdict::Accept)]].concat());
+    }
+    batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, [Count, Do(Verdict::Drop)]].concat());
+    batch.add_chain(table, ENTRY, Some(Hook::Prerouting));
+    batch.add_rule(table, ENTRY, &[address, In(one, VIPS), Do(Verdict::Goto(GUARD))]);
+}

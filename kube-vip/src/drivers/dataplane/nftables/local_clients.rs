@@ -1,0 +1,101 @@
+//! Balances local clients with DNAT when the socket programs are unavailable, as in a container without the host's
+//! cgroups. On a VIP's owner the VIP is a local address, so these clients would otherwise hit a closed port.
+
+use std::time::Duration;
+
+use tracing::{info, warn};
+
+use super::balance::{self, BalancerSpec};
+use super::expiry;
+use super::rules::{ClockReading, FenceSpec, Terms};
+use crate::linux::netfilter::{Batch, Filter};
+use crate::plan::DataPlane;
+
+/// The DNAT rules for local processes and Pods.
+pub(crate) struct LocalClientRules {
+    /// The table name.
+    name: String,
+    written: BalancerSpec,
+    /// The last write error, remembered to log it only once.
+    last_error: Option<String>,
+    /// See [`FenceSpec::lifetime`].
+    pub(crate) lifetime: Option<Duration>,
+}
+
+impl LocalClientRules {
+    /// Writes no rules yet.
+    pub(crate) fn of(instance: &str) -> Self {
+        Self {
+            name: balance::name(instance),
+            written: BalancerSpec::default(),
+            last_error: None,
+            lifetime: None,
+        }
+    }
+
+    /// Installs the rules if `is_needed`, and removes them otherwise.
+    pub(crate) fn apply(&mut self, desired: &DataPlane, is_needed: bool) {
+        let wanted = if is_needed {
+            BalancerSpec::for_own_clients(desired)
+        } else {
+            BalancerSpec::default()
+        };
+        if wanted == self.written {
+            return;
+        }
+        let mut batch = Batch::new();
+        if wanted.is_empty() {
+            balance::remove(&mut batch, &self.name);
+        } else {
+            // These rules follow the plan, and have no lease deadline.
+            let what = (&wanted, &FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() });
+            balance::replace_all(
+                &mut batch,
+                &self.name,
+                what,
+                &Terms::new(),
+                false,
+                ClockReading::now(),
+            );
+        }
+        match Filter::open().and_then(|filter| filter.change(batch)) {
+            Ok(()) => {
+                if wanted.is_empty() != self.written.is_empty() {
+                    let state = if wanted.is_empty() { "disabled" } else { "enabled" };
+                    info!("nftables load balancing {state} for local clients");
+                }
+                (self.written, self.last_error) = (wanted, None);
+            }
+            Err(error) => {
+                let last_error = Some(error.to_string());
+                if self.last_error != last_error {
+                    warn!(%error, "failed to write the nftables rules for local clients; their connections are not balanced");
+                }
+                self.last_error = last_error;
+            }
+        }
+    }
+
+    /// Restarts the rules' lifetime.
+    pub(crate) fn refresh(&mut self) {
+        if self.written.is_empty() || self.lifetime.is_none() {
+            return;
+        }
+        let mut batch = Batch::new();
+        for table in balance::tables(&self.name) {
+            expiry::refresh(&mut batch, table, self.lifetime);
+        }
+        if let Err(error) = Filter::open().and_then(|filter| filter.change(batch)) {
+            warn!(
+                %error,
+                "failed to refresh the nftables rules for local clients; rewriting them"
+            );
+            self.written = BalancerSpec::default();
+        }
+    }
+
+    /// Removes the rules.
+    pub(crate) fn close(&mut self) {
+        self.apply(&DataPlane::default(), false);
+    }
+}

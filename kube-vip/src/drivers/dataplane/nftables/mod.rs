@@ -1,0 +1,497 @@
+//! The nftables fence, which lets a host without eBPF announce a VIP only while its lease is valid.
+//!
+//! A lease ends at the earlier of two deadlines. One is an absolute wall-clock time in nanoseconds, which is
+//! unaffected by process pauses and system suspend. The other is a set element's timeout in jiffies, which is
+//! unaffected by clock changes.
+//!
+//! The load balancing rules (`balance.rs`) use the same deadlines, so a host without a lease accepts no new
+//! connections.
+//!
+//! A dedicated thread writes the rules, because programs with large rulesets can hold the nftables lock for a long
+//! time, and elections must not wait for them.
+//!
+//! Each renewal is one transaction of about 90 µs. After a restart the old tables stay until the transaction in
+//! which the new agent's lease begins.
+
+mod balance;
+pub(super) mod draining;
+pub(super) mod driver;
+mod expiry;
+mod guard;
+mod local_clients;
+mod rules;
+mod tunnels;
+pub(super) mod untranslated;
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kube_vip_common::lease::Lease;
+use tracing::{info, warn};
+
+use self::rules::{ClockReading, FenceOptions, Terms};
+use crate::linux::boot_time;
+use crate::linux::netfilter::{Batch, Filter, NetfilterError};
+
+pub(crate) use balance::BalancerSpec;
+pub(crate) use local_clients::LocalClientRules;
+pub(crate) use rules::{FenceHook, FenceSpec};
+pub(crate) use tunnels::{TunnelFence, remove_tunnel_fence};
+
+/// The timeout of a synchronous rule update.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for starting or ending a lease, which blocks the election. A release is reported to peers only once
+/// the kernel has applied it.
+const LEASE_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Renewals within this window share one transaction.
+const COALESCE_WINDOW: Duration = Duration::from_millis(1);
+/// How often the wall clock is checked for steps while a lease is held.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The wall clock counts as stepped if its offset from boot time changes by more than this many nanoseconds.
+const CLOCK_STEP_THRESHOLD: u64 = 1_000_000;
+
+/// A shared handle to an instance's nftables rules and their writer thread.
+#[derive(Clone)]
+pub(crate) struct NftFence(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    /// Signalled when a write is requested.
+    requested: Condvar,
+    /// Signalled after each write attempt.
+    done: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    spec: FenceSpec,
+    terms: Terms,
+    /// The desired load balancing; `None` keeps a previous agent's rules.
+    balanced: Option<Arc<BalancerSpec>>,
+    /// Why the kernel rejected the load balancing rules.
+    unbalanced: Option<String>,
+    /// The leases that the kernel has acknowledged.
+    written: Terms,
+    /// The leases in flight, including those of failed writes that may still have been applied.
+    sent: Terms,
+    /// The number of requested changes. `tried` counts those that were attempted.
+    changes: u64,
+    tried: u64,
+    /// A caller is waiting, so the write must not be delayed.
+    urgent: bool,
+    /// The error of the last write.
+    failure: Option<Failure>,
+    fence_hook: Option<FenceHook>,
+    /// Rejected load balancing rules should be retried.
+    again: bool,
+    closing: bool,
+}
+
+impl State {
+    /// The leases that have ended since the last write, unless anything else is due.
+    fn only_ended(&self) -> Option<Vec<u32>> {
+        let now = boot_time();
+        let changed = self.terms.iter().filter(|(index, it)| self.written.get(index) != Some(it));
+        let ended: Option<Vec<_>> =
+            changed.map(|(index, lease)| (!lease.holds_at(now)).then_some(*index)).collect();
+        ended.filter(|ended| !ended.is_empty() && !self.again && self.failure.is_none())
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Failure(io::ErrorKind, String);
+
+impl From<Failure> for io::Error {
+    fn from(Failure(kind, text): Failure) -> Self {
+        Self::new(kind, text)
+    }
+}
+
+impl NftFence {
+    /// Starts the writer in the calling thread's network namespace. No rules exist before [`NftFence::set_vips`].
+    pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
+        if forced("none") {
+            return Err(NetfilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
+        }
+        let filter = Filter::open()?;
+        let shared = Arc::new(Shared {
+            state: Mutex::default(),
+            requested: Condvar::new(),
+            done: Condvar::new(),
+        });
+        let writer = Writer {
+            filter,
+            name: name(instance),
+            balance: balance::name(instance),
+            built: None,
+            balanced: None,
+            refused: None,
+        };
+        let of_thread = Arc::clone(&shared);
+        std::thread::Builder::new()
+            .name("nftables".to_owned())
+            .spawn(move || run(writer, &of_thread))
+            .map_err(NetfilterError::Reach)?;
+        Ok(Self(shared))
+    }
+
+    /// Sets the fenced VIPs and interfaces, and waits for the write. VIPs without a lease are blocked.
+    pub(crate) fn set_vips(&self, spec: FenceSpec) -> io::Result<()> {
+        let mut state = self.0.lock();
+        if state.spec == spec && state.failure.is_none() {
+            return Ok(());
+        }
+        state.spec = spec;
+        self.0.finish(state, WRITE_TIMEOUT)
+    }
+
+    /// Queues the load balancing rules for the next write, so that they are in place when a lease starts.
+    pub(crate) fn balance(&self, balanced: BalancerSpec) {
+        let mut state = self.0.lock();
+        if state.balanced.as_deref() != Some(&balanced) {
+            state.balanced = Some(Arc::new(balanced));
+        }
+    }
+
+    /// Writes pending changes, and restores rules that another program removed. Returns the reason if load balancing
+    /// is disabled.
+    pub(crate) fn settle(&self) -> Option<String> {
+        let mut state = self.0.lock();
+        state.again = true;
+        match self.0.finish(state, WRITE_TIMEOUT) {
+            Ok(()) => self.0.lock().unbalanced.clone(),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    /// The hook of the fence rules, if they are installed.
+    pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
+        let state = self.0.lock();
+        state.fence_hook.filter(|_| state.failure.is_none())
+    }
+
+    /// The requested, in-flight or written version of a lease, whichever ends last.
+    pub(crate) fn get(&self, index: u32) -> Lease {
+        let state = self.0.lock();
+        let all = [&state.written, &state.sent, &state.terms];
+        let known = all.into_iter().filter_map(|terms| terms.get(&index));
+        known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
+    }
+
+    /// The version of a lease that the kernel has acknowledged.
+    pub(crate) fn written(&self, index: u32) -> Lease {
+        self.0.lock().written.get(&index).copied().unwrap_or_default()
+    }
+
+    /// Sets a lease. A renewal returns immediately; starting or ending a lease waits for the kernel.
+    pub(crate) fn set(&self, index: u32, lease: Lease) -> io::Result<()> {
+        let mut state = self.0.lock();
+        let now = boot_time();
+        let held = state.written.get(&index).is_some_and(|old| old.holds_at(now));
+        if held && lease.holds_at(now) {
+            drop(state);
+            self.queue(index, lease);
+            return Ok(());
+        }
+        state.terms.insert(index, lease);
+        self.0.finish(state, LEASE_WRITE_TIMEOUT)
+    }
+
+    /// Starts or renews a lease without waiting, so that many share one transaction.
+    pub(crate) fn queue(&self, index: u32, lease: Lease) {
+        let mut state = self.0.lock();
+        state.terms.insert(index, lease);
+        state.changes += 1;
+        self.0.requested.notify_one();
+    }
+
+    /// Removes all rules and leases.
+    pub(crate) fn close(&self) -> io::Result<()> {
+        let mut state = self.0.lock();
+        state.closing = true;
+        self.0.finish(state, WRITE_TIMEOUT)
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // The state is consistent even after a panic, so poisoning is ignored.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Requests a write and waits for its result.
+    fn finish(&self, mut state: MutexGuard<'_, State>, timeout: Duration) -> io::Result<()> {
+        state.changes += 1;
+        state.urgent = true;
+        let number = state.changes;
+        self.requested.notify_one();
+        let waiting = |state: &mut State| state.tried < number;
+        let waited = self.done.wait_timeout_while(state, timeout, waiting);
+        let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        match &state.failure {
+            _ if waited.timed_out() => {
+                let text = format!("nftables update timed out after {timeout:?}");
+                Err(io::Error::new(io::ErrorKind::TimedOut, text))
+            }
+            Some(failure) => Err(failure.clone().into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for a requested change, or for a wall-clock step that invalidates the deadlines.
+    fn next(&self, ahead: u64) -> MutexGuard<'_, State> {
+        let mut state = self.lock();
+        while state.changes == state.tried {
+            let now = boot_time();
+            let ends = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
+            if !state.written.values().any(ends) {
+                state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
+                continue;
+            }
+            let moved = ClockReading::now().ahead().wrapping_sub(ahead).cast_signed();
+            if moved.unsigned_abs() > CLOCK_STEP_THRESHOLD {
+                break;
+            }
+            let waited = self.requested.wait_timeout(state, CLOCK_CHECK_INTERVAL);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        state
+    }
+}
+
+fn run(mut writer: Writer, shared: &Shared) {
+    let mut ahead = 0;
+    loop {
+        let mut state = shared.next(ahead);
+        if !state.urgent {
+            drop(state);
+            std::thread::sleep(COALESCE_WINDOW);
+            state = shared.lock();
+        }
+        state.urgent = false;
+        let (spec, terms) = (state.spec.clone(), state.terms.clone());
+        let balanced = state.balanced.clone();
+        let ended = state.only_ended();
+        if std::mem::take(&mut state.again) {
+            writer.refused = None;
+        }
+        let (number, closing) = (state.changes, state.closing);
+        for (index, lease) in &terms {
+            let sent = state.sent.entry(*index).or_insert(*lease);
+            *sent = if lease.until > sent.until { *lease } else { *sent };
+        }
+        drop(state);
+        let result = match ended {
+            _ if closing => writer.remove(),
+            Some(ended) if writer.end(&spec, &ended) => Ok(()),
+            _ => {
+                ahead = ClockReading::now().ahead();
+                writer.write(&spec, balanced.as_ref(), &terms)
+            }
+        };
+        let mut state = shared.lock();
+        state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
+        state.tried = number;
+        match result {
+            Ok(()) => {
+                if state.failure.take().is_some() {
+                    info!("nftables lease updates have recovered");
+                }
+                state.written = if closing { Terms::new() } else { terms };
+                state.sent.clear();
+            }
+            Err(error) => {
+                if state.failure.is_none() {
+                    warn!(%error, "failed to update the nftables fence; VIP leases will expire at their deadline");
+                }
+                let kind = error.errno().map(|errno| io::Error::from_raw_os_error(errno).kind());
+                let kind = kind.unwrap_or(io::ErrorKind::Other);
+                state.failure = Some(Failure(kind, error.to_string()));
+            }
+        }
+        state.fence_hook = writer.built.as_ref().map(|(_, options)| options.fence_hook);
+        shared.done.notify_all();
+        if closing {
+            return;
+        }
+    }
+}
+
+struct Writer {
+    filter: Filter,
+    name: String,
+    /// The name of the load balancing tables.
+    balance: String,
+    /// The inputs and options of the installed fence.
+    built: Option<(FenceSpec, FenceOptions)>,
+    /// The inputs of the installed load balancing rules.
+    balanced: Option<Arc<BalancerSpec>>,
+    /// The load balancing rules that the kernel rejected, with the error.
+    refused: Option<(Arc<BalancerSpec>, String)>,
+}
+
+impl Writer {
+    /// Ends leases without rewriting the others, since each is awaited in turn. Returns whether that worked.
+    fn end(&self, spec: &FenceSpec, leases: &[u32]) -> bool {
+        let Some((_, options)) = self.built.as_ref().filter(|(built, _)| built == spec) else {
+            return false;
+        };
+        let mut batch = Batch::new();
+        for part in rules::parts(&self.name, spec, options.fence_hook) {
+            rules::end(&mut batch, part, spec, leases);
+        }
+        if let Some(spec) = self.balanced.as_ref().map(|it| it.restrict(spec)) {
+            for part in balance::parts(&self.balance) {
+                rules::end(&mut batch, part, &spec, leases);
+            }
+        }
+        spec.vips.values().any(|it| leases.contains(it)) && self.filter.change(batch).is_ok()
+    }
+
+    fn write(
+        &mut self,
+        spec: &FenceSpec,
+        balanced: Option<&Arc<BalancerSpec>>,
+        terms: &Terms,
+    ) -> Result<(), NetfilterError> {
+        let now = ClockReading::now();
+        let refused = self.refused.as_ref().map(|(refused, _)| refused);
+        let balanced = balanced.filter(|balanced| refused != Some(balanced));
+        if let Some((built, options)) = &self.built
+            && built == spec
+        {
+            let mut batch = Batch::new();
+            rules::terms(&mut batch, &self.name, spec, terms, options.fence_hook, now);
+            self.add_balancer(&mut batch, spec, balanced, terms, now);
+            if self.filter.change(batch).is_ok() {
+                self.balanced = balanced.cloned();
+                return Ok(());
+            }
+        }
+        self.fence(spec, terms, now)?;
+        // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
+        self.balanced = None;
+        if let Some(wanted) = balanced {
+            let mut batch = Batch::new();
+            self.add_balancer(&mut batch, spec, balanced, terms, now);
+            match self.filter.change(batch) {
+                Ok(()) => self.balanced = Some(Arc::clone(wanted)),
+                Err(error) => self.refused = Some((Arc::clone(wanted), error.to_string())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the fence tables, using the best options that the kernel supports.
+    fn fence(
+        &mut self,
+        spec: &FenceSpec,
+        terms: &Terms,
+        now: ClockReading,
+    ) -> Result<(), NetfilterError> {
+        // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
+        let known = self.built.take().map(|(_, options)| options);
+        let ways = if forced("output") {
+            &[FenceHook::Output][..]
+        } else {
+            &[FenceHook::Egress, FenceHook::Output]
+        };
+        let all = ways.iter().flat_map(|fence_hook| {
+            [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned })
+        });
+        let mut first = None;
+        for options in known.into_iter().chain(all) {
+            let batch = rules::replace_all(&self.name, spec, terms, options, now);
+            match self.filter.change(batch) {
+                Ok(()) => {
+                    self.built = Some((spec.clone(), options));
+                    return Ok(());
+                }
+                Err(error) => drop(first.get_or_insert(error)),
+            }
+        }
+        first.map_or(Ok(()), Err)
+    }
+
+    /// Adds the load balancing rules to the batch, or only their deadlines if the rules are unchanged.
+    fn add_balancer(
+        &self,
+        batch: &mut Batch,
+        spec: &FenceSpec,
+        balanced: Option<&Arc<BalancerSpec>>,
+        terms: &Terms,
+        now: ClockReading,
+    ) {
+        let Some(wanted) = balanced else { return };
+        let known = self.balanced.as_ref() == Some(wanted);
+        let owned = self.built.as_ref().is_some_and(|(_, options)| options.owned);
+        let guard = guard::name(&self.name);
+        if self.balanced.as_ref().is_none_or(|old| !known && old.guard != wanted.guard) {
+            wanted.guard.write(batch, &guard, owned);
+        }
+        wanted.guard.refresh(batch, &guard, spec.lifetime);
+        let spec = &wanted.restrict(spec);
+        match (wanted.is_empty(), known) {
+            (true, true) => {}
+            (true, false) => balance::remove(batch, &self.balance),
+            (false, true) => balance::terms(batch, &self.balance, (wanted, spec), terms, now),
+            (false, false) => {
+                balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
+            }
+        }
+    }
+
+    fn remove(&mut self) -> Result<(), NetfilterError> {
+        self.built = None;
+        remove(&self.filter, &self.name, &self.balance).map(drop)
+    }
+}
+
+/// Removes a previous agent's nftables tables, and returns whether there were any.
+pub(crate) fn remove_left(instance: &str) -> Result<bool, NetfilterError> {
+    match Filter::open() {
+        Ok(filter) => remove(&filter, &name(instance), &balance::name(instance)),
+        // This kernel has no netfilter support.
+        Err(error) if error.errno() == Some(libc::EPROTONOSUPPORT) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterError> {
+    let mut found = false;
+    let guard = guard::name(name);
+    let trace = format!("{name}.{TRACE}");
+    // Remove the load balancer first, and the fence last.
+    for table in
+        [balance, &guard, &trace].into_iter().flat_map(balance::tables).chain(rules::tables(name))
+    {
+        if filter.has(table)? {
+            let mut batch = Batch::new();
+            batch.delete_table(table);
+            filter.change(batch)?;
+            found = true;
+        }
+    }
+    Ok(found)
+}
+
+const TRACE: &str = "trace";
+
+/// The table that exists while the agent traces connections.
+pub(crate) fn trace_table(instance: &str) -> String {
+    format!("{}.{TRACE}", name(instance))
+}
+
+fn name(instance: &str) -> String {
+    format!("kube-vip-{instance}")
+}
+
+/// A test switch: `output` simulates a kernel before 5.16, and `none` one without nftables.
+fn forced(fence_hook: &str) -> bool {
+    cfg!(feature = "testing")
+        && std::env::var_os("KUBE_VIP_FENCE").is_some_and(|forced| forced == fence_hook)
+}
+
+#[cfg(test)]
+mod tests;

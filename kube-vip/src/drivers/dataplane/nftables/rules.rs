@@ -1,0 +1,278 @@
+//! Generates the nftables fence rules. No I/O.
+//!
+//! ```text
+//! chain claims        ARP, ND and ICMP from a held VIP go to its lease chain;
+//!                     from any other VIP they are dropped
+//! map held4, held6    the held VIPs, each with a timeout
+//! chain lease-0       accept before the wall-clock deadline; otherwise drop
+//! ```
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube_vip_common::lease::Lease;
+
+use super::expiry::{self, UNLESS_EXPIRED};
+use super::tunnels;
+use crate::linux::boot_time;
+use crate::linux::netfilter::{
+    Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Verdict,
+    octets,
+};
+
+/// The VIPs and interfaces to fence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FenceSpec {
+    /// The interfaces on which VIPs are announced. The ifindex reveals a recreated device, which has lost its rules.
+    pub(crate) interfaces: BTreeMap<String, u32>,
+    /// The lease index of each VIP.
+    pub(crate) vips: BTreeMap<IpAddr, u32>,
+    /// How long the rules apply after the last transaction; `None` is for ever.
+    pub(crate) lifetime: Option<Duration>,
+    /// The rules fence the VIPs' [`tunnels`] instead of ARP and ICMP.
+    pub(crate) tunnels: bool,
+}
+
+/// Leases by index.
+pub(super) type Terms = BTreeMap<u32, Lease>;
+
+/// The netfilter hook of the fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FenceHook {
+    /// The netdev egress hook, which sees all frames (Linux 5.16).
+    Egress,
+    /// The ARP and IPv6 output hooks, which packet sockets bypass.
+    Output,
+}
+
+/// The table options that depend on kernel support.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FenceOptions {
+    pub(super) fence_hook: FenceHook,
+    /// Only our netlink socket can modify the tables.
+    pub(super) owned: bool,
+}
+
+/// Simultaneous readings of boot time and wall-clock time, in nanoseconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClockReading {
+    pub(super) boot: u64,
+    pub(super) wall: u64,
+}
+
+impl ClockReading {
+    pub(super) fn now() -> Self {
+        // Read the wall clock first, so that a pause between the readings can only shorten a lease.
+        let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
+        Self { boot: boot_time(), wall }
+    }
+
+    /// The wall clock's offset from boot time, which changes when the clock is stepped.
+    pub(super) fn ahead(&self) -> u64 {
+        self.wall.wrapping_sub(self.boot)
+    }
+
+    /// A lease's wall-clock deadline and remaining time; `None` if it has expired.
+    fn end(&self, lease: Lease) -> Option<(u64, Option<Duration>)> {
+        if lease.until == u64::MAX {
+            return Some((u64::MAX, None));
+        }
+        let left = lease.until.checked_sub(self.boot).filter(|_| lease.holds_at(self.boot))?;
+        let lifetime = Duration::from_millis(left / 1_000_000);
+        // nftables treats a zero timeout as infinite.
+        (!lifetime.is_zero()).then_some((self.wall.saturating_add(left), Some(lifetime)))
+    }
+}
+
+/// A table and the IP versions of the VIPs that it handles.
+#[derive(Clone, Copy)]
+pub(super) struct Part<'n> {
+    pub(super) table: Table<'n>,
+    pub(super) v4: bool,
+    pub(super) v6: bool,
+}
+
+impl Part<'_> {
+    fn has(&self, vip: &IpAddr) -> bool {
+        if vip.is_ipv4() { self.v4 } else { self.v6 }
+    }
+
+    /// True for IPv4, false for IPv6.
+    fn versions(&self) -> impl Iterator<Item = bool> {
+        [(true, self.v4), (false, self.v6)].into_iter().filter(|(_, has)| *has).map(|(v4, _)| v4)
+    }
+}
+
+pub(super) fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
+    let part = |family, v4, v6| Part { table: Table { family, name }, v4, v6 };
+    match fence_hook {
+        _ if spec.tunnels => vec![part(Family::Ipv4, true, true), part(Family::Ipv6, true, true)],
+        FenceHook::Egress => vec![part(Family::Device, true, true)],
+        FenceHook::Output => vec![part(Family::Arp, true, false), part(Family::Ipv6, false, true)],
+    }
+}
+
+/// The tables with this name in every family that a fence may use.
+pub(super) fn tables(name: &str) -> [Table<'_>; 4] {
+    [Family::Device, Family::Arp, Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
+}
+
+/// Builds a batch that replaces the fence tables completely.
+pub(super) fn replace_all(
+    name: &str,
+    spec: &FenceSpec,
+    terms: &Terms,
+    options: FenceOptions,
+    now: ClockReading,
+) -> Batch {
+    let FenceOptions { fence_hook, owned } = options;
+    let mut batch = Batch::new();
+    for part in parts(name, spec, fence_hook) {
+        begin(&mut batch, part, spec, owned);
+        renew(&mut batch, part, spec, terms, Verdict::Accept, now);
+    }
+    // Add the base chains last, so that no packet sees an incomplete table.
+    for part in parts(name, spec, fence_hook) {
+        let devices: Vec<&str> = spec.interfaces.keys().map(String::as_str).collect();
+        let hook = match part.table.family {
+            _ if spec.tunnels => Hook::OutputFirst,
+            Family::Device => Hook::Egress(&devices),
+            Family::Arp => Hook::ArpOutput,
+            Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
+        };
+        batch.add_chain(part.table, CLAIMS, Some(hook));
+        if spec.tunnels {
+            tunnels::add_rules(&mut batch, part.table, CLAIMS, spec);
+            continue;
+        }
+        for rule in claims(part.table.family) {
+            batch.add_rule(part.table, CLAIMS, &rule);
+        }
+    }
+    batch
+}
+
+/// Updates only the lease deadlines.
+pub(super) fn terms(
+    batch: &mut Batch,
+    name: &str,
+    spec: &FenceSpec,
+    terms: &Terms,
+    fence_hook: FenceHook,
+    now: ClockReading,
+) {
+    for part in parts(name, spec, fence_hook) {
+        renew(batch, part, spec, terms, Verdict::Accept, now);
+    }
+}
+
+/// Recreates a table with all VIPs and no leases.
+pub(super) fn begin(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, owned: bool) {
+    let table = part.table;
+    // Add the table first, because deleting a missing one fails the batch.
+    batch.add_table(table, false);
+    batch.delete_table(table);
+    batch.add_table(table, owned);
+    expiry::add_set(batch, table);
+    for v4 in part.versions() {
+        let [vips, held] = sets(v4);
+        // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
+        let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
+        let set = Set { name: vips, kind, length, map: false, timeout: false };
+        batch.add_set(table, set);
+        batch.add_set(table, Set { name: held, map: true, timeout: true, ..set });
+    }
+    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
+        batch.add_chain(table, &chain(*lease), None);
+        let element = Element { key: &octets(vip), verdict: None, lifetime: None };
+        batch.add_element(table, sets(vip.is_ipv4())[0], element);
+    }
+}
+
+const CLAIMS: &str = "claims";
+
+fn chain(lease: u32) -> String {
+    format!("lease-{lease}")
+}
+
+/// The names of the set of all VIPs, and of the map from held VIPs to lease chains.
+pub(super) fn sets(v4: bool) -> [&'static str; 2] {
+    if v4 { ["vips4", "held4"] } else { ["vips6", "held6"] }
+}
+
+/// Writes the held VIPs and their deadlines. `then` is the verdict while a lease is valid.
+pub(super) fn renew(
+    batch: &mut Batch,
+    part: Part<'_>,
+    spec: &FenceSpec,
+    terms: &Terms,
+    then: Verdict<'_>,
+    now: ClockReading,
+) {
+    use Expression::{Compare, Do, Load, NetworkOrder};
+    let table = part.table;
+    expiry::refresh(batch, table, spec.lifetime);
+    for v4 in part.versions() {
+        batch.empty_set(table, sets(v4)[1]);
+    }
+    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
+        let (chain, key, held) = (chain(*lease), octets(vip), sets(vip.is_ipv4())[1]);
+        batch.empty_chain(table, &chain);
+        if let Some((end, lifetime)) = terms.get(lease).and_then(|lease| now.end(*lease)) {
+            let verdict = Some(Verdict::Goto(&chain));
+            batch.add_element(table, held, Element { key: &key, verdict, lifetime });
+            let rule = [
+                Load(Meta::Time, Register::One),
+                NetworkOrder(Register::One),
+                Compare(Register::One, Comparison::Less, &end.to_be_bytes()),
+                Do(then),
+            ];
+            batch.add_rule(table, &chain, &rule);
+        }
+        batch.add_rule(table, &chain, &[Do(Verdict::Drop)]);
+    }
+}
+
+/// Makes these leases' chains drop, as they would after their deadline.
+pub(super) fn end(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, leases: &[u32]) {
+    for (_, lease) in spec.vips.iter().filter(|(vip, it)| part.has(vip) && leases.contains(it)) {
+        batch.empty_chain(part.table, &chain(*lease));
+        batch.add_rule(part.table, &chain(*lease), &[Expression::Do(Verdict::Drop)]);
+    }
+}
+
+/// The rules for packets that claim a VIP: by ARP sender address, or by ICMP source address, which covers neighbour
+/// discovery. Both the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent advertise an address from that
+/// address. Offsets are relative to the network header; these packets have no extension headers.
+fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
+    use Expression::{Compare, Do, In, Load, Map, Packet};
+    const ICMP: &[u8] = &[1];
+    const ICMPV6: &[u8] = &[58];
+    let at = |offset, length| Packet { offset, length, to: Register::One };
+    let is = |value| Compare(Register::One, Comparison::Equal, value);
+    let protocol = |ethertype| [Load(Meta::Protocol, Register::One), is(ethertype)];
+    let arp = [at(14, 4)];
+    // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+    let not = |value| Compare(Register::One, Comparison::Different, value);
+    let icmp = [at(9, 1), is(ICMP), at(20, 2), not(&[8, 0]), at(20, 2), not(&[3, 4]), at(12, 4)];
+    let icmpv6 = [at(6, 1), is(ICMPV6), at(40, 1), not(&[128]), at(40, 1), not(&[2]), at(8, 16)];
+    // Each match leaves the claimed address in the register.
+    let speakers = match family {
+        Family::Arp => vec![(true, arp.to_vec())],
+        // The ARP table covers IPv4.
+        Family::Ipv4 | Family::Ipv6 => vec![(false, icmpv6.to_vec())],
+        Family::Device => vec![
+            (true, [&protocol(&[0x08, 0x06])[..], &arp].concat()),
+            (true, [&protocol(&[0x08, 0x00])[..], &icmp].concat()),
+            (false, [&protocol(&[0x86, 0xdd])[..], &icmpv6].concat()),
+        ],
+    };
+    let fence_rules = |(v4, speaker): (bool, Vec<_>)| {
+        let [vips, held] = sets(v4);
+        let silent =
+            [&[In(Register::One, vips)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
+        [[&speaker[..], &[Map(Register::One, held)]].concat(), [&speaker[..], &silent].concat()]
+    };
+    speakers.into_iter().flat_map(fence_rules).collect()
+}

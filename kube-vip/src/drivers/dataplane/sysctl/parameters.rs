@@ -1,0 +1,168 @@
+//! Sets network sysctls, and restores their original values at shutdown.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Component, Path, PathBuf};
+
+use nix::net::if_::if_nametoindex;
+use tracing::warn;
+
+use crate::linux::netlink::set_ipv4_parameter;
+use crate::linux::run_dir;
+
+/// The sysctls that this instance has changed.
+pub(crate) struct Sysctls {
+    /// The file that lists each changed sysctl with its original value, for a restarted agent.
+    record: PathBuf,
+    pub(crate) changed: BTreeMap<PathBuf, String>,
+}
+
+pub(crate) const IPV4: &str = "/proc/sys/net/ipv4/conf";
+
+/// The sysctls that netlink can also set, with their `IPV4_DEVCONF_*` numbers (include/uapi/linux/ip.h).
+const BY_NETLINK: [(&str, u16); 3] = [("forwarding", 1), ("arp_announce", 18), ("arp_ignore", 19)];
+
+impl Sysctls {
+    /// Loads the changes recorded by a previous agent of the instance.
+    pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
+        let record = run_dir.join(format!("{instance}.forwarding"));
+        let text = fs::read_to_string(&record).unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.rsplit_once(' '));
+        let changed = lines.map(|(path, old)| (PathBuf::from(path), old.to_owned()));
+        // Validate the file, because other users may be able to write it and this process is privileged.
+        let changed = changed
+            .filter(|(path, old)| is_parameter(path) && matches!(old.as_str(), "0" | "1" | "2"));
+        Self { record, changed: changed.collect() }
+    }
+
+    /// Restores the original values, and returns a message for each.
+    pub(crate) fn close(&mut self) -> Vec<String> {
+        let mut done = Vec::new();
+        for (path, old) in std::mem::take(&mut self.changed) {
+            // Skip sysctls that are unchanged or whose interface is gone.
+            let Some(now) = read(&path).filter(|now| *now != old) else { continue };
+            match write(&path, &old) {
+                Ok(()) => done.push(format!("restored {} to {old}", name(&path))),
+                Err(error) => {
+                    warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl");
+                }
+            }
+        }
+        match fs::remove_file(&self.record) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                warn!(path = %self.record.display(), %error, "failed to remove the sysctl state file");
+            }
+            _ => {}
+        }
+        done
+    }
+
+    /// Sets a sysctl, after saving its original value to the state file.
+    pub(crate) fn set(&mut self, path: &Path, value: &str) -> Result<(), String> {
+        let name = name(path);
+        let old = read(path).unwrap_or_else(|| "0".to_owned());
+        // Keep the original value that a previous agent recorded.
+        self.changed.entry(path.to_owned()).or_insert_with(|| old.clone());
+        let line = |(path, old): (&PathBuf, &String)| format!("{} {old}\n", path.display());
+        let text: String = self.changed.iter().map(line).collect();
+        // Save first, so that the value can be restored after a crash.
+        let written = run_dir::open(&self.record).and_then(|mut file| {
+            file.set_len(0)?;
+            file.write_all(text.as_bytes())
+        });
+        if let Err(error) = written {
+            warn!(
+                path = %self.record.display(),
+                sysctl = %name,
+                value,
+                %error,
+                "failed to save a sysctl's original value; it will not be restored if the agent is killed"
+            );
+        }
+        if let Err(error) = write(path, value) {
+            self.changed.remove(path);
+            return Err(format!(
+                "{name} is {old} and cannot be set from here ({error}): set it to {value}"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Reads a sysctl; `None` if it does not exist.
+pub(crate) fn read(path: &Path) -> Option<String> {
+    Some(fs::read_to_string(path).ok()?.trim().to_owned())
+}
+
+fn write(path: &Path, value: &str) -> io::Result<()> {
+    let error = match fs::write(path, value) {
+        Ok(()) => return Ok(()),
+        Err(error) => error,
+    };
+    let by_netlink = || {
+        let (interface, parameter) = path.strip_prefix(IPV4).ok()?.to_str()?.split_once('/')?;
+        let (_, number) = BY_NETLINK.into_iter().find(|(known, _)| *known == parameter)?;
+        let interface = if_nametoindex(interface).ok()?;
+        Some(set_ipv4_parameter(interface, number, value.parse().ok()?))
+    };
+    match by_netlink() {
+        Some(Ok(())) => Ok(()),
+        _ => Err(error),
+    }
+}
+
+/// Whether the path is inside `/proc/sys/net`.
+fn is_parameter(path: &Path) -> bool {
+    let leads_on = |part| !matches!(part, Component::ParentDir);
+    path.starts_with("/proc/sys/net") && path.components().all(leads_on)
+}
+
+/// Converts a path under `/proc/sys` to its dotted sysctl name.
+pub(crate) fn name(path: &Path) -> String {
+    let path = path.strip_prefix("/proc/sys").unwrap_or(path);
+    let parts: Vec<_> = path.iter().map(|part| part.to_string_lossy().replace('.', "/")).collect();
+    parts.join(".")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TempDir;
+    use crate::testing::namespace::{Peer, in_namespace};
+
+    #[test]
+    fn tampered_state_file_is_ignored() {
+        let dir = TempDir::new();
+        let theirs = dir.path().join("theirs");
+        fs::write(&theirs, "1").unwrap();
+        let there = theirs.display();
+        let lines = [
+            format!("{there} 0"),
+            format!("/proc/sys/net/../../..{there} 0"),
+            "/proc/sys/net/ipv4/conf/none/forwarding |/bin/sh".to_owned(),
+        ];
+        fs::write(dir.path().join("a.forwarding"), lines.join("\n")).unwrap();
+        let mut parameters = Sysctls::new(dir.path(), "a");
+        assert!(parameters.changed.is_empty());
+        parameters.close();
+        assert_eq!(fs::read_to_string(&theirs).unwrap(), "1");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_kernel_takes_some_by_netlink_too() {
+        in_namespace(|| async {
+            let _peer = Peer::new("up0", "far0");
+            let index = if_nametoindex("up0").unwrap();
+            for (parameter, number) in BY_NETLINK {
+                let path = Path::new(IPV4).join("up0").join(parameter);
+                for value in [1, 0] {
+                    set_ipv4_parameter(index, number, value).unwrap();
+                    assert_eq!(read(&path), Some(value.to_string()), "{parameter}");
+                }
+            }
+            assert!(set_ipv4_parameter(index + 100, 1, 1).is_err());
+        });
+    }
+}

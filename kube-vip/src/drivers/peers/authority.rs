@@ -1,0 +1,182 @@
+//! Authorizes replicated records against the current and past owners and backends. No I/O.
+//!
+//! The transport authenticates a record's sender, but does not check that it may send that record.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_base::{Change, Symbol};
+use tokio::time::Instant;
+
+use crate::config::TransportAddr;
+use crate::drivers::dataplane::MapSnapshot;
+use crate::linux::memory::pack;
+use crate::plan::Frontend;
+
+/// How long a former owner's records are accepted: enough to replicate a million flows.
+const FORMER_OWNER_GRACE: Duration = Duration::from_secs(60);
+
+/// How long after a takeover records are accepted from a predecessor that this host never saw as the owner.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(5);
+
+/// Tolerance for flow ages, which are sent in whole seconds by hosts that apply changes at different times.
+const SKEW: Duration = Duration::from_secs(3);
+
+/// A frontend remembers as many removed backends as it had backends, and at least this many.
+const MIN_REMOVED_HISTORY: usize = 16;
+
+/// The role that the sender of a record needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Role {
+    /// The sender performs NAT from this frontend to this backend.
+    Translator(TransportAddr, SocketAddr),
+    /// The sender serves connections of this frontend.
+    FrontendHost(TransportAddr),
+    /// The sender runs this backend of the frontend.
+    BackendHost(TransportAddr, SocketAddr),
+    /// The sender currently owns a VIP.
+    Owner,
+}
+
+/// Present and past owners and backends.
+#[derive(Default)]
+pub(super) struct Authority {
+    world: Arc<MapSnapshot>,
+    /// Each VIP's recent owners, with the time at which they lost it.
+    former_owners: BTreeMap<IpAddr, Vec<(Symbol, Instant)>>,
+    /// The VIPs that this host has just acquired, with the acquisition time.
+    owned: BTreeMap<IpAddr, Instant>,
+    frontends: BTreeMap<TransportAddr, History>,
+}
+
+/// A frontend's backends since this agent first saw it.
+struct History {
+    since: Instant,
+    present: Arc<Frontend>,
+    /// Removed backends, newest first.
+    removed: VecDeque<SocketAddr>,
+    /// Hosts of removed backends. They never expire, because TCP connections can outlive a backend's removal
+    /// indefinitely.
+    former_hosts: BTreeSet<Symbol>,
+}
+
+impl Authority {
+    /// Updates the history from a new data plane state.
+    pub(super) fn observe(&mut self, world: &Arc<MapSnapshot>) {
+        let (before, now) = (std::mem::replace(&mut self.world, Arc::clone(world)), Instant::now());
+        self.former_owners.retain(|_, owners| {
+            owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
+            !owners.is_empty()
+        });
+        self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
+        for Change { key: vip, .. } in before.vips.changes(&world.vips) {
+            if let Some(owner) = before.owner(vip).filter(|it| world.owner(vip) != Some(*it)) {
+                self.former_owners.entry(*vip).or_default().push((owner, now));
+            }
+            match (before.owns(vip), world.owns(vip)) {
+                (false, true) => self.owned.insert(*vip, now),
+                (true, false) => self.owned.remove(vip),
+                _ => None,
+            };
+        }
+        for Change { key: port, new, .. } in before.frontends.changes(&world.frontends) {
+            match new {
+                Some(balanced) => self.observe_frontend(*port, &balanced.frontend),
+                None => drop(self.frontends.remove(port)),
+            }
+        }
+        if world.frontends.len() > 2 * before.frontends.len() {
+            pack(&mut self.frontends);
+        }
+    }
+
+    /// Records the current backends of one frontend.
+    fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
+        let history = self.frontends.entry(port);
+        history.and_modify(|it| it.advance(frontend)).or_insert_with(|| History {
+            since: Instant::now(),
+            present: Arc::clone(frontend),
+            removed: VecDeque::new(),
+            former_hosts: BTreeSet::new(),
+        });
+    }
+
+    /// Whether a host has a role.
+    pub(super) fn grants(&self, host: Symbol, role: Role) -> bool {
+        match role {
+            Role::Translator(port, server) => self.frontends.get(&port).is_some_and(|history| {
+                // Accept any backend from an owner, whose configuration may be newer or older than this host's.
+                if self.is_recent_owner(host, port.0) {
+                    return true;
+                }
+                // The watch may have missed a short-lived owner. This host's own records are never overwritten.
+                let is_new =
+                    self.owned.get(&port.0).is_some_and(|it| it.elapsed() < TAKEOVER_GRACE);
+                is_new && history.had_backend(server)
+            }),
+            // The owner also sends corrections, for slots that map to hosts without an agent.
+            Role::FrontendHost(port) => self.frontends.get(&port).is_some_and(|history| {
+                self.is_recent_owner(host, port.0) || history.had_host(host)
+            }),
+            Role::BackendHost(port, server) => self.frontends.get(&port).is_some_and(|history| {
+                match backends(&history.present).find(|(address, _)| *address == server) {
+                    Some((_, Some(node))) => node == host,
+                    // The owner may have an address that the configuration does not name.
+                    Some((_, None)) => self.is_recent_owner(host, port.0),
+                    None => history.removed.contains(&server) && history.had_host(host),
+                }
+            }),
+            Role::Owner => self.world.is_owner(host),
+        }
+    }
+
+    /// Whether a host owns a VIP, or lost it so recently that it may still be replicating flows.
+    fn is_recent_owner(&self, host: Symbol, vip: IpAddr) -> bool {
+        let mut former = self.former_owners.get(&vip).into_iter().flatten();
+        self.world.owner(&vip) == Some(host)
+            || former.any(|(owner, until)| *owner == host && until.elapsed() < FORMER_OWNER_GRACE)
+    }
+
+    /// Whether a connection of this age began before this agent first saw its frontend.
+    pub(super) fn predates(&self, port: &TransportAddr, age: Duration) -> bool {
+        self.frontends.get(port).is_some_and(|history| history.since.elapsed() < age + SKEW)
+    }
+}
+
+impl History {
+    fn advance(&mut self, next: &Arc<Frontend>) {
+        if Arc::ptr_eq(&self.present, next) {
+            return;
+        }
+        let before = std::mem::replace(&mut self.present, Arc::clone(next));
+        let staying: HashSet<_> = backends(next).collect();
+        let room = backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
+        for (server, host) in backends(&before).filter(|it| !staying.contains(it)) {
+            self.removed.truncate(room - 1);
+            self.removed.push_front(server);
+            self.former_hosts.extend(host);
+        }
+    }
+
+    fn had_backend(&self, server: SocketAddr) -> bool {
+        backends(&self.present).any(|(address, _)| address == server)
+            || self.removed.contains(&server)
+    }
+
+    fn had_host(&self, host: Symbol) -> bool {
+        let present = backends(&self.present).filter_map(|(_, node)| node);
+        present.chain(self.former_hosts.iter().copied()).any(|node| node == host)
+    }
+}
+
+/// All backends with their hosts, draining and unreachable ones included; without the map that
+/// [`Frontend::served_by`] builds.
+fn backends(frontend: &Frontend) -> impl Iterator<Item = (SocketAddr, Option<Symbol>)> {
+    let pods = frontend.pods.iter().flat_map(|pods| {
+        pods.balancer.backends.iter().filter(move |it| it.address.is_ipv4() == pods.v4)
+    });
+    let pods = pods.map(|it| (SocketAddr::new(it.address, it.port), it.node));
+    frontend.backends.iter().map(|(address, it)| (*address, it.node)).chain(pods)
+}

@@ -1,0 +1,242 @@
+//! Peer discovery for Lease elections: each agent publishes its port and public key in a Node annotation, and
+//! connects to the agents that it finds on other Nodes.
+//!
+//! Write access to a Node therefore allows impersonating its agent. Clients without a published key get no response.
+//!
+//! This needs no shared secret, which Go kube-vip's manifests lack, and write access to Nodes is already privileged.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::annotation::Annotation;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::nodes::{Node, Nodes};
+use kube_vip_quorum::mesh::{Host, Mesh};
+use kube_vip_quorum::messaging::{Messenger, Receiver};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::sources::peer_annotation::PeerAnnotation;
+
+/// Interval between attempts to bind the port.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Timeout for removing the annotation at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Settings for peer discovery.
+pub struct Discovery {
+    /// API server access.
+    pub server: Access,
+    /// This node's name.
+    pub node: String,
+    /// Annotation key. Only agents with the same key discover each other.
+    pub key: &'static str,
+    /// TCP port for peer connections.
+    pub port: u16,
+    /// Local addresses that the Node object does not list.
+    pub addresses: watch::Receiver<Vec<IpAddr>>,
+    /// VIPs, which are never used as a peer's address.
+    pub vips: Vec<IpAddr>,
+    /// All Nodes, from the API watch.
+    pub nodes: watch::Receiver<Option<Nodes>>,
+    /// This agent's number of Lease shards (`svc_leases`).
+    pub leases: u32,
+}
+
+/// Handle to the running discovery task.
+pub(super) struct DiscoveryTask {
+    last_error: watch::Receiver<Option<String>>,
+    end: oneshot::Sender<()>,
+    tasks: JoinSet<()>,
+}
+
+impl Discovery {
+    /// Starts discovery. Publishes the sending handle on `post`, and passes incoming messages to `receiver`.
+    pub(super) fn start(
+        self,
+        post: watch::Sender<Option<Messenger>>,
+        receiver: Arc<dyn Receiver>,
+        claim_key: Option<String>,
+    ) -> DiscoveryTask {
+        let (end, ended) = oneshot::channel();
+        let (told, last_error) = watch::channel(None);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.run(post, receiver, claim_key, told, ended));
+        DiscoveryTask { last_error, end, tasks }
+    }
+
+    async fn run(
+        mut self,
+        post: watch::Sender<Option<Messenger>>,
+        receiver: Arc<dyn Receiver>,
+        claim_key: Option<String>,
+        last_error: watch::Sender<Option<String>>,
+        mut ended: oneshot::Receiver<()>,
+    ) {
+        let mesh = tokio::select! {
+            mesh = self.listen(&receiver, &last_error) => mesh,
+            _ = &mut ended => return,
+        };
+        let card = self.card(&mesh, claim_key.clone());
+        let (server, nodes) = (self.server.clone(), self.nodes.clone());
+        let annotation =
+            Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
+        post.send_replace(Some(mesh.post()));
+        loop {
+            let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
+            // The key identifies this agent, whichever of its addresses the API shows.
+            let shown = known.get(&self.node).and_then(|it| it.peers.get(self.key));
+            let is_own = |text: &&String| {
+                serde_json::from_str(text).is_ok_and(|it: PeerAnnotation| it.key == mesh.key())
+            };
+            mesh.know(self.others(&known, shown.filter(is_own).unwrap_or(&card)));
+            tokio::select! {
+                Ok(()) = self.nodes.changed() => {}
+                Ok(()) = self.addresses.changed() => annotation.set(self.card(&mesh, claim_key.clone())),
+                _ = &mut ended => break,
+            }
+        }
+        annotation.stop(SHUTDOWN_TIMEOUT).await;
+    }
+
+    fn card(&self, mesh: &Mesh, claims: Option<String>) -> String {
+        let (port, leases, addresses) = (self.port, self.leases, self.addresses.borrow().clone());
+        serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses, claims })
+            .expect("the annotation serializes to JSON")
+    }
+
+    /// The discovered peers. Empty until the API shows this agent's `own` annotation, without which peers would
+    /// reject it.
+    fn others(&self, nodes: &Nodes, own: &str) -> Vec<Host> {
+        let card = |node: &Node| node.peers.get(self.key).cloned();
+        if nodes.get(&self.node).and_then(card).as_deref() != Some(own) {
+            return Vec::new();
+        }
+        let others = nodes.iter().filter(|(name, _)| **name != self.node);
+        let found = others.filter_map(|(name, node)| {
+            let PeerAnnotation { port, key, .. } = serde_json::from_str(&card(node)?).ok()?;
+            let addresses = node.addresses.iter().filter(|address| !self.vips.contains(address));
+            let addresses = addresses.map(|address| (*address, port).into()).collect();
+            Some(Host { name: name.clone(), key, addresses })
+        });
+        found.collect()
+    }
+
+    /// Retries until the port can be bound, since a previous agent may still be shutting down.
+    async fn listen(
+        &self,
+        receiver: &Arc<dyn Receiver>,
+        last_error: &watch::Sender<Option<String>>,
+    ) -> Mesh {
+        loop {
+            match listen(&self.node, self.port, receiver).await {
+                Ok(mesh) => {
+                    if last_error.send_replace(None).is_some() {
+                        info!("agents on other nodes can reach this one now");
+                    }
+                    return mesh;
+                }
+                Err(error) => {
+                    let port = self.port;
+                    let told =
+                        format!("failed to listen on TCP port {port} (vip_peerport): {error}");
+                    if last_error.borrow().as_ref() != Some(&told) {
+                        warn!("agents on other nodes cannot reach this one: {told}");
+                        last_error.send_replace(Some(told));
+                    }
+                }
+            }
+            sleep(BIND_RETRY_INTERVAL).await;
+        }
+    }
+}
+
+impl DiscoveryTask {
+    /// The error that keeps peers from discovering this agent, if any.
+    pub(super) fn last_error(&self) -> Option<String> {
+        self.last_error.borrow().clone()
+    }
+
+    /// Removes the annotation and stops discovery.
+    pub(super) async fn stop(mut self) {
+        let _ = self.end.send(());
+        let _ = timeout(2 * SHUTDOWN_TIMEOUT, self.tasks.join_next()).await;
+    }
+}
+
+/// Listens on all addresses, since peers may use any of them.
+async fn listen(node: &str, port: u16, receiver: &Arc<dyn Receiver>) -> io::Result<Mesh> {
+    let at = |address: IpAddr| Mesh::listen(node, (address, port).into(), Arc::clone(receiver));
+    match at(Ipv6Addr::UNSPECIFIED.into()).await {
+        // Fall back to IPv4 if IPv6 is unavailable.
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            at(Ipv4Addr::UNSPECIFIED.into()).await
+        }
+        listening => listening,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
+    use kube_vip_quorum::transport::Keys;
+
+    use super::*;
+    use crate::sources::peer_annotation::services_leases;
+
+    fn node(address: &str, peer: Option<&str>) -> Node {
+        let addresses = ["10.0.0.100", address].map(|it| it.parse().unwrap()).to_vec();
+        let peers = peer.map(|card| (PEER, card.to_owned())).into_iter().collect();
+        Node { addresses, peers, ..Node::default() }
+    }
+
+    #[test]
+    fn whoever_has_no_key_or_nonsense_on_its_node_is_left_alone() {
+        let key = Keys::random().unwrap().public();
+        let card = format!(r#"{{"port":10001,"key":"{key}","colour":"blue"}}"#);
+        let of = |key| Discovery {
+            server: Access::default(),
+            node: "n1".to_owned(),
+            key,
+            port: 10000,
+            addresses: watch::channel(Vec::new()).1,
+            vips: vec!["10.0.0.100".parse().unwrap()],
+            nodes: watch::channel(None).1,
+            leases: 1,
+        };
+        let found = |nodes: &Nodes| of(PEER).others(nodes, "own");
+        let mut nodes: Nodes = [
+            ("n1", node("10.0.0.1", None)),
+            ("n2", node("10.0.0.2", Some(&card))),
+            ("n3", node("10.0.0.3", None)),
+            ("n4", node("10.0.0.4", Some(r#"{"port":10000,"key":"swordfish"}"#))),
+            ("n5", node("10.0.0.5", Some("{"))),
+        ]
+        .map(|(name, node)| (name.to_owned(), node))
+        .into();
+        assert_eq!(found(&nodes), [], "nobody knows this host yet");
+        nodes.insert("n1".to_owned(), node("10.0.0.1", Some("own")));
+        let addresses = vec!["10.0.0.2:10001".parse().unwrap()];
+        let known = Host { name: "n2".to_owned(), key, addresses };
+        assert_eq!(found(&nodes), [known]);
+        assert_eq!(of(SERVICES_PEER).others(&nodes, "own"), [], "they serve something else");
+    }
+
+    #[test]
+    fn an_agent_says_over_how_many_leases_it_spreads_addresses() {
+        let key = Keys::random().unwrap().public();
+        let leases = |more: &str| {
+            let card = format!(r#"{{"port":10001,"key":"{key}"{more}}}"#);
+            services_leases(&Node { peers: [(SERVICES_PEER, card)].into(), ..Node::default() })
+        };
+        assert_eq!([leases(""), leases(r#","leases":8"#)], [Some(1), Some(8)]);
+        assert_eq!(services_leases(&Node::default()), None);
+        let card = PeerAnnotation { claims: None, port: 1, key, leases: 1, addresses: Vec::new() };
+        assert!(!serde_json::to_string(&card).unwrap().contains("leases"));
+    }
+}

@@ -1,0 +1,252 @@
+//! Receives replicated records from peers, authorizes them and writes them to the eBPF maps.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use kube_vip_quorum::messaging::Receiver;
+use kube_vip_quorum::transport::ResponseFuture;
+use tokio::task::spawn_blocking;
+
+use super::Shared;
+use super::message::{Message, NatRecord, Outcome, Response, Stray, UNKNOWN_AGE};
+use super::quarantine::{Quarantine, Record};
+use crate::drivers::dataplane::{
+    Link, MapSnapshot, Put, Recorded, Records, SysError, Translation, Uplink,
+};
+use crate::view::Mac;
+
+/// Handler for replication messages.
+pub(super) struct Inbox(pub(super) Arc<Shared>);
+
+impl Receiver for Inbox {
+    fn receive(&self, from: &str, body: Vec<u8>) -> ResponseFuture {
+        let (shared, from) = (Arc::clone(&self.0), from.to_owned());
+        Box::pin(async move {
+            // Write the maps on a blocking thread, so that quorum RPCs are not delayed.
+            let answer = spawn_blocking(move || shared.answer(&from, &body)).await;
+            Some(answer.ok()?.encode())
+        })
+    }
+}
+
+/// Re-evaluates quarantined records after each change of owners or backends.
+pub(super) async fn review(shared: Arc<Shared>) {
+    let mut world = shared.world.subscribe();
+    loop {
+        let shared = Arc::clone(&shared);
+        let _ = spawn_blocking(move || shared.review()).await;
+        if world.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+impl Shared {
+    fn answer(&self, from: &str, body: &[u8]) -> Response {
+        let mut quarantines = self.quarantines();
+        let quarantine = quarantines.entry(from.to_owned()).or_default();
+        quarantine.expire();
+        if quarantine.begin_resync() {
+            self.caught_up.refused(from);
+        }
+        let outcome = match Message::decode(body) {
+            Ok(message) => {
+                self.take(from, message, quarantine).unwrap_or_else(|error| unwritten(from, &error))
+            }
+            Err(error) => {
+                tracing::warn!(from, %error, "failed to decode a replication message");
+                Outcome::Unsupported
+            }
+        };
+        if outcome == Outcome::RetryLater {
+            self.caught_up.refused(from);
+        }
+        // A changed incarnation ID makes agents of all versions resend everything.
+        Response { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
+    }
+
+    fn review(&self) {
+        for (from, quarantine) in self.quarantines().iter_mut() {
+            let records = quarantine.review(|role| self.authority().grants(from.into(), role));
+            let outcome = self.write(from, records).unwrap_or_else(|error| unwritten(from, &error));
+            if outcome == Outcome::RetryLater {
+                quarantine.request_resync();
+            }
+        }
+    }
+
+    fn take(
+        &self,
+        from: &str,
+        message: Message,
+        quarantine: &mut Quarantine,
+    ) -> Result<Outcome, SysError> {
+        let world = self.world();
+        let records = match message {
+            Message::Greeting => {
+                self.caught_up.greeted(from);
+                return Ok(Outcome::Accepted);
+            }
+            Message::Bulletin(body) => {
+                // Nothing listens while the agent starts, and the peer repeats it.
+                let _ = self.bulletins.send((from.to_owned(), body));
+                return Ok(Outcome::Accepted);
+            }
+            _ if self.records.is_none() => return Ok(Outcome::Accepted),
+            Message::Unready(questions) => vec![Record::Unready(questions)],
+            // The local data plane is not ready yet.
+            _ if world.uplink.is_none() => return Ok(Outcome::RetryLater),
+            // Until the IPv6 programs are loaded, these records would be rejected as having no frontend.
+            Message::Translations(records)
+                if world.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
+            {
+                return Ok(Outcome::RetryLater);
+            }
+            Message::Strays(_) if !world.nodes.contains_key(from) => {
+                return Ok(Outcome::RetryLater);
+            }
+            Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
+            Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
+            Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
+        };
+        let (mut accepted, mut verdicts) = (Vec::new(), HashMap::new());
+        for record in records {
+            let Some(role) = record.role() else {
+                count(&self.counters.refused, 1);
+                continue;
+            };
+            if *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role)) {
+                accepted.extend(quarantine.release(role));
+                accepted.push(record);
+                continue;
+            }
+            match &record {
+                Record::Stray(it) if self.offer_old_stray(&world, from, it)? => {
+                    count(&self.counters.strays, 1);
+                }
+                _ => {
+                    count(&self.counters.refused, 1);
+                    quarantine.hold(role, record);
+                }
+            }
+        }
+        self.write(from, accepted)
+    }
+
+    /// Writes a stray flow whose backend may have been removed before this agent started. Returns true if it was
+    /// written.
+    fn offer_old_stray(
+        &self,
+        world: &MapSnapshot,
+        from: &str,
+        told: &Stray,
+    ) -> Result<bool, SysError> {
+        let age = Duration::from_secs(told.age.into());
+        let is_old = told.flow.port().is_some_and(|port| self.authority().predates(&port, age));
+        let Some(node) = world.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
+        let Some(records) = &self.records else { return Ok(false) };
+        let (put, newer) = records.offer_stray(&recorded(told, Records::now()), *node)?;
+        self.correct(from, newer.into_iter().collect());
+        Ok(put == Put::Written)
+    }
+
+    /// Applies authorized records.
+    fn write(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
+        let now = Records::now();
+        let (mut strays, mut sessions) = (Vec::new(), Vec::new());
+        for record in records {
+            match record {
+                Record::Translated(it) => self.write_translation(&it)?,
+                Record::Stray(it) => strays.push(recorded(&it, now)),
+                Record::Session(it) => {
+                    sessions.extend(it.flow.port().map(|port| it.session(port, now)));
+                }
+                Record::Unready(questions) => self.receive_unready(from, questions),
+            }
+        }
+        if !sessions.is_empty() {
+            self.sessions.note(sessions, false);
+        }
+        if let Some(records) = self.records.as_ref().filter(|_| !strays.is_empty()) {
+            let Some(node) = self.world().nodes.get(from).copied() else {
+                return Ok(Outcome::RetryLater);
+            };
+            self.correct(from, records.put_strays(&strays, node)?);
+            count(&self.counters.strays, strays.len());
+        }
+        Ok(Outcome::Accepted)
+    }
+
+    fn write_translation(&self, record: &NatRecord) -> Result<(), SysError> {
+        let world = self.world();
+        let written = match self.records.as_ref().zip(translation(&world, record)) {
+            Some((records, translation)) => {
+                let keeps = world.owns(&record.flow.vip.ip());
+                records.put_translation(&translation, keeps)? == Put::Written
+            }
+            None => false,
+        };
+        count(if written { &self.counters.translations } else { &self.counters.refused }, 1);
+        Ok(())
+    }
+
+    /// Sends a peer the newer local flows that reuse the 5-tuples of its stray flows.
+    fn correct(&self, host: &str, newer: Vec<Recorded>) {
+        if !newer.is_empty()
+            && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == host)
+        {
+            outbox.correct(newer);
+        }
+    }
+}
+
+fn count(counter: &AtomicU64, records: usize) {
+    counter.fetch_add(records as u64, Ordering::Relaxed);
+}
+
+fn unwritten(from: &str, error: &SysError) -> Outcome {
+    tracing::warn!(from, "failed to write replicated flows to the eBPF maps: {error:#}");
+    Outcome::RetryLater
+}
+
+/// Converts a stray flow's age to a local timestamp. Flows older than the boot get second 1.
+fn recorded(stray: &Stray, now: u32) -> Recorded {
+    let since = if stray.age == UNKNOWN_AGE { 0 } else { now.saturating_sub(stray.age).max(1) };
+    Recorded { flow: stray.flow, since }
+}
+
+/// Converts a replicated NAT flow to a local entry; `None` if this host cannot take it over.
+fn translation(world: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
+    let port = record.flow.port()?;
+    // The NAT source port must not be a frontend's port, or replies would not be recognized.
+    let source = (port.0, record.port, port.2);
+    let frontend = world.frontends.get(&port)?;
+    if frontend.from_node || world.frontends.contains_key(&source) {
+        return None;
+    }
+    // A local backend sees the VIP as its client, and would reply to itself once this host owns the VIP. Skip the
+    // flow, so that the client gets a reset instead of a timeout.
+    if world.uplink.is_some_and(|(_, own)| own == record.to_server) {
+        return None;
+    }
+    // A removed backend may still have connections.
+    let (backend, way) = world.backend(&port, record.server).unwrap_or_default();
+    let told = |there: Mac, uplink: Option<Uplink>| {
+        let (interface, own) = uplink.filter(|_| there != Mac::default())?;
+        Some(Link { interface, there, own })
+    };
+    let to_server = way.or_else(|| told(record.to_server, world.uplink));
+    Some(Translation {
+        flow: record.flow,
+        port: record.port,
+        server: record.server,
+        backend,
+        state: record.state,
+        // Backdate by one second, so that the first packet from either side counts as an update.
+        seen: Records::now().wrapping_sub(record.idle.saturating_add(1)),
+        to_client: told(record.to_client, world.uplink_of(port.0)),
+        to_server,
+    })
+}

@@ -1,0 +1,448 @@
+//! Wire format of replication messages. No I/O.
+//!
+//! ```text
+//! message      version (1 byte) | kind (1 byte) | records
+//! translation  family (1) | client | VIP | protocol (1) | server | NAT source port (2) | state (2)
+//!              | seconds since it was last used (4) | next hop to the client (6) | to the server (6)
+//! stray        family (1) | client | VIP | protocol (1) | seconds since it began (4)
+//! session      family (1) | client, port 0 | VIP | protocol (1) | backend | seconds since last use (4)
+//! unready      length (2) | key of a failing health check
+//! bulletin     the JSON of `connections/report.rs`
+//! answer       version (1) | outcome (1) | incarnation ID of the agent (8)
+//! ```
+//!
+//! The family is 4 or 6. An endpoint is an address and a port (2). Integers are in network byte order. All records of
+//! a message are of one kind.
+//!
+//! A translation carries both next hops: after a failover the first packet may be the backend's, and the new owner
+//! has never seen the client.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use crate::config::TransportAddr;
+use crate::drivers::dataplane::{Flow, Session};
+use crate::view::Mac;
+
+/// Wire format version. Messages with any other version are rejected.
+const VERSION: u8 = 2;
+
+const GREETING: u8 = 0;
+const TRANSLATIONS: u8 = 1;
+const STRAYS: u8 = 2;
+const UNREADY: u8 = 3;
+const SESSIONS: u8 = 4;
+const BULLETIN: u8 = 5;
+
+/// Maximum records per message, chosen so that the largest records fit the transport's limit.
+pub(super) const MAX_BATCH: usize = 500;
+
+/// A replication message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Message {
+    /// Keepalive, which also marks the end of a full sync.
+    Greeting,
+    /// The sender's NAT flows.
+    Translations(Vec<NatRecord>),
+    /// Flows on the sender whose table slots now map to another host.
+    Strays(Vec<Stray>),
+    /// Session affinity entries for the sender's local backends.
+    Sessions(Vec<AffinityRecord>),
+    /// The backends that the sender excludes as the VIP owner.
+    Unready(BTreeSet<String>),
+    Bulletin(Vec<u8>),
+}
+
+/// A NAT flow in host-independent form, without interface indexes or backend IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct NatRecord {
+    pub flow: Flow,
+    /// NAT source port on the VIP.
+    pub port: u16,
+    /// Backend address.
+    pub server: SocketAddr,
+    /// See [`kube_vip_common::nat`].
+    pub state: u16,
+    /// Seconds since the flow was last used.
+    pub idle: u32,
+    /// Next hop to the client on the VIP's network; all zeros if unknown.
+    pub to_client: Mac,
+    /// Next hop to the backend; all zeros if unknown.
+    pub to_server: Mac,
+}
+
+/// A flow on the sender whose table slot now maps to another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stray {
+    pub flow: Flow,
+    /// Seconds since the flow began, or [`UNKNOWN_AGE`].
+    pub age: u32,
+}
+
+/// A session affinity entry: binds a client to a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AffinityRecord {
+    /// Client and frontend; the client port is unused.
+    pub flow: Flow,
+    /// Backend address.
+    pub server: SocketAddr,
+    /// Seconds since the client's last connection began.
+    pub age: u32,
+}
+
+impl AffinityRecord {
+    /// Converts a local session to a record. `now` is in seconds of `CLOCK`.
+    pub(super) fn of(session: &Session, now: u32) -> Self {
+        let Session { port: (vip, port, protocol), client, server, seen } = *session;
+        let (client, vip) = (SocketAddr::new(client, 0), SocketAddr::new(vip, port));
+        let flow = Flow { client, vip, protocol: protocol as u8 };
+        Self { flow, server, age: now.saturating_sub(seen) }
+    }
+
+    /// Converts the record to a local session.
+    pub(super) fn session(&self, port: TransportAddr, now: u32) -> Session {
+        let Self { flow, server, age } = *self;
+        Session { port, client: flow.client.ip(), server, seen: now.saturating_sub(age).max(1) }
+    }
+}
+
+/// Marks an unknown flow age.
+pub(super) const UNKNOWN_AGE: u32 = u32::MAX;
+
+/// The receiver's result for a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Accepted = 0,
+    /// The receiver is not ready; retry later.
+    RetryLater = 1,
+    /// The receiver failed to decode the message.
+    Unsupported = 2,
+}
+
+/// Response to a replication message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Response {
+    pub outcome: Outcome,
+    /// The responder's incarnation ID. A change triggers a full resync.
+    pub life: u64,
+}
+
+/// Failure to decode a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum MessageError {
+    #[error("unsupported version {0}, expected {VERSION}")]
+    Version(u8),
+    #[error("unknown message kind {0}")]
+    Kind(u8),
+    #[error("truncated message or invalid record")]
+    Records,
+}
+
+impl Message {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![VERSION];
+        match self {
+            Self::Greeting => bytes.push(GREETING),
+            Self::Translations(records) => {
+                bytes.push(TRANSLATIONS);
+                records.iter().for_each(|record| write_translated(&mut bytes, record));
+            }
+            Self::Strays(records) => {
+                bytes.push(STRAYS);
+                for Stray { flow, age } in records {
+                    write_flow(&mut bytes, flow);
+                    bytes.extend_from_slice(&age.to_be_bytes());
+                }
+            }
+            Self::Sessions(records) => {
+                bytes.push(SESSIONS);
+                for AffinityRecord { flow, server, age } in records {
+                    write_flow(&mut bytes, flow);
+                    write_end(&mut bytes, *server);
+                    bytes.extend_from_slice(&age.to_be_bytes());
+                }
+            }
+            Self::Bulletin(body) => {
+                bytes.push(BULLETIN);
+                bytes.extend_from_slice(body);
+            }
+            Self::Unready(questions) => {
+                bytes.push(UNREADY);
+                questions.iter().for_each(|question| write_text(&mut bytes, question));
+            }
+        }
+        bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, MessageError> {
+        let mut bytes = Bytes(bytes);
+        let version = bytes.byte().ok_or(MessageError::Records)?;
+        if version != VERSION {
+            return Err(MessageError::Version(version));
+        }
+        let message = match bytes.byte().ok_or(MessageError::Records)? {
+            GREETING => bytes.0.is_empty().then_some(Self::Greeting),
+            TRANSLATIONS => bytes.all(read_translated).map(Self::Translations),
+            STRAYS => bytes.all(read_stray).map(Self::Strays),
+            SESSIONS => bytes.all(read_affinity).map(Self::Sessions),
+            UNREADY => {
+                bytes.all(Bytes::text).map(|texts| Self::Unready(texts.into_iter().collect()))
+            }
+            BULLETIN => Some(Self::Bulletin(bytes.0.to_vec())),
+            kind => return Err(MessageError::Kind(kind)),
+        };
+        message.ok_or(MessageError::Records)
+    }
+}
+
+impl Response {
+    pub(super) fn encode(self) -> Vec<u8> {
+        [&[VERSION, self.outcome as u8][..], &self.life.to_be_bytes()].concat()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut bytes = Bytes(bytes);
+        if bytes.byte()? != VERSION {
+            return None;
+        }
+        let outcome = match bytes.byte()? {
+            0 => Outcome::Accepted,
+            1 => Outcome::RetryLater,
+            2 => Outcome::Unsupported,
+            _ => return None,
+        };
+        let life = u64::from_be_bytes(bytes.take()?);
+        bytes.0.is_empty().then_some(Self { outcome, life })
+    }
+}
+
+fn write_translated(bytes: &mut Vec<u8>, record: &NatRecord) {
+    write_flow(bytes, &record.flow);
+    write_end(bytes, record.server);
+    bytes.extend_from_slice(&record.port.to_be_bytes());
+    bytes.extend_from_slice(&record.state.to_be_bytes());
+    bytes.extend_from_slice(&record.idle.to_be_bytes());
+    bytes.extend_from_slice(&record.to_client.0);
+    bytes.extend_from_slice(&record.to_server.0);
+}
+
+fn write_flow(bytes: &mut Vec<u8>, flow: &Flow) {
+    bytes.push(if flow.vip.is_ipv4() { 4 } else { 6 });
+    write_end(bytes, flow.client);
+    write_end(bytes, flow.vip);
+    bytes.push(flow.protocol);
+}
+
+/// Writes a length-prefixed string, truncated to 65,535 bytes.
+fn write_text(bytes: &mut Vec<u8>, text: &str) {
+    let text = &text.as_bytes()[..text.len().min(usize::from(u16::MAX))];
+    bytes.extend_from_slice(&(text.len() as u16).to_be_bytes());
+    bytes.extend_from_slice(text);
+}
+
+fn write_end(bytes: &mut Vec<u8>, end: SocketAddr) {
+    match end.ip() {
+        IpAddr::V4(ip) => bytes.extend_from_slice(&ip.octets()),
+        IpAddr::V6(ip) => bytes.extend_from_slice(&ip.octets()),
+    }
+    bytes.extend_from_slice(&end.port().to_be_bytes());
+}
+
+fn read_stray(bytes: &mut Bytes<'_>) -> Option<Stray> {
+    Some(Stray { flow: read_flow(bytes)?, age: u32::from_be_bytes(bytes.take()?) })
+}
+
+fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
+    let flow = read_flow(bytes)?;
+    let server = bytes.end(flow.vip.is_ipv4())?;
+    Some(AffinityRecord { flow, server, age: u32::from_be_bytes(bytes.take()?) })
+}
+
+fn read_translated(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
+    let flow = read_flow(bytes)?;
+    Some(NatRecord {
+        flow,
+        server: bytes.end(flow.vip.is_ipv4())?,
+        port: u16::from_be_bytes(bytes.take()?),
+        state: u16::from_be_bytes(bytes.take()?),
+        idle: u32::from_be_bytes(bytes.take()?),
+        to_client: Mac(bytes.take()?),
+        to_server: Mac(bytes.take()?),
+    })
+}
+
+fn read_flow(bytes: &mut Bytes<'_>) -> Option<Flow> {
+    let v4 = match bytes.byte()? {
+        4 => true,
+        6 => false,
+        _ => return None,
+    };
+    Some(Flow { client: bytes.end(v4)?, vip: bytes.end(v4)?, protocol: bytes.byte()? })
+}
+
+/// Cursor over the unread input.
+struct Bytes<'a>(&'a [u8]);
+
+impl Bytes<'_> {
+    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (first, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*first)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        self.take().map(|[byte]| byte)
+    }
+
+    fn end(&mut self, v4: bool) -> Option<SocketAddr> {
+        let ip: IpAddr = match v4 {
+            true => Ipv4Addr::from(self.take::<4>()?).into(),
+            false => Ipv6Addr::from(self.take::<16>()?).into(),
+        };
+        Some(SocketAddr::new(ip, u16::from_be_bytes(self.take()?)))
+    }
+
+    fn text(&mut self) -> Option<String> {
+        let length = usize::from(u16::from_be_bytes(self.take()?));
+        let (text, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        String::from_utf8(text.to_vec()).ok()
+    }
+
+    fn all<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        let mut all = Vec::new();
+        while !self.0.is_empty() {
+            all.push(read(&mut self)?);
+        }
+        Some(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_quorum::transport::MAX_APP_MESSAGE;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn flow(client: &str, vip: &str) -> Flow {
+        Flow { client: client.parse().unwrap(), vip: vip.parse().unwrap(), protocol: 6 }
+    }
+
+    fn translated(flow: Flow, server: &str) -> NatRecord {
+        NatRecord {
+            flow,
+            port: 0x1234,
+            server: server.parse().unwrap(),
+            state: 3,
+            idle: 0x0102_0304,
+            to_client: Mac([1, 2, 3, 4, 5, 6]),
+            to_server: Mac([7, 8, 9, 10, 11, 12]),
+        }
+    }
+
+    fn v4() -> Flow {
+        flow("10.0.0.1:40000", "10.0.0.100:80")
+    }
+
+    fn v6() -> Flow {
+        flow("[fd00::1]:40000", "[fd00::100]:80")
+    }
+
+    #[test]
+    fn bytes_and_messages() {
+        let v4_bytes = [4, 10, 0, 0, 1, 0x9c, 0x40, 10, 0, 0, 100, 0, 80, 6];
+        let mut v6_bytes = vec![6, 0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0x9c, 0x40];
+        v6_bytes.extend([0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 80, 6]);
+        let rest = [&[0x12, 0x34, 0, 3, 1, 2, 3, 4][..], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]]
+            .concat();
+        let server = [10, 0, 0, 9, 0x1f, 0x90];
+        let questions = ["a", "bc"].map(str::to_owned).into();
+        let cases = [
+            (vec![2, 0], Message::Greeting),
+            (vec![2, 1], Message::Translations(vec![])),
+            (vec![2, 2], Message::Strays(vec![])),
+            (
+                [&[2, 2], &v4_bytes[..], &[0, 0, 1, 2], &v6_bytes, &[255; 4]].concat(),
+                Message::Strays(vec![
+                    Stray { flow: v4(), age: 0x102 },
+                    Stray { flow: v6(), age: UNKNOWN_AGE },
+                ]),
+            ),
+            (
+                [&[2, 4], &v4_bytes[..], &server, &[0, 0, 1, 2]].concat(),
+                Message::Sessions(vec![AffinityRecord {
+                    flow: v4(),
+                    server: "10.0.0.9:8080".parse().unwrap(),
+                    age: 0x102,
+                }]),
+            ),
+            (vec![2, 3, 0, 1, b'a', 0, 2, b'b', b'c'], Message::Unready(questions)),
+            (
+                [&[2, 1], &v4_bytes[..], &server, &rest].concat(),
+                Message::Translations(vec![translated(v4(), "10.0.0.9:8080")]),
+            ),
+        ];
+        for (bytes, message) in cases {
+            assert_eq!(message.encode(), bytes);
+            assert_eq!(Message::decode(&bytes), Ok(message));
+        }
+    }
+
+    #[test]
+    fn what_is_no_message_is_said() {
+        let cases: [(&[u8], MessageError); 8] = [
+            (&[], MessageError::Records),
+            (&[2], MessageError::Records),
+            (&[1, 0], MessageError::Version(1)),
+            (&[2, 6], MessageError::Kind(6)),
+            (&[2, 0, 0], MessageError::Records),
+            (&[2, 2, 5], MessageError::Records),
+            (&[2, 2, 4, 10, 0, 0, 1], MessageError::Records),
+            (&[2, 1, 4, 10, 0, 0, 1, 0, 80, 10, 0, 0, 2, 0, 80, 6], MessageError::Records),
+        ];
+        for (bytes, error) in cases {
+            assert_eq!(Message::decode(bytes), Err(error), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn bytes_and_answers() {
+        let life = 0x0102_0304_0506_0708;
+        for (outcome, byte) in
+            [(Outcome::Accepted, 0), (Outcome::RetryLater, 1), (Outcome::Unsupported, 2)]
+        {
+            let bytes = vec![2, byte, 1, 2, 3, 4, 5, 6, 7, 8];
+            let answer = Response { outcome, life };
+            assert_eq!(answer.encode(), bytes);
+            assert_eq!(Response::decode(&bytes), Some(answer));
+        }
+        let wrong: [&[u8]; 4] = [&[], &[1, 0, 1, 2, 3, 4, 5, 6, 7, 8], &[2, 3], &[2, 0, 1, 2, 3]];
+        for bytes in wrong {
+            assert_eq!(Response::decode(bytes), None);
+        }
+    }
+
+    #[test]
+    fn the_longest_message_may_be_sent() {
+        let longest = vec![translated(v6(), "[fd00::9]:8080"); MAX_BATCH];
+        assert!(Message::Translations(longest).encode().len() <= MAX_APP_MESSAGE);
+        assert!(
+            Message::Strays(vec![Stray { flow: v6(), age: 0 }; MAX_BATCH]).encode().len()
+                <= MAX_APP_MESSAGE
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..6) {
+            let _ = (Message::decode(&bytes), Response::decode(&bytes));
+            let framed = [&[VERSION, kind], &bytes[..]].concat();
+            if let Ok(message) = Message::decode(&framed) {
+                // Decoding `Unready` sorts its keys, so the bytes may differ.
+                let same = matches!(message, Message::Unready(_)) || message.encode() == framed;
+                prop_assert!(same, "{message:?}");
+            }
+        }
+    }
+}

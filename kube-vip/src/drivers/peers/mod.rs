@@ -1,0 +1,310 @@
+//! Replicates flow state between agents, so that connections survive failovers and table changes. Messages use the
+//! quorum's encrypted transport ([`Messenger`]); with a Lease election, agents discover each other through Node
+//! annotations.
+//!
+//! ```text
+//! eBPF ─> NAT_CHANGES ─> ring_buffer ─> outbox per peer ───> sender ══════> inbox ─> NAT4, NAT6
+//! FLOWS4, FLOWS6 ─┬──────> strays ───────────┤                                ├─> STRAYS4, STRAYS6
+//!                 └──> agent/sessions ───────┘                                └─> AFFINITIES
+//! ```
+//!
+//! The inbox accepts a record only from a host with the role for it (`authority`); the others wait in
+//! `quarantine`.
+//!
+//! VIP ownership and load balancing do not depend on replication. If it lags or fails, only the affected connections
+//! break. `kube-vip status` shows the lag.
+
+mod authority;
+mod bulletin;
+mod caught_up;
+mod departed;
+mod discovery;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzzing;
+mod inbox;
+mod message;
+mod outbox;
+mod quarantine;
+mod readiness;
+mod ring_buffer;
+mod sender;
+mod strays;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, Hasher as _, RandomState};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kube_vip_quorum::cluster::NodeId;
+use kube_vip_quorum::messaging::{Messenger, Receiver};
+use tokio::sync::{Notify, broadcast, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use self::authority::Authority;
+pub(crate) use self::bulletin::Bulletin;
+use self::caught_up::CaughtUp;
+use self::departed::{Departed, Effects};
+pub use self::discovery::Discovery;
+use self::discovery::DiscoveryTask;
+use self::outbox::Outbox;
+pub use self::outbox::Progress;
+use self::quarantine::Quarantine;
+pub use self::readiness::OwnerReadiness;
+use crate::drivers::dataplane::{MapSnapshot, Records, ReplicationMaps, Sessions};
+
+/// Poll interval of the peer list.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Flow replication between this agent and its peers.
+pub struct Peers {
+    shared: Arc<Shared>,
+    /// Peer discovery, if there is no quorum.
+    presence: Option<DiscoveryTask>,
+    departed: Mutex<Departed>,
+    _tasks: JoinSet<()>,
+}
+
+/// State shared by the replication tasks.
+struct Shared {
+    /// `None` while the transport is not running.
+    post: watch::Receiver<Option<Messenger>>,
+    /// `None` without eBPF; the agent then only sends keepalives.
+    records: Option<Records>,
+    sessions: Sessions,
+    world: watch::Sender<Arc<MapSnapshot>>,
+    authority: Mutex<Authority>,
+    /// Unauthorized records by sender. Locked while records are written, to keep them in order.
+    quarantines: Mutex<BTreeMap<String, Quarantine>>,
+    outboxes: Mutex<BTreeMap<NodeId, (String, Arc<Outbox>)>>,
+    /// Random ID of this process, from which peers detect a restart and resend their state.
+    life: u64,
+    /// Triggers a scan for stray flows.
+    moved: Notify,
+    counters: Counters,
+    caught_up: CaughtUp,
+    /// The backends that this host excludes as the owner, as last sent to peers.
+    unready: Mutex<Option<BTreeSet<String>>>,
+    said: watch::Sender<OwnerReadiness>,
+    /// Received bulletins with their senders.
+    bulletins: broadcast::Sender<(String, Vec<u8>)>,
+}
+
+/// Counters of received records.
+#[derive(Default)]
+struct Counters {
+    translations: AtomicU64,
+    strays: AtomicU64,
+    refused: AtomicU64,
+}
+
+/// Replication status.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Send progress by peer name.
+    pub sent: BTreeMap<String, Progress>,
+    /// NAT flow records received, including repeats.
+    pub translations: u64,
+    /// Stray flow records received, including repeats.
+    pub strays: u64,
+    /// Records rejected on arrival: unauthorized, for unknown frontends, or conflicting with local flows.
+    pub refused: u64,
+    /// The peer discovery error, if any.
+    pub trouble: Option<String>,
+}
+
+impl Peers {
+    /// Starts replication. No records are accepted before the first [`show`](Self::show).
+    pub fn start(post: watch::Receiver<Option<Messenger>>, travels: ReplicationMaps) -> Self {
+        Self::spawn(post, Some(travels))
+    }
+
+    fn spawn(post: watch::Receiver<Option<Messenger>>, travels: Option<ReplicationMaps>) -> Self {
+        let (records, changes, sessions) = match travels {
+            Some(ReplicationMaps { records, changes, sessions }) => {
+                (Some(records), Some(changes), sessions)
+            }
+            None => Default::default(),
+        };
+        let shared = Arc::new(Shared {
+            post,
+            records,
+            sessions,
+            world: watch::Sender::new(Arc::default()),
+            authority: Mutex::default(),
+            quarantines: Mutex::default(),
+            outboxes: Mutex::default(),
+            life: RandomState::new().build_hasher().finish(),
+            moved: Notify::new(),
+            counters: Counters::default(),
+            caught_up: CaughtUp::new(),
+            unready: Mutex::default(),
+            said: watch::Sender::default(),
+            bulletins: broadcast::Sender::new(bulletin::QUEUE_LEN),
+        });
+        let mut tasks = JoinSet::new();
+        if let Some(changes) = changes {
+            tasks.spawn(ring_buffer::run(Arc::clone(&shared), changes));
+            tasks.spawn(ring_buffer::count(Arc::clone(&shared)));
+            tasks.spawn(strays::run(Arc::clone(&shared)));
+            tasks.spawn(inbox::review(Arc::clone(&shared)));
+        }
+        tasks.spawn(manage_senders(Arc::clone(&shared)));
+        Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
+    }
+
+    /// Starts replication with peers discovered through Node annotations.
+    pub fn discover(discovery: Discovery, travels: impl Into<Option<ReplicationMaps>>) -> Self {
+        Self::discover_with_key(discovery, travels.into(), None)
+    }
+
+    /// Like [`Self::discover`], and also publishes the key that signs this agent's claims to Leases.
+    pub(crate) fn discover_with_key(
+        discovery: Discovery,
+        travels: Option<ReplicationMaps>,
+        claim_key: Option<String>,
+    ) -> Self {
+        let (post, found) = watch::channel(None);
+        let peers = Self::spawn(found, travels);
+        let presence = Some(discovery.start(post, peers.receiver(), claim_key));
+        Self { presence, ..peers }
+    }
+
+    /// Removes this agent's Node annotation and stops replication.
+    pub async fn leave(self) {
+        if let Some(presence) = self.presence {
+            presence.stop().await;
+        }
+    }
+
+    /// Sends new session affinity entries to all peers.
+    pub fn tell_sessions(&self) {
+        self.shared.tell_sessions();
+    }
+
+    /// The handler for incoming replication messages.
+    pub fn receiver(&self) -> Arc<dyn Receiver> {
+        Arc::new(inbox::Inbox(Arc::clone(&self.shared)))
+    }
+
+    /// Sends peers the backends that this host excludes as the VIP owner; `None` if it is not the owner. Used without
+    /// a quorum.
+    pub fn leave_out(&self, unready: Option<BTreeSet<String>>) {
+        self.shared.leave_out(unready);
+    }
+
+    /// Watches the last list of excluded backends received from an owner.
+    pub fn said(&self) -> watch::Receiver<OwnerReadiness> {
+        self.shared.said.subscribe()
+    }
+
+    /// Updates the data plane state that replication works from.
+    pub fn show(&self, world: MapSnapshot) {
+        // Hold the lock until the new state is published, because authorized records are written against it.
+        let (mut authority, world) = (self.shared.authority(), Arc::new(world));
+        authority.observe(&world);
+        let before = self.shared.world.send_replace(Arc::clone(&world));
+        drop(authority);
+        let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
+        let Effects { strays, takeover } = departed.note(&before, &world);
+        if takeover {
+            // The previous owner may not have replicated all flows to all peers.
+            self.shared.each(Outbox::sweep);
+        }
+        if strays {
+            self.shared.moved.notify_one();
+        }
+    }
+
+    /// Whether the initial NAT flow sync from any of `owners` is pending. False after a timeout, since some peers
+    /// never sync.
+    pub fn awaits<'a>(&self, owners: impl Iterator<Item = &'a str>) -> bool {
+        self.shared.caught_up.awaits(owners)
+    }
+
+    pub fn report(&self) -> Report {
+        let outboxes = self.shared.outboxes();
+        let counters = &self.shared.counters;
+        Report {
+            sent: outboxes.values().map(|(name, it)| (name.clone(), it.progress())).collect(),
+            translations: counters.translations.load(Ordering::Relaxed),
+            strays: counters.strays.load(Ordering::Relaxed),
+            refused: counters.refused.load(Ordering::Relaxed),
+            trouble: self.presence.as_ref().and_then(DiscoveryTask::last_error),
+        }
+    }
+
+    /// Waits up to `within` until all earlier NAT flow changes are replicated.
+    pub async fn flush(&self, within: Duration) {
+        let deadline = Instant::now() + within;
+        // Let the latest ring buffer events reach the outboxes.
+        sleep(2 * ring_buffer::BATCH_WINDOW).await;
+        while Instant::now() < deadline {
+            if self.shared.outboxes().values().all(|(_, outbox)| outbox.is_settled()) {
+                return;
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+        tracing::warn!("timed out replicating NAT flows; some connections may break on failover");
+    }
+}
+
+impl Shared {
+    fn world(&self) -> Arc<MapSnapshot> {
+        Arc::clone(&self.world.borrow())
+    }
+
+    fn post(&self) -> Option<Messenger> {
+        self.post.borrow().clone()
+    }
+
+    fn authority(&self) -> MutexGuard<'_, Authority> {
+        self.authority.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn quarantines(&self) -> MutexGuard<'_, BTreeMap<String, Quarantine>> {
+        self.quarantines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn outboxes(&self) -> MutexGuard<'_, BTreeMap<NodeId, (String, Arc<Outbox>)>> {
+        self.outboxes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn tell_sessions(&self) {
+        let news = self.sessions.news();
+        if !news.is_empty() {
+            self.each(|outbox| outbox.sessions(&news));
+        }
+    }
+
+    fn each(&self, mut work: impl FnMut(&Outbox)) {
+        self.outboxes().values().for_each(|(_, outbox)| work(outbox));
+    }
+}
+
+/// Keeps one sender task running per peer.
+async fn manage_senders(shared: Arc<Shared>) {
+    let mut senders = JoinSet::new();
+    let mut under_way = BTreeMap::new();
+    loop {
+        let hosts = shared.post().map(|post| post.hosts()).unwrap_or_default();
+        under_way.retain(|node, handle: &mut tokio::task::AbortHandle| {
+            let stays = hosts.contains_key(node);
+            if !stays {
+                handle.abort();
+            }
+            stays
+        });
+        while senders.try_join_next().is_some() {}
+        shared.outboxes().retain(|node, _| hosts.contains_key(node));
+        for (node, name) in hosts {
+            under_way.entry(node).or_insert_with(|| {
+                let outbox = Arc::new(Outbox::default());
+                shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
+                senders.spawn(sender::run(Arc::clone(&shared), node, outbox))
+            });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,316 @@
+//! Per-peer queue of records to replicate. No I/O.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::drivers::dataplane::{Key, Recorded, Session};
+
+/// Maximum queued changes per peer. An overflow triggers a full sync instead.
+const MAX_QUEUED_CHANGES: usize = 1 << 16;
+
+/// The records waiting to be sent to one peer.
+#[derive(Default)]
+pub(super) struct Outbox {
+    inner: Mutex<Inner>,
+    pub(super) work: Notify,
+}
+
+#[derive(Default)]
+struct Inner {
+    changes: HashSet<Key>,
+    /// When the oldest queued change was noticed.
+    since: Option<Instant>,
+    /// When the oldest change of the in-flight message was noticed.
+    in_flight: Option<Instant>,
+    strays: Vec<Recorded>,
+    sessions: Vec<Session>,
+    /// The peer's version does not support session affinity records.
+    knows_no_sessions: bool,
+    unready: Option<BTreeSet<String>>,
+    sweep: Option<Sweep>,
+    sweeping: bool,
+    reached: bool,
+    life: Option<u64>,
+    lag: Duration,
+    translations: u64,
+    strays_sent: u64,
+}
+
+/// Selects the NAT flows that a table scan replicates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Sweep {
+    /// Flows used since this second of the data plane clock.
+    Since(u32),
+    All,
+}
+
+/// Replication progress towards one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The peer is reachable.
+    pub reached: bool,
+    /// NAT flow records sent, including repeats.
+    pub translations: u64,
+    /// Stray flow records sent, including repeats.
+    pub strays: u64,
+    /// Number of queued changes.
+    pub behind: u64,
+    /// A scan of the NAT table is pending or running.
+    pub sweeping: bool,
+    /// Replication delay of the last change, or the age of the oldest pending change if that is greater.
+    pub lag: Duration,
+}
+
+/// The next batch to send.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Changes(Vec<Key>),
+    Strays(Vec<Recorded>),
+    Sessions(Vec<Session>),
+    Unready(BTreeSet<String>),
+    Sweep(Sweep),
+}
+
+impl Outbox {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues changed NAT flows.
+    pub(super) fn changed(&self, keys: &[Key], noticed: Instant) {
+        let mut inner = self.lock();
+        // An unreachable peer gets a full sync when it returns.
+        if !inner.reached {
+            return;
+        }
+        if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
+            inner.changes.clear();
+            inner.sweep = Some(Sweep::All);
+        } else {
+            inner.changes.extend(keys);
+        }
+        inner.since.get_or_insert(noticed);
+        drop(inner);
+        self.work.notify_one();
+    }
+
+    /// Replaces the queued stray flows.
+    pub(super) fn strays(&self, records: Vec<Recorded>) {
+        self.lock().strays = records;
+        self.work.notify_one();
+    }
+
+    /// Queues flows for which the peer has outdated records.
+    pub(super) fn correct(&self, records: Vec<Recorded>) {
+        self.lock().strays.extend(records);
+        self.work.notify_one();
+    }
+
+    /// Queues session affinity entries.
+    pub(super) fn sessions(&self, sessions: &[Session]) {
+        let mut inner = self.lock();
+        if inner.reached && !inner.knows_no_sessions {
+            inner.sessions.extend(sessions);
+            drop(inner);
+            self.work.notify_one();
+        }
+    }
+
+    /// Stops sending session affinity entries, which the peer does not support.
+    pub(super) fn leave_sessions_out(&self) {
+        let mut inner = self.lock();
+        inner.sessions.clear();
+        inner.knows_no_sessions = true;
+    }
+
+    /// Queues the list of backends that this host excludes as the owner.
+    pub(super) fn leave_out(&self, unready: BTreeSet<String>) {
+        self.lock().unready = Some(unready);
+        self.work.notify_one();
+    }
+
+    /// Schedules a full sync of NAT flows.
+    pub(super) fn sweep(&self) {
+        self.sweep_by(Sweep::All);
+    }
+
+    pub(super) fn sweep_by(&self, sweep: Sweep) {
+        let mut inner = self.lock();
+        inner.sweep = inner.sweep.max(Some(sweep));
+        drop(inner);
+        self.work.notify_one();
+    }
+
+    /// Dequeues the next batch of up to `most` records. NAT changes come first, because they determine the lag.
+    pub(super) fn next(&self, most: usize) -> Option<Next> {
+        let mut inner = self.lock();
+        if !inner.changes.is_empty() {
+            let keys: Vec<_> = inner.changes.iter().take(most).copied().collect();
+            for key in &keys {
+                inner.changes.remove(key);
+            }
+            inner.in_flight = inner.since;
+            if inner.changes.is_empty() {
+                inner.since = None;
+            }
+            return Some(Next::Changes(keys));
+        }
+        if let Some(unready) = inner.unready.take() {
+            return Some(Next::Unready(unready));
+        }
+        if !inner.strays.is_empty() {
+            let rest = inner.strays.len().saturating_sub(most);
+            return Some(Next::Strays(inner.strays.split_off(rest)));
+        }
+        if !inner.sessions.is_empty() {
+            let rest = inner.sessions.len().saturating_sub(most);
+            return Some(Next::Sessions(inner.sessions.split_off(rest)));
+        }
+        let sweep = inner.sweep.filter(|_| !inner.sweeping)?;
+        (inner.sweep, inner.sweeping) = (None, true);
+        Some(Next::Sweep(sweep))
+    }
+
+    /// Records an accepted message. Returns true if the peer's incarnation ID is new.
+    pub(super) fn taken(&self, life: u64, translations: usize, strays: usize) -> bool {
+        let mut inner = self.lock();
+        inner.translations += translations as u64;
+        inner.strays_sent += strays as u64;
+        if let Some(since) = inner.in_flight.take() {
+            inner.lag = since.elapsed();
+        }
+        inner.reached = true;
+        let has_restarted = inner.life != Some(life);
+        inner.life = Some(life);
+        inner.knows_no_sessions &= !has_restarted;
+        has_restarted
+    }
+
+    /// Marks the table scan as complete.
+    pub(super) fn swept(&self) {
+        self.lock().sweeping = false;
+    }
+
+    /// Marks the peer as unreachable: clears the queue and schedules a full sync.
+    pub(super) fn lost(&self) {
+        let mut inner = self.lock();
+        inner.changes.clear();
+        inner.strays.clear();
+        inner.sessions.clear();
+        inner.knows_no_sessions = false;
+        inner.unready = None;
+        (inner.since, inner.in_flight) = (None, None);
+        inner.sweep = Some(Sweep::All);
+        (inner.sweeping, inner.reached, inner.life) = (false, false, None);
+    }
+
+    /// Whether the host has answered the last message.
+    pub(super) fn is_reached(&self) -> bool {
+        self.lock().reached
+    }
+
+    /// Whether the peer has all NAT flows, or is unreachable.
+    pub(super) fn is_settled(&self) -> bool {
+        let inner = self.lock();
+        let waits = !inner.changes.is_empty() || inner.in_flight.is_some();
+        !inner.reached || !waits && inner.sweep.is_none() && !inner.sweeping
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let inner = self.lock();
+        let oldest =
+            inner.in_flight.or(inner.since).map_or(Duration::ZERO, |since| since.elapsed());
+        Progress {
+            reached: inner.reached,
+            translations: inner.translations,
+            strays: inner.strays_sent,
+            behind: inner.changes.len() as u64,
+            sweeping: inner.sweeping || inner.sweep.is_some(),
+            lag: inner.lag.max(oldest),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_common::flow::Tuple4;
+
+    use super::*;
+    use crate::drivers::dataplane::Flow;
+
+    fn key(port: u16) -> Key {
+        Key::V4(Tuple4 { source_port: port, ..Tuple4::default() })
+    }
+
+    fn flow(port: u16) -> Recorded {
+        let at = |port| ([10, 0, 0, 1], port).into();
+        Recorded { flow: Flow { client: at(port), vip: at(80), protocol: 6 }, since: 7 }
+    }
+
+    fn reached() -> Outbox {
+        let outbox = Outbox::default();
+        assert!(outbox.taken(1, 0, 0), "the first time");
+        outbox
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_go_first_and_are_told_once() {
+        let outbox = reached();
+        outbox.strays(vec![flow(1), flow(2), flow(3)]);
+        outbox.sweep();
+        outbox.changed(&[key(1), key(2), key(1)], Instant::now());
+        let Some(Next::Changes(keys)) = outbox.next(10) else { panic!("no changes") };
+        assert_eq!(keys.len(), 2);
+        assert_eq!(outbox.next(2), Some(Next::Strays(vec![flow(2), flow(3)])));
+        assert_eq!(outbox.next(2), Some(Next::Strays(vec![flow(1)])));
+        assert_eq!(outbox.next(2), Some(Next::Sweep(Sweep::All)));
+        assert_eq!(outbox.next(2), None);
+        outbox.sweep_by(Sweep::Since(7));
+        assert_eq!(outbox.next(2), None, "one at a time");
+        outbox.swept();
+        assert_eq!(outbox.next(2), Some(Next::Sweep(Sweep::Since(7))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lag_is_that_of_the_oldest_change() {
+        let outbox = reached();
+        outbox.changed(&[key(1), key(2)], Instant::now());
+        tokio::time::advance(Duration::from_millis(5)).await;
+        outbox.next(1);
+        assert!(!outbox.is_settled());
+        tokio::time::advance(Duration::from_millis(2)).await;
+        assert_eq!(outbox.progress().lag, Duration::from_millis(7));
+        assert!(!outbox.taken(1, 1, 0), "the same agent");
+        tokio::time::advance(Duration::from_millis(3)).await;
+        let progress = outbox.progress();
+        assert_eq!((progress.behind, progress.lag), (1, Duration::from_millis(10)));
+        outbox.next(1);
+        outbox.taken(1, 1, 0);
+        assert!(outbox.is_settled());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let progress = outbox.progress();
+        assert_eq!((progress.behind, progress.lag), (0, Duration::from_millis(10)));
+        assert_eq!(progress.translations, 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_is_lost_or_far_behind_is_told_of_all() {
+        let outbox = reached();
+        outbox.changed(&[key(1)], Instant::now());
+        outbox.lost();
+        assert!(outbox.is_settled(), "nothing helps a host that is gone");
+        outbox.changed(&[key(2)], Instant::now());
+        assert_eq!(outbox.next(9), Some(Next::Sweep(Sweep::All)));
+        assert_eq!(outbox.next(9), None);
+        assert!(outbox.taken(1, 0, 0), "perhaps another agent");
+        outbox.swept();
+        let many: Vec<_> = (0..=u16::MAX).map(key).collect();
+        outbox.changed(&many, Instant::now());
+        outbox.changed(&[Key::V6(Default::default())], Instant::now());
+        assert_eq!(outbox.next(9), Some(Next::Sweep(Sweep::All)));
+    }
+}

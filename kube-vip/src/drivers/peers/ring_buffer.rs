@@ -1,0 +1,65 @@
+//! Reads NAT flow and session affinity changes from the eBPF ring buffers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aya::maps::{MapData, RingBuf};
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep};
+
+use super::Shared;
+use super::outbox::Outbox;
+use crate::drivers::dataplane::{Key, poll};
+
+/// Batching window, which coalesces several changes of one connection.
+pub(super) const BATCH_WINDOW: Duration = Duration::from_millis(10);
+
+/// Interval between checks for ring buffer overflows.
+const OVERFLOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Forwards ring buffer events to the peers' outboxes.
+pub(super) async fn run(shared: Arc<Shared>, changes: [RingBuf<MapData>; 2]) {
+    let [v4, v6] = changes.map(|ring| follow(Arc::clone(&shared), ring));
+    tokio::join!(v4, v6);
+}
+
+async fn follow(shared: Arc<Shared>, ring: RingBuf<MapData>) {
+    let mut ring: AsyncFd<_> = match poll(ring) {
+        Ok(ring) => ring,
+        Err(error) => {
+            tracing::error!(
+                %error,
+                "failed to poll the NAT ring buffer; flow replication may be delayed or stop"
+            );
+            return;
+        }
+    };
+    while let Ok(mut ready) = ring.readable_mut().await {
+        let noticed = Instant::now();
+        sleep(BATCH_WINDOW).await;
+        let mut keys = Vec::new();
+        while let Some(record) = ready.get_inner_mut().next() {
+            keys.extend(Key::read(&record));
+        }
+        ready.clear_ready();
+        // Session affinity events are replicated separately.
+        keys.retain(|key| !shared.sessions.follow_up(key));
+        shared.tell_sessions();
+        if !keys.is_empty() {
+            shared.each(|outbox| outbox.changed(&keys, noticed));
+        }
+    }
+}
+
+/// Triggers a full sync whenever a ring buffer has dropped events.
+pub(super) async fn count(shared: Arc<Shared>) {
+    let Some(records) = &shared.records else { return };
+    let mut known = records.untold();
+    loop {
+        sleep(OVERFLOW_CHECK_INTERVAL).await;
+        let now = records.untold();
+        if std::mem::replace(&mut known, now) != now {
+            shared.each(Outbox::sweep);
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Sends one peer's outbox, one message at a time and rate-limited.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_common::nat;
+use kube_vip_quorum::cluster::NodeId;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Shared;
+use super::message::{
+    AffinityRecord, MAX_BATCH, Message, NatRecord, Outcome, Response, Stray, UNKNOWN_AGE,
+};
+use super::outbox::{Next, Outbox, Sweep};
+use crate::drivers::dataplane::{Key, Link, MapSnapshot, Recorded, Records, Translation, Uplink};
+use crate::view::Mac;
+
+/// Rate limits as time per record: 20,000 NAT flows or 100,000 stray flows per second.
+const EACH_TRANSLATION: Duration = Duration::from_micros(50);
+const EACH_STRAY: Duration = Duration::from_micros(10);
+
+/// Keepalive interval, which detects the restart of an idle peer.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Retry delay after a peer was unreachable or not ready.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Retry delay after a protocol version mismatch.
+const INCOMPATIBLE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Interval at which active flows are resent to refresh their timestamps.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Replicates to the peer `node` until the task is aborted.
+pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) {
+    let mut sender =
+        PeerSender { shared, node, outbox, sweep: None, began: 0, free: Instant::now() };
+    let mut refresh = Instant::now() + REFRESH_INTERVAL;
+    // Greet first, to learn the peer's incarnation ID.
+    let mut message = Some(Message::Greeting);
+    loop {
+        if let Some(message) = message.take()
+            && let Err(pause) = sender.send_message(message).await
+        {
+            sender.sweep = None;
+            sender.outbox.lost();
+            sleep(pause).await;
+        }
+        if !sender.outbox.is_reached() {
+            message = Some(Message::Greeting);
+            continue;
+        }
+        if Instant::now() >= refresh {
+            refresh = Instant::now() + REFRESH_INTERVAL;
+            if sender.shared.world().owns_any() {
+                sender.outbox.sweep_by(Sweep::Since(sender.began));
+            }
+        }
+        message = match sender.outbox.next(MAX_BATCH) {
+            Some(Next::Changes(keys)) => Some(sender.read(keys).await),
+            Some(Next::Strays(records)) => Some(strays(&records)),
+            Some(Next::Sessions(sessions)) => {
+                let now = Records::now();
+                Some(Message::Sessions(
+                    sessions.iter().map(|it| AffinityRecord::of(it, now)).collect(),
+                ))
+            }
+            Some(Next::Unready(questions)) => Some(Message::Unready(questions)),
+            Some(Next::Sweep(sweep)) => {
+                sender.begin(sweep);
+                None
+            }
+            None => sender.wait().await,
+        };
+    }
+}
+
+struct PeerSender {
+    shared: Arc<Shared>,
+    node: NodeId,
+    outbox: Arc<Outbox>,
+    /// Batches from the running NAT table scan.
+    sweep: Option<mpsc::Receiver<Vec<NatRecord>>>,
+    /// Start of the last scan, in seconds of the data plane clock.
+    began: u32,
+    /// Earliest send time that the rate limit allows.
+    free: Instant,
+}
+
+impl PeerSender {
+    /// Builds a message from the current state of the changed flows.
+    async fn read(&self, keys: Vec<Key>) -> Message {
+        let shared = Arc::clone(&self.shared);
+        let read = move || {
+            let world = shared.world();
+            let read =
+                keys.iter().filter_map(|key| Some(shared.records.as_ref()?.translation(key)));
+            let known = read.filter_map(|known| match known {
+                Ok(known) => known,
+                Err(error) => {
+                    tracing::warn!("failed to read a NAT flow for replication: {error:#}");
+                    None
+                }
+            });
+            let known = known.filter(|known| can_move(known, &world));
+            known.map(|known| translated(&world, &known)).collect()
+        };
+        Message::Translations(tokio::task::spawn_blocking(read).await.unwrap_or_default())
+    }
+
+    /// Starts a NAT table scan, which a bounded channel paces to the send rate.
+    fn begin(&mut self, sweep: Sweep) {
+        let (found, to_tell) = mpsc::channel(2);
+        // Backdate the start, so that the next refresh covers flows used during this scan.
+        self.began = Records::now().wrapping_sub(2);
+        let shared = Arc::clone(&self.shared);
+        tokio::task::spawn_blocking(move || {
+            let world = shared.world();
+            let Some(records) = &shared.records else { return };
+            let result = records.translations(|some| {
+                let told = some.iter().filter(|known| should_replicate(known, sweep, &world));
+                let told: Vec<_> = told.map(|known| translated(&world, known)).collect();
+                told.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
+            });
+            if let Err(error) = result {
+                tracing::warn!(
+                    "failed to scan the NAT table; flow replication is incomplete: {error:#}"
+                );
+            }
+        });
+        self.sweep = Some(to_tell);
+    }
+
+    /// Waits for the next scan batch or keepalive. Returns `None` if the outbox may have new work.
+    async fn wait(&mut self) -> Option<Message> {
+        // A greeting marks the end of a sync, so none is sent during a scan.
+        let idle = self.sweep.is_none();
+        let sweep = &mut self.sweep;
+        let found = async {
+            match sweep {
+                Some(sweep) => sweep.recv().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.outbox.work.notified() => None,
+            found = found => {
+                if let Some(found) = found {
+                    return Some(Message::Translations(found));
+                }
+                self.sweep = None;
+                self.outbox.swept();
+                Some(Message::Greeting)
+            }
+            () = sleep(KEEPALIVE_INTERVAL), if idle => Some(Message::Greeting),
+        }
+    }
+
+    /// Sends a message. An error holds the delay before a full resync.
+    async fn send_message(&mut self, message: Message) -> Result<(), Duration> {
+        sleep_until(self.free).await;
+        let (translations, strays) = match &message {
+            Message::Translations(records) => (records.len(), 0),
+            Message::Strays(records) => (0, records.len()),
+            _ => (0, 0),
+        };
+        self.free =
+            Instant::now() + EACH_TRANSLATION * translations as u32 + EACH_STRAY * strays as u32;
+        let post = self.shared.post().ok_or(RETRY_DELAY)?;
+        let tells_sessions = matches!(message, Message::Sessions(_));
+        let answer = post.send(self.node, message.encode(), RPC_TIMEOUT).await;
+        let answer = answer.map_err(|error| {
+            let peer = post.hosts().remove(&self.node);
+            tracing::debug!(peer, %error, "failed to send a replication message");
+            RETRY_DELAY
+        })?;
+        match Response::decode(&answer) {
+            Some(Response { outcome: Outcome::Accepted, life }) => {
+                if self.outbox.taken(life, translations, strays) {
+                    self.outbox.sweep();
+                    self.outbox.sessions(&self.shared.sessions.delivered());
+                    self.shared.moved.notify_one();
+                    if let Some(unready) = self.shared.left_out() {
+                        self.outbox.leave_out(unready);
+                    }
+                }
+                Ok(())
+            }
+            Some(Response { outcome: Outcome::Unsupported, .. }) if tells_sessions => {
+                self.outbox.leave_sessions_out();
+                Ok(())
+            }
+            Some(Response { outcome: Outcome::RetryLater, .. }) => Err(RETRY_DELAY),
+            // The peer runs an incompatible version, possibly during a rolling upgrade.
+            _ => Err(INCOMPATIBLE_RETRY_DELAY),
+        }
+    }
+}
+
+/// Builds a message from local stray flows, converting timestamps to ages.
+fn strays(records: &[Recorded]) -> Message {
+    let now = Records::now();
+    let age = |since| if since == 0 { UNKNOWN_AGE } else { now.saturating_sub(since) };
+    let stray = |it: &Recorded| Stray { flow: it.flow, age: age(it.since) };
+    Message::Strays(records.iter().map(stray).collect())
+}
+
+/// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
+fn can_move(known: &Translation, world: &MapSnapshot) -> bool {
+    known.flow.port().and_then(|port| world.frontends.get(&port)).is_none_or(|it| !it.from_node)
+}
+
+/// Whether a scanned flow should be replicated.
+fn should_replicate(known: &Translation, sweep: Sweep, world: &MapSnapshot) -> bool {
+    let owned = world.owns(&known.flow.vip.ip());
+    let used = match sweep {
+        Sweep::All => true,
+        Sweep::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,
+    };
+    let tcp = known.flow.protocol == TCP;
+    owned
+        && used
+        && can_move(known, world)
+        && !nat::is_idle(known.seen, Records::now(), known.state, tcp)
+}
+
+/// IP protocol number (RFC 9293).
+const TCP: u8 = 6;
+
+/// Converts a local NAT entry to a host-independent record.
+fn translated(world: &MapSnapshot, known: &Translation) -> NatRecord {
+    let there = |link: Option<Link>, uplink: Option<Uplink>| match (link, uplink) {
+        (Some(link), Some((interface, _))) if link.interface == interface => link.there,
+        // The next hop is on another network, so the peer uses its own route.
+        _ => Mac::default(),
+    };
+    NatRecord {
+        flow: known.flow,
+        port: known.port,
+        server: known.server,
+        state: known.state,
+        idle: Records::now().saturating_sub(known.seen),
+        to_client: there(known.to_client, world.uplink_of(known.flow.vip.ip())),
+        to_server: there(known.to_server, world.uplink),
+    }
+}

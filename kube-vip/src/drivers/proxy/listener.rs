@@ -1,0 +1,167 @@
+//! Accepts and serves HTTP connections on one address.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::exchange::Exchange;
+use super::interim::{Connection, Interim};
+use super::upstream::Pool;
+use crate::linux::{descriptors, tcp};
+use crate::plan::Proxy;
+
+/// A connection is closed if the next request's headers do not arrive within this time.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough for every browser's cookies.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// File descriptors reserved for the rest of the agent.
+const RESERVED_FDS: usize = 320;
+/// Upper bound on concurrent connections; more would not increase throughput.
+const MAX_CONNECTIONS: usize = 16_384;
+
+/// Limits concurrent connections across all listeners. Each needs a client socket and a backend socket.
+static CONNECTION_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    let permits = descriptors::raise_limit().saturating_sub(RESERVED_FDS) / 2;
+    Arc::new(Semaphore::new(permits.clamp(16, MAX_CONNECTIONS)))
+});
+
+/// A listener's traffic counters.
+#[derive(Debug, Default)]
+pub struct Traffic {
+    /// Open client connections.
+    pub connections: AtomicU64,
+    /// Total requests received.
+    pub requests: AtomicU64,
+    /// Requests that no backend answered.
+    pub failed: AtomicU64,
+}
+
+/// A running listener. Dropping it closes the socket and all its connections.
+pub(super) struct Listener {
+    proxy: watch::Sender<Arc<Proxy>>,
+    traffic: Arc<Traffic>,
+    task: AbortHandle,
+}
+
+impl Listener {
+    /// Binds `address` before returning, and serves it on `runtime`.
+    pub(super) fn start(address: SocketAddr, proxy: &Proxy, runtime: &Handle) -> io::Result<Self> {
+        let _in_runtime = runtime.enter();
+        let socket = tcp::bind(address)?;
+        let traffic = Arc::new(Traffic::default());
+        let (sender, receiver) = watch::channel(Arc::new(proxy.clone()));
+        let task = runtime.spawn(serve(socket, receiver, Arc::clone(&traffic))).abort_handle();
+        Ok(Self { proxy: sender, traffic, task })
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.proxy.borrow().name.clone()
+    }
+
+    /// Applies a new configuration to subsequent requests.
+    pub(super) fn update(&self, proxy: &Proxy) {
+        self.proxy.send_if_modified(|current| {
+            let changed = **current != *proxy;
+            if changed {
+                *current = Arc::new(proxy.clone());
+            }
+            changed
+        });
+    }
+
+    pub(super) fn traffic(&self) -> Arc<Traffic> {
+        Arc::clone(&self.traffic)
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The accept loop. Aborting it also closes its connections.
+async fn serve(socket: TcpListener, proxy: watch::Receiver<Arc<Proxy>>, traffic: Arc<Traffic>) {
+    let pool = Arc::new(Pool::default());
+    let mut connections = JoinSet::new();
+    loop {
+        // At the connection limit, clients wait in the kernel's backlog.
+        let Ok(permit) = Arc::clone(&CONNECTION_PERMITS).acquire_owned().await else { return };
+        let (stream, client) = tokio::select! {
+            taken = socket.accept() => match taken {
+                Ok(taken) => taken,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to accept a connection");
+                    sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            },
+            Some(_) = connections.join_next() => continue,
+        };
+        let exchange = Exchange {
+            client: client.ip(),
+            proxy: proxy.clone(),
+            pool: Arc::clone(&pool),
+            traffic: Arc::clone(&traffic),
+            interim: Interim::default(),
+        };
+        connections.spawn(async move {
+            let _permit = permit;
+            connection(stream, exchange).await;
+        });
+    }
+}
+
+async fn connection(stream: TcpStream, exchange: Exchange) {
+    let _ = stream.set_nodelay(true);
+    keep_alive(&stream);
+    let traffic = Arc::clone(&exchange.traffic);
+    traffic.connections.fetch_add(1, Ordering::Relaxed);
+    let _open = Open(&traffic);
+    let exchange = Arc::new(exchange);
+    let tunnels = Arc::new(tokio::sync::Mutex::new(JoinSet::new()));
+    let stream = Connection::new(TokioIo::new(stream), exchange.interim.clone());
+    let handle = service_fn(|request| {
+        let (exchange, tunnels) = (Arc::clone(&exchange), Arc::clone(&tunnels));
+        async move { exchange.pass(request, &tunnels).await }
+    });
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES)
+        .serve_connection(stream, handle)
+        .with_upgrades()
+        .await;
+    if let Err(error) = served {
+        tracing::debug!(client = %exchange.client, %error, "client connection failed");
+    }
+    // Wait for upgraded connections to finish.
+    while tunnels.lock().await.join_next().await.is_some() {}
+}
+
+/// Enables TCP keepalive to detect dead peers.
+pub(super) fn keep_alive(stream: &TcpStream) {
+    let often = socket2::TcpKeepalive::new().with_time(Duration::from_secs(60));
+    let often = often.with_interval(Duration::from_secs(15)).with_retries(4);
+    let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&often);
+}
+
+/// Decrements the count of open connections when dropped.
+struct Open<'a>(&'a Traffic);
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}

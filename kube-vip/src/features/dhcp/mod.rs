@@ -1,0 +1,119 @@
+//! Runs the DHCP clients that this host is responsible for, and records their leases for the other nodes.
+//!
+//! ```text
+//! plan ──> runner ──> session (one per client) <──> socket
+//!             └──> records <──> Lease object kube-vip-dhcp
+//!                     └──> bindings, which the Kubernetes source turns into VIPs
+//! ```
+
+mod record;
+mod records;
+mod runner;
+mod session;
+mod socket;
+mod window;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::events::Events;
+use kube_vip_kubernetes::store::Store;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+#[cfg(feature = "testing")]
+pub use self::record::dhcp_record;
+use self::runner::Runner;
+#[cfg(feature = "testing")]
+pub(crate) use self::socket::parse as parse_frame;
+use crate::config::{Config, DhcpBindings};
+use crate::linux::boot_time;
+use crate::plan::NetworkPlan;
+
+/// Handle of the DHCP task. Dropping it does not release leases, so that the next owner can renew them.
+pub struct Dhcp {
+    inputs: watch::Sender<Option<Inputs>>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
+    reports: watch::Receiver<BTreeMap<String, Report>>,
+    interfaces: watch::Receiver<BTreeSet<u32>>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Clone)]
+struct Inputs {
+    config: Arc<Config>,
+    plan: NetworkPlan,
+    /// Asks the fence whether this host owns a VIP now.
+    owns: Arc<dyn Fn(&IpAddr) -> bool + Send + Sync>,
+}
+
+/// The state of one client.
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// The protocol state, `standby` if another node runs the client, or `failed`.
+    pub state: &'static str,
+    /// The lease, with times since boot.
+    pub lease: Option<kube_vip_dhcp::Lease>,
+    /// The last error since a server confirmed the lease.
+    pub error: Option<String>,
+}
+
+impl Dhcp {
+    /// Starts the task, which stays idle until the first client. Without a `store`, other nodes learn addresses from
+    /// DNS.
+    pub fn start(store: Option<Store>, events: Events) -> Self {
+        let (inputs, bindings, reports) =
+            (watch::Sender::default(), watch::channel(None), watch::channel(BTreeMap::new()));
+        let (interfaces, mut task) = (watch::channel(BTreeSet::new()), JoinSet::new());
+        task.spawn(Runner::run(
+            inputs.subscribe(),
+            store,
+            events,
+            bindings.0,
+            reports.0,
+            interfaces.0,
+        ));
+        Self {
+            inputs,
+            bindings: bindings.1,
+            reports: reports.1,
+            interfaces: interfaces.1,
+            _task: task,
+        }
+    }
+
+    /// The recorded leases; `None` until they have been read.
+    pub fn bindings(&self) -> watch::Receiver<Option<DhcpBindings>> {
+        self.bindings.clone()
+    }
+
+    /// The indices of the interfaces that clients still need. A VLAN link must outlive its last release.
+    pub fn interfaces(&self) -> watch::Receiver<BTreeSet<u32>> {
+        self.interfaces.clone()
+    }
+
+    /// Runs the plan's clients, and releases the leases of those that have left the configuration.
+    pub fn apply(
+        &self,
+        config: &Arc<Config>,
+        plan: &NetworkPlan,
+        owns: impl Fn(&IpAddr) -> bool + Send + Sync + 'static,
+    ) {
+        if !config.network.dhcp.is_empty() || self.inputs.borrow().is_some() {
+            let (config, plan) = (Arc::clone(config), plan.clone());
+            self.inputs.send_replace(Some(Inputs { config, plan, owns: Arc::new(owns) }));
+        }
+    }
+
+    /// The state of the client with this key.
+    pub fn report(&self, key: &str) -> Option<Report> {
+        self.reports.borrow().get(key).cloned()
+    }
+}
+
+/// Unlike `Instant`, this clock runs while the host is suspended, as a lease does.
+fn now() -> Duration {
+    Duration::from_nanos(boot_time())
+}

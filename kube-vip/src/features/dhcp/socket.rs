@@ -1,0 +1,105 @@
+//! Receives the frames that DHCP clients need. A packet socket works without an address or port 68.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
+
+use nix::sys::socket::{LinkAddr, recvfrom};
+use socket2::{SockFilter, Socket};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use crate::linux::poll::poll;
+use crate::linux::{PacketSocket, frames};
+use crate::view::Mac;
+
+/// Classic BPF: ARP, UDP to port 68 or 546, and neighbour solicitations and advertisements.
+const FILTER: [SockFilter; 19] = {
+    const fn load(size: u32, offset: u32) -> SockFilter {
+        SockFilter::new((libc::BPF_LD | libc::BPF_ABS | size) as u16, 0, 0, offset)
+    }
+    /// Skips `then` instructions if the value is equal, else `otherwise`.
+    const fn branch(value: u32, then: u8, otherwise: u8) -> SockFilter {
+        SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, then, otherwise, value)
+    }
+    [
+        load(libc::BPF_H, 12),
+        branch(0x0806, 15, 0),
+        branch(0x0800, 0, 5),
+        load(libc::BPF_B, 23),
+        branch(17, 0, 13),
+        SockFilter::new((libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH) as u16, 0, 0, 14),
+        SockFilter::new((libc::BPF_LD | libc::BPF_H | libc::BPF_IND) as u16, 0, 0, 16),
+        branch(68, 9, 10),
+        branch(0x86dd, 0, 9),
+        load(libc::BPF_B, 20),
+        branch(17, 0, 2),
+        load(libc::BPF_H, 56),
+        branch(546, 4, 5),
+        branch(58, 0, 4),
+        load(libc::BPF_B, 54),
+        branch(135, 1, 0),
+        branch(136, 0, 1),
+        SockFilter::new(libc::BPF_RET as u16, 0, 0, u32::MAX),
+        SockFilter::new(libc::BPF_RET as u16, 0, 0, 0),
+    ]
+};
+
+/// The parts of a frame that concern a DHCP client. An ARP request is both a claim and a query.
+#[derive(Debug, Default)]
+pub(crate) struct Frame<'a> {
+    /// A DHCP message, its sender, and whether it is DHCPv6.
+    pub(super) reply: Option<(&'a [u8], Mac, bool)>,
+    /// An address that the sender uses, and the sender's MAC address.
+    pub(super) claim: Option<(IpAddr, Mac)>,
+    /// The target of an ARP request or neighbour solicitation.
+    pub(super) query: Option<IpAddr>,
+}
+
+/// UDP checksums are not verified, because virtual links deliver them unfinished.
+pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
+    fn at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+        frame.get(offset..)?.first_chunk().copied()
+    }
+    let udp = |offset: usize, ipv6| {
+        let length = usize::from(u16::from_be_bytes(at(frame, offset + 4)?));
+        Some((frame.get(offset + 8..frame.len().min(offset + length))?, Mac(at(frame, 6)?), ipv6))
+    };
+    let mut parsed = Frame { claim: frames::claim(frame), ..Frame::default() };
+    match (u16::from_be_bytes(at(frame, 12)?), at(frame, 20)?) {
+        (0x0800, _) => parsed.reply = udp(14 + 4 * usize::from(frame[14] & 0xf), false),
+        (0x86dd, [frames::UDP, _]) => parsed.reply = udp(54, true),
+        (0x86dd, _) if at(frame, 54) == Some([135]) => {
+            parsed.query = Some(at::<16>(frame, 62)?.into());
+        }
+        (0x0806, [0, 1]) if at::<4>(frame, 28) != at(frame, 38) => {
+            parsed.query = Some(at::<4>(frame, 38)?.into());
+        }
+        _ => {}
+    }
+    Some(parsed)
+}
+
+/// The filter runs for every packet of the host, so this is open only while a client awaits a reply.
+pub(super) struct Listener(AsyncFd<Socket>);
+
+impl Listener {
+    pub(super) fn open() -> io::Result<Self> {
+        let socket = PacketSocket::open_listening()?.into_socket();
+        socket.attach_filter(&FILTER)?;
+        socket.set_nonblocking(true)?;
+        poll(socket).map(Self)
+    }
+
+    /// The length and interface index of the next incoming frame. Cancel safe.
+    pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, u32)> {
+        loop {
+            let read = |socket: &Socket| Ok(recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer)?);
+            if let (length, Some(from)) = self.0.async_io(Interest::READABLE, read).await?
+                && from.pkttype() != libc::PACKET_OUTGOING
+            {
+                return Ok((length, from.ifindex() as u32));
+            }
+        }
+    }
+}

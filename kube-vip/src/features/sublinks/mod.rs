@@ -1,0 +1,111 @@
+//! Creates the macvlans of DHCP Services and the VLAN links of `serviceVLAN`.
+//!
+//! A failure concerns only the Services on that link, so it does not make the agent unready.
+
+mod netlink;
+mod rules;
+
+use std::collections::BTreeMap;
+
+use tracing::{debug, warn};
+
+use crate::config::LinkGroups;
+use crate::linux::netlink::Requests;
+use crate::plan::{NetworkPlan, Sublink, SublinkKind};
+
+/// The links of one instance.
+pub struct Sublinks {
+    instance: String,
+    groups: LinkGroups,
+    /// The index and settings of each link that has been configured.
+    configured: BTreeMap<String, (u32, SublinkKind)>,
+    errors: BTreeMap<String, String>,
+    /// `None` before the first attempt to write the rules.
+    rules: Option<Result<(), String>>,
+}
+
+impl Sublinks {
+    /// Creates the driver without changing the host.
+    pub fn new(instance: &str) -> Self {
+        let (configured, errors, rules) = Default::default();
+        Self {
+            instance: instance.to_owned(),
+            groups: LinkGroups::of(instance),
+            configured,
+            errors,
+            rules,
+        }
+    }
+
+    /// Creates and configures links. An audit also retries failed ones. Returns the new errors by link name.
+    pub async fn build(&mut self, plan: &NetworkPlan, is_audit: bool) -> Vec<(String, String)> {
+        self.configured.retain(|name, _| plan.links.contains_key(name));
+        self.errors.retain(|name, _| plan.links.contains_key(name));
+        if !plan.links.is_empty() && (is_audit || self.rules.is_none()) {
+            let result = rules::ensure(&self.instance, self.groups);
+            self.rules =
+                Some(result.map_err(|it| {
+                    format!("failed to filter IPv6 on macvlan and VLAN links: {it}")
+                }));
+        }
+        let mut new_errors = Vec::new();
+        for (name, link) in &plan.links {
+            let is_done = |(index, kind): &(u32, SublinkKind)| {
+                link.found == Some((*index, true)) && *kind == link.kind
+            };
+            if self.configured.get(name).is_some_and(is_done)
+                || !is_audit && self.errors.contains_key(name)
+            {
+                continue;
+            }
+            let before = self.errors.remove(name);
+            if let Err(error) = self.set_up(name, link).await {
+                let error = format!("failed to set up {name}: {error:#}");
+                if before.as_ref() != Some(&error) {
+                    warn!("{error}");
+                    new_errors.push((name.clone(), error.clone()));
+                }
+                self.errors.insert(name.clone(), error);
+            }
+        }
+        new_errors
+    }
+
+    async fn set_up(&mut self, name: &str, link: &Sublink) -> anyhow::Result<()> {
+        let requests = Requests::open()?;
+        let index = match link.found {
+            Some((index, _)) => Some(index),
+            None => netlink::create(&requests, name, link, self.groups).await?,
+        };
+        // `None` means that the link exists but the plan has not seen it yet.
+        if let Some(index) = index {
+            netlink::configure(&requests, index, &link.kind).await?;
+            debug!(link = name, "configured link");
+            self.configured.insert(name.to_owned(), (index, link.kind.clone()));
+        }
+        Ok(())
+    }
+
+    /// Deletes the links that are no longer needed.
+    pub async fn retire(&self, plan: &NetworkPlan) -> anyhow::Result<()> {
+        if plan.stale_links.is_empty() {
+            return Ok(());
+        }
+        Ok(netlink::delete(&Requests::open()?, &plan.stale_links, self.groups).await?)
+    }
+
+    /// Deletes all links and rules of the instance. Returns whether there were any links.
+    pub async fn clear(&self) -> anyhow::Result<bool> {
+        let (requests, mut found) = (Requests::open()?, false);
+        for group in self.groups.all() {
+            found |= netlink::delete_group(&requests, group).await?;
+        }
+        rules::remove(&self.instance)?;
+        Ok(found)
+    }
+
+    /// The current errors, for status output.
+    pub fn errors(&self) -> impl Iterator<Item = &String> {
+        self.errors.values().chain(self.rules.as_ref().and_then(|it| it.as_ref().err()))
+    }
+}

@@ -1,0 +1,160 @@
+//! The netlink requests for sublinks. Nothing is written to `/proc/sys`, which is read-only in most containers.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+
+use anyhow::{Context as _, bail};
+use ipnet::IpNet;
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    DelLink, DelRoute, GetRoute, NewLink, NewRoute, SetLink,
+};
+use rtnetlink::packet_route::link::{
+    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute, MacVlanMode,
+};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
+use rtnetlink::{LinkMacVlan, LinkUnspec, LinkVlan, RouteMessageBuilder};
+
+use crate::config::LinkGroups;
+use crate::linux::netlink::{NetlinkError, Requests, set_ipv4_parameter};
+use crate::plan::{Sublink, SublinkKind};
+
+/// `IPV4_DEVCONF_*` in include/uapi/linux/ip.h.
+const RP_FILTER: u16 = 8;
+const ARP_IGNORE: u16 = 19;
+
+/// The base metric, to which the VLAN ID is added. It is high, so that an administrator's route for the subnet wins.
+const ROUTE_METRIC: u32 = 1 << 20;
+
+/// Creates a link that is down, and returns its index; `None` if the name is taken.
+pub(super) async fn create(
+    requests: &Requests,
+    name: &str,
+    link: &Sublink,
+    groups: LinkGroups,
+) -> anyhow::Result<Option<u32>> {
+    let (module, message) = match &link.kind {
+        SublinkKind::Macvlan(it) => {
+            let builder = LinkMacVlan::new(name, link.parent, MacVlanMode::Bridge);
+            ("macvlan", builder.address(it.mac.into()).link_group(groups.macvlan).down().build())
+        }
+        SublinkKind::Vlan(id, _) => {
+            ("8021q", LinkVlan::new(name, link.parent, *id).link_group(groups.vlan).down().build())
+        }
+    };
+    let Err(error) =
+        requests.change("create it", NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await
+    else {
+        return Ok(Some(if_nametoindex(name)?));
+    };
+    match error.errno() {
+        Some(libc::EEXIST) if if_nametoindex(name).is_ok() => Ok(None),
+        Some(libc::EEXIST) => {
+            bail!("another link has this VLAN ID; name it in kube-vip.io/serviceInterface")
+        }
+        Some(libc::EOPNOTSUPP) => {
+            bail!("the kernel or the parent does not support it; load the module {module}")
+        }
+        Some(libc::EBUSY) => {
+            bail!("the parent is a port of a bridge or bond; use that interface instead")
+        }
+        _ => Err(error.into()),
+    }
+}
+
+/// Applies a link's settings and brings it up.
+pub(super) async fn configure(
+    requests: &Requests,
+    index: u32,
+    kind: &SublinkKind,
+) -> anyhow::Result<()> {
+    // Replies leave by another interface, which strict filtering forbids. The larger of the two values counts.
+    let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
+        .is_ok_and(|it| it.trim() != "0");
+    let (mut rp_filter, link) =
+        (if is_filtered { 2 } else { 0 }, || LinkUnspec::new_with_index(index));
+    if let SublinkKind::Macvlan(macvlan) = kind {
+        rp_filter = macvlan.rp_filter.unwrap_or(rp_filter);
+        // Otherwise the node's own addresses would resolve to a MAC address that moves.
+        set_ipv4_parameter(index, ARP_IGNORE, 1).context("failed to set arp_ignore")?;
+        let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
+        let message =
+            link().append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![mode])).build();
+        // This fails where IPv6 is disabled.
+        let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
+    }
+    set_ipv4_parameter(index, RP_FILTER, rp_filter.into()).context("failed to set rp_filter")?;
+    requests.change("bring it up", SetLink(link().up().build()), 0).await?;
+    match kind {
+        SublinkKind::Vlan(id, subnets) => {
+            set_routes(requests, index, ROUTE_METRIC + u32::from(*id), subnets).await
+        }
+        SublinkKind::Macvlan(_) => Ok(()),
+    }
+}
+
+async fn set_routes(
+    requests: &Requests,
+    index: u32,
+    metric: u32,
+    subnets: &BTreeSet<IpNet>,
+) -> anyhow::Result<()> {
+    let mut wanted = Vec::new();
+    for subnet in subnets {
+        let route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(subnet.addr(), subnet.prefix_len())?;
+        let route = route.output_interface(index).scope(RouteScope::Link).priority(metric).build();
+        requests
+            .change(
+                &format!("route {subnet}"),
+                NewRoute(route.clone()),
+                NLM_F_CREATE | NLM_F_REPLACE,
+            )
+            .await?;
+        wanted.push(route);
+    }
+    let marks = [RouteAttribute::Oif(index), RouteAttribute::Priority(metric)];
+    for message in requests.dump("list routes", GetRoute(RouteMessage::default())).await? {
+        let NewRoute(route) = message else { continue };
+        let has = |attributes: &[RouteAttribute]| {
+            attributes.iter().all(|it| route.attributes.contains(it))
+        };
+        let length = route.header.destination_prefix_length;
+        if has(&marks)
+            && !wanted
+                .iter()
+                .any(|it| has(&it.attributes) && it.header.destination_prefix_length == length)
+        {
+            requests.change("delete a route", DelRoute(route), 0).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Deleting a group waits for RCU once instead of once per link (net/core/rtnetlink.c, `rtnl_group_dellink`).
+pub(super) async fn delete(
+    requests: &Requests,
+    indices: &[u32],
+    groups: LinkGroups,
+) -> Result<(), NetlinkError> {
+    for index in indices {
+        let message = LinkUnspec::new_with_index(*index).link_group(groups.deleted).build();
+        existed(requests.change("mark a link for deletion", SetLink(message), 0).await)?;
+    }
+    delete_group(requests, groups.deleted).await.map(drop)
+}
+
+/// Returns whether the group had any link.
+pub(super) async fn delete_group(requests: &Requests, group: u32) -> Result<bool, NetlinkError> {
+    let message = LinkUnspec::new_with_index(0).link_group(group).build();
+    existed(requests.change("delete macvlan and VLAN links", DelLink(message), 0).await)
+}
+
+fn existed(result: Result<(), NetlinkError>) -> Result<bool, NetlinkError> {
+    match result {
+        Err(error) if error.errno() == Some(libc::ENODEV) => Ok(false),
+        result => result.map(|()| true),
+    }
+}

@@ -1,0 +1,64 @@
+//! Creates and removes devices. The instance's device group marks those in use, so that they are found after a crash.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, bail, ensure};
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::RouteNetlinkMessage::{DelLink, GetLink, NewLink, SetLink};
+use rtnetlink::packet_route::link::LinkAttribute;
+use rtnetlink::{LinkUnspec, LinkWireguard};
+
+use super::userspace;
+use crate::linux::netlink::{NetlinkError, Requests, set_ipv4_parameter};
+use crate::plan::TunnelDevice;
+
+/// 1500 less WireGuard's overhead over IPv6.
+pub(super) const MTU: u16 = 1420;
+
+/// `IPV4_DEVCONF_RP_FILTER` in include/uapi/linux/ip.h.
+const RP_FILTER: u16 = 8;
+
+/// Adopts a userspace device, or creates one in the kernel.
+pub(super) async fn set_up(name: &str, group: u32) -> anyhow::Result<()> {
+    let (requests, socket) = (Requests::open()?, userspace::socket(name));
+    if if_nametoindex(name).is_err() {
+        let message = NewLink(LinkWireguard::new(name).link_group(group).down().build());
+        match requests.change("create it", message, NLM_F_CREATE | NLM_F_EXCL).await {
+            Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => bail!(
+                "the kernel lacks WireGuard; load the module wireguard, or run wireguard-go with {socket}"
+            ),
+            result => result?,
+        }
+    }
+    let index = if_nametoindex(name)?;
+    let link = || LinkUnspec::new_with_index(index);
+    let found = requests.get("read it", GetLink(link().build())).await?;
+    let is_ours =
+        matches!(found, Some(NewLink(it)) if it.attributes.contains(&LinkAttribute::Group(group)));
+    ensure!(
+        is_ours || Path::new(&socket).exists(),
+        "another interface has this name; rename the tunnel, or mount {socket} for a userspace device"
+    );
+    // The main table has no route to most clients through this device. The larger of the two values counts.
+    let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
+        .is_ok_and(|it| it.trim() != "0");
+    set_ipv4_parameter(index, RP_FILTER, if is_filtered { 2 } else { 0 })
+        .context("cannot set rp_filter")?;
+    let message = link().link_group(group).mtu(MTU.into()).up().build();
+    Ok(requests.change("bring it up", SetLink(message), 0).await?)
+}
+
+/// Its routes go with it. A userspace device is only set down, because deleting it would end its process.
+pub(super) async fn remove(name: &str, device: TunnelDevice) -> Result<(), NetlinkError> {
+    let link = LinkUnspec::new_with_index(device.index);
+    let message = match device.is_userspace {
+        true => SetLink(link.link_group(0).down().build()),
+        false => DelLink(link.build()),
+    };
+    match Requests::open()?.change(&format!("remove WireGuard tunnel {name}"), message, 0).await {
+        Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
+        result => result,
+    }
+}

@@ -1,0 +1,108 @@
+//! Policy routing that returns replies through their tunnel. Tables, marks and priority are those of Go kube-vip.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    self, DelRoute, DelRule, GetRoute, GetRule, NewRoute, NewRule,
+};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+
+use crate::config::{Tunnel, is_network};
+use crate::linux::netlink::{NetlinkError, Requests};
+
+const PRIORITY: u32 = 100;
+/// Plus the listen port, since tunnels may share a network. An administrator's route wins.
+const METRIC: u32 = 1 << 21;
+
+/// The firewall mark that selects a tunnel's table.
+pub(super) fn mark(port: u16) -> u32 {
+    0x1_0000 + u32::from(port)
+}
+
+fn selector(port: u16) -> [RuleAttribute; 3] {
+    [
+        RuleAttribute::Priority(PRIORITY),
+        RuleAttribute::FwMark(mark(port)),
+        RuleAttribute::Table(port.into()),
+    ]
+}
+
+/// Like [`add`], after deleting the device's earlier routes.
+pub(super) async fn replace(tunnel: &Tunnel, index: u32) -> anyhow::Result<()> {
+    let requests = Requests::open()?;
+    for route in list(&requests).await? {
+        if route.header.protocol == RouteProtocol::Static
+            && route.attributes.contains(&RouteAttribute::Oif(index))
+        {
+            requests.change("delete a route", DelRoute(route), 0).await?;
+        }
+    }
+    add(tunnel, index).await
+}
+
+/// Adds the routes and the rule that are missing.
+pub(super) async fn add(tunnel: &Tunnel, index: u32) -> anyhow::Result<()> {
+    let (requests, table) = (Requests::open()?, u32::from(tunnel.listen_port));
+    let route = |to: &IpNet| {
+        let route =
+            RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.network(), to.prefix_len());
+        route.map(|it| it.output_interface(index).scope(RouteScope::Link))
+    };
+    for network in &tunnel.allowed_ips {
+        let message = NewRoute(route(network)?.table_id(table).build());
+        create(&requests, &format!("route {network}"), message).await?;
+    }
+    if is_network(&tunnel.vip) {
+        let route = route(&tunnel.vip)?.pref_source(tunnel.vip.addr())?.priority(METRIC + table);
+        create(&requests, "route the VIP's network", NewRoute(route.build())).await?;
+    }
+    let mut rule = RuleMessage::default();
+    rule.header.family =
+        if tunnel.vip.addr().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    rule.header.action = RuleAction::ToTable;
+    rule.attributes = selector(tunnel.listen_port).into();
+    Ok(create(&requests, "add its routing rule", NewRule(rule)).await?)
+}
+
+async fn create(
+    requests: &Requests,
+    action: &str,
+    message: RouteNetlinkMessage,
+) -> Result<(), NetlinkError> {
+    match requests.change(action, message, NLM_F_CREATE | NLM_F_EXCL).await {
+        Err(error) if error.errno() == Some(libc::EEXIST) => Ok(()),
+        result => result,
+    }
+}
+
+/// Deletes the rules whose table is empty. Another instance's are safe: they are listed first, and added last.
+pub(super) async fn remove_unused_rules() -> Result<(), NetlinkError> {
+    let requests = Requests::open()?;
+    let rules = requests.dump("list routing rules", GetRule(RuleMessage::default())).await?;
+    let routes = list(&requests).await?;
+    for message in rules {
+        let NewRule(rule) = message else { continue };
+        let port = rule.attributes.iter().find_map(|it| match it {
+            RuleAttribute::Table(table) => u16::try_from(*table).ok(),
+            _ => None,
+        });
+        let mut routes = routes.iter().filter(|it| it.header.address_family == rule.header.family);
+        if let Some(port) = port
+            && selector(port).iter().all(|it| rule.attributes.contains(it))
+            && !routes.any(|it| it.attributes.contains(&RouteAttribute::Table(port.into())))
+        {
+            requests.change("delete a routing rule", DelRule(rule), 0).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn list(requests: &Requests) -> Result<Vec<RouteMessage>, NetlinkError> {
+    let all = requests.dump("list routes", GetRoute(RouteMessage::default())).await?.into_iter();
+    Ok(all.filter_map(|it| if let NewRoute(route) = it { Some(route) } else { None }).collect())
+}

@@ -1,0 +1,29 @@
+//! Linux facilities shared by sources and drivers. This module depends on neither.
+
+mod boot_time;
+pub(crate) mod capabilities;
+pub(crate) mod descriptors;
+pub(crate) mod frames;
+pub(crate) mod memory;
+pub(crate) mod netfilter;
+pub mod netlink;
+mod netlink_message;
+pub(crate) mod offloads;
+mod packet_socket;
+pub(crate) mod poll;
+pub(crate) mod privileges;
+pub mod process;
+pub(crate) mod reverse_path;
+pub(crate) mod root_owned;
+pub(crate) mod run_dir;
+pub(crate) mod secret_file;
+pub(crate) mod state_file;
+pub(crate) mod tc_filters;
+pub(crate) mod tcp;
+pub(crate) mod tls;
+
+pub use boot_time::boot_time;
+pub(crate) use packet_socket::AsyncPacketSocket;
+pub use packet_socket::{PacketSocket, Wire};
+pub use run_dir::{RUN_DIR_VARIABLE, run_dir};
+pub use state_file::{StateFile, StateFileError};

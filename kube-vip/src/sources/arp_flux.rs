@@ -1,0 +1,152 @@
+//! Detects ARP flux: other interfaces of this host that answer ARP on an uplink's segment.
+//!
+//! Linux answers for any of its addresses on any interface (`arp_ignore`, Documentation/networking/ip-sysctl.rst). A
+//! second NIC on the same switch thus attracts VIP traffic, bypassing the eBPF programs and the fence.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::links::Links;
+use crate::config::is_network;
+use crate::linux::{PacketSocket, Wire as _, frames};
+use crate::view::{Link, Mac};
+
+/// Seconds before each probe after a change of the links. A switch port with spanning tree forwards after 30 s;
+/// RFC 5227 §2.1 forbids probing for ever.
+const PAUSES: [u64; 5] = [0, 1, 4, 30, 30];
+
+/// How long to wait for ARP replies.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The inputs of an ARP flux probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FluxProbe {
+    /// The local address to probe for.
+    address: Option<IpAddr>,
+    /// Index and MAC address of each uplink with a carrier.
+    uplinks: Vec<(u32, Mac)>,
+    /// The interfaces that might answer.
+    others: BTreeMap<String, Mac>,
+    /// Parents of macvlan uplinks. They receive clients' ARP requests but not our probes, so they always count.
+    parents: BTreeSet<String>,
+}
+
+impl FluxProbe {
+    pub fn of(uplinks: &[&String], links: &Links) -> Self {
+        let own = || uplinks.iter().filter_map(|name| links.get(*name));
+        let network = |link: &Link| {
+            link.addresses.iter().find(|net| net.addr().is_ipv4() && is_network(net)).copied()
+        };
+        let may_answer = |(_, link): &(&String, &Link)| {
+            // Each Pod has a veth without a network.
+            let is_pods = link.kind == "veth" && network(link).is_none();
+            let has_own_mac = link.mac != Mac::default() && own().all(|it| it.mac != link.mac);
+            link.carrier && has_own_mac && !is_pods
+        };
+        let others = || links.iter().filter(may_answer);
+        let is_parent = |link: &Link| {
+            own().any(|uplink| uplink.kind == "macvlan" && uplink.parent == Some(link.index))
+        };
+        Self {
+            address: own().find_map(network).map(|net| net.addr()),
+            uplinks: own().filter(|it| it.carrier).map(|it| (it.index, it.mac)).collect(),
+            others: others().map(|(name, link)| (name.clone(), link.mac)).collect(),
+            parents: others()
+                .filter(|(_, it)| is_parent(it))
+                .map(|(name, _)| name.clone())
+                .collect(),
+        }
+    }
+
+    /// The interfaces that answer a probe on an uplink.
+    fn responders(&self) -> io::Result<BTreeSet<String>> {
+        let mut found = BTreeSet::new();
+        let Some(address) = self.address.filter(|_| !self.others.is_empty()) else {
+            return Ok(found);
+        };
+        let (mut socket, mut buffer) = (PacketSocket::open_for_claims()?, [0; 128]);
+        for (index, mac) in &self.uplinks {
+            // Ignore send errors: a link that is down has no clients either.
+            let _ = socket.send(*index, &frames::probe(*mac, address));
+        }
+        let is_to_uplink = |frame: &&[u8]| self.uplinks.iter().any(|it| frame.starts_with(&it.1.0));
+        let end = Instant::now() + REPLY_TIMEOUT;
+        while let Some(left) = end.checked_duration_since(Instant::now()) {
+            let claim =
+                socket.receive(&mut buffer, left)?.filter(is_to_uplink).and_then(frames::claim);
+            let answering = self.others.iter().filter(|(_, mac)| claim == Some((address, **mac)));
+            found.extend(answering.map(|(name, _)| name.clone()));
+        }
+        Ok(found)
+    }
+}
+
+/// Probes whenever the inputs change, and publishes the interfaces that answer. An interface stays listed while it
+/// has a carrier, because the mitigation stops it from answering later probes.
+pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
+    let (found, receiver) = watch::channel(BTreeSet::new());
+    tokio::spawn(async move {
+        let mut is_open = asked.changed().await.is_ok();
+        while is_open {
+            let question = asked.borrow_and_update().clone();
+            is_open = tokio::select! {
+                changed = asked.changed() => changed.is_ok(),
+                () = probe(question, &found) => asked.changed().await.is_ok(),
+            };
+        }
+    });
+    receiver
+}
+
+async fn probe(question: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
+    for pause in PAUSES {
+        sleep(Duration::from_secs(pause)).await;
+        let asked = question.clone();
+        let answered = spawn_blocking(move || asked.responders()).await.map_err(io::Error::other);
+        let mut now = answered.flatten().unwrap_or_else(|error| {
+            warn!(%error, "failed to probe for ARP flux");
+            BTreeSet::new()
+        });
+        now.extend(question.parents.iter().cloned());
+        found.send_if_modified(|before| {
+            now.extend(before.iter().filter(|name| question.others.contains_key(*name)).cloned());
+            std::mem::replace(before, now) != *before
+        });
+    }
+}
+
+#[deprecated = "renamed to `FluxProbe`"]
+pub type Question = FluxProbe;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::link;
+
+    #[test]
+    fn only_interfaces_that_clients_could_mistake_for_the_uplink_are_asked_about() {
+        let kind = |kind: &str, link| Link { kind: kind.to_owned(), carrier: true, ..link };
+        let (eth0, mv0) = (kind("", link(1, &["10.1.0.1/24"])), link(2, &["10.0.0.1/24"]));
+        let links = [
+            ("lo", kind("", link(0, &["127.0.0.1/8"]))),
+            ("mv0", Link { parent: Some(eth0.index), ..kind("macvlan", mv0.clone()) }),
+            ("eth0", eth0),
+            ("mv0.5", kind("vlan", mv0)),
+            ("wlan0", kind("", link(3, &[]))),
+            ("unplugged", Link { carrier: false, ..link(4, &["10.2.0.1/24"]) }),
+            ("pod", kind("veth", link(5, &["fe80::1/64"]))),
+        ];
+        let links = links.map(|(name, link)| (name.to_owned(), link)).into();
+        let question = FluxProbe::of(&[&"mv0".to_owned()], &links);
+        assert_eq!(question.address, "10.0.0.1".parse().ok());
+        assert!(question.others.keys().eq(["eth0", "wlan0"]), "{question:?}");
+        assert!(question.parents.iter().eq(["eth0"]), "{question:?}");
+    }
+}

@@ -1,0 +1,128 @@
+//! Sends ARP and NDP probes and collects the replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+
+use super::Segment;
+use crate::linux::{PacketSocket, Wire as _, frames};
+use crate::view::Mac;
+
+/// Probe count and reply timeout. RFC 5227 §1.1 waits for seconds, to allow for links that have just come up; here
+/// the link is already up and clients are waiting.
+const ROUNDS: u32 = 3;
+const PERIOD: Duration = Duration::from_millis(80);
+
+/// Probes are broadcast, so pause after this many.
+const BURST: usize = 64;
+const PAUSE: Duration = Duration::from_millis(2);
+
+/// Number of random addresses probed to detect proxy ARP (RFC 1027). A host that answers for several of them is a
+/// proxy, and does not count as a conflict.
+const PROXY_ARP_SAMPLES: u32 = 4;
+
+/// Returns the addresses in use and their MAC addresses, ignoring replies from `nodes` and ARP proxies.
+pub(crate) async fn ask(
+    addresses: BTreeMap<IpAddr, Segment>,
+    nodes: BTreeSet<IpAddr>,
+) -> io::Result<BTreeMap<IpAddr, Mac>> {
+    tokio::task::spawn_blocking(move || {
+        let mut found = probe_all(&addresses)?;
+        if found.is_empty() {
+            return Ok(found);
+        }
+        // Identify the nodes and ARP proxies on each segment that had a reply.
+        let places: BTreeSet<Segment> =
+            found.keys().filter_map(|it| addresses.get(it)).copied().collect();
+        for place in places {
+            let is_near = |it: &&IpAddr| place.network.contains(*it);
+            let of_nodes = nodes.iter().filter(is_near).map(|it| (*it, place)).collect();
+            let of_nodes: BTreeSet<Mac> = probe_all(&of_nodes)?.into_values().collect();
+            let others = others(&place.network).filter(|it| !addresses.contains_key(it));
+            let others: Vec<Mac> =
+                probe_all(&others.map(|it| (it, place)).collect())?.into_values().collect();
+            let is_for_all = |mac: &Mac| others.iter().filter(|it| *it == mac).count() > 1;
+            found.retain(|address, mac| {
+                addresses.get(address) != Some(&place)
+                    || !of_nodes.contains(&*mac) && !is_for_all(mac)
+            });
+        }
+        Ok(found)
+    })
+    .await?
+}
+
+/// Random addresses in `network`.
+fn others(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
+    let (network, random) = (*network, RandomState::new());
+    let free = u32::from(network.max_prefix_len() - network.prefix_len());
+    (0..PROXY_ARP_SAMPLES).map(move |number| {
+        let host =
+            u128::from(random.hash_one(number)) & !(u128::MAX.checked_shl(free).unwrap_or(0));
+        match network.network() {
+            IpAddr::V4(v4) => Ipv4Addr::from_bits(v4.to_bits() | host as u32).into(),
+            IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() | host).into(),
+        }
+    })
+}
+
+/// Returns who answers for each address. Blocks.
+pub(crate) fn probe_all(
+    addresses: &BTreeMap<IpAddr, Segment>,
+) -> io::Result<BTreeMap<IpAddr, Mac>> {
+    if addresses.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let own: BTreeSet<Mac> = addresses.values().map(|place| place.mac).collect();
+    let mut socket = PacketSocket::open_for_claims()?;
+    let (mut found, mut buffer) = (BTreeMap::new(), [0; 128]);
+    for _ in 0..ROUNDS {
+        let left = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
+        let left: Vec<(IpAddr, Segment)> =
+            left.map(|(address, place)| (*address, *place)).collect();
+        for some in left.chunks(BURST) {
+            for (address, Segment { interface, mac, .. }) in some {
+                // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next
+                // round.
+                let _ = socket.send(*interface, &frames::probe(*mac, *address));
+            }
+            if left.len() > BURST {
+                sleep(PAUSE);
+            }
+        }
+        let end = Instant::now() + PERIOD;
+        while let time = end.saturating_duration_since(Instant::now())
+            && !time.is_zero()
+        {
+            let claim = socket.receive(&mut buffer, time)?.and_then(frames::claim);
+            if let Some((address, mac)) = claim
+                && addresses.contains_key(&address)
+                && !own.contains(&mac)
+            {
+                found.insert(address, mac);
+            }
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn others_are_of_the_same_network() {
+        for text in ["10.0.0.0/8", "10.1.2.0/24", "10.1.2.8/30", "fd00::/64", "0.0.0.0/0"] {
+            let network: IpNet = text.parse().unwrap();
+            let found: Vec<IpAddr> = others(&network).collect();
+            assert!(found.len() == 4 && found.iter().all(|it| network.contains(it)), "{found:?}");
+        }
+        let network = "10.0.0.0/8".parse().unwrap();
+        assert!(others(&network).ne(others(&network)));
+    }
+}

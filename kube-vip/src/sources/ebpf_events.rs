@@ -1,0 +1,75 @@
+//! Reads events from the eBPF ring buffer.
+
+use std::net::IpAddr;
+
+use aya::maps::{MapData, RingBuf};
+use kube_vip_common::event::{
+    ARP_CONFLICT, CLIENT_ELSEWHERE, Event, LOG_LINE, ND_CONFLICT, PORTS_EXHAUSTED,
+};
+use nix::net::if_::if_indextoname;
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::drivers::dataplane::{event, poll};
+use crate::status::history::conflicts::Claim;
+use crate::view::Mac;
+
+/// Dispatches eBPF events: address conflicts to `claims`, NAT clients with a new MAC address to `moved`, and the rest
+/// to the log.
+pub async fn listen(
+    events: RingBuf<MapData>,
+    claims: mpsc::Sender<Claim>,
+    moved: mpsc::Sender<IpAddr>,
+) {
+    let Ok(mut events) = poll(events) else { return };
+    while let Ok(mut ready) = events.readable_mut().await {
+        while let Some(record) = ready.get_inner_mut().next() {
+            // Drop the event if its receiver's queue is full.
+            match decode(&record) {
+                Some(Notification::Claim(claim)) => drop(claims.try_send(claim)),
+                Some(Notification::ClientMoved(client)) => drop(moved.try_send(client)),
+                None => {}
+            }
+        }
+        ready.clear_ready();
+    }
+}
+
+enum Notification {
+    Claim(Claim),
+    ClientMoved(IpAddr),
+}
+
+fn decode(record: &[u8]) -> Option<Notification> {
+    let event = event(record)?;
+    let by = match event.kind {
+        ARP_CONFLICT => "ARP",
+        ND_CONFLICT => "neighbour discovery",
+        PORTS_EXHAUSTED => {
+            exhausted(&event);
+            return None;
+        }
+        CLIENT_ELSEWHERE => return Some(Notification::ClientMoved(event.address.to_ip())),
+        kind if kind & LOG_LINE != 0 => {
+            let (reason, mac) = (kind ^ LOG_LINE, Mac(event.mac.octets));
+            info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);
+            return None;
+        }
+        _ => return None,
+    };
+    let (address, mac) = (event.address.to_ip(), Mac(event.mac.octets));
+    let interface = if_indextoname(event.ifindex).map_or_else(
+        |_| format!("ifindex {}", event.ifindex),
+        |name| name.to_string_lossy().into_owned(),
+    );
+    Some(Notification::Claim(Claim { address, mac, interface, by }))
+}
+
+fn exhausted(event: &Event) {
+    let backend = event.address.to_ip();
+    warn!(
+        %backend,
+        "NAT ports exhausted: new connections to this backend are dropped until one closes; \
+         add backends or run an agent on its host"
+    );
+}

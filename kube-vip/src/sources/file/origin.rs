@@ -1,0 +1,100 @@
+//! Loads a configuration from a file, the command line and the environment.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use kube_vip_config::file::Overrides;
+use nix::fcntl::OFlag;
+
+use crate::config::{Config, ConfigError, SecretSource};
+use crate::linux::{root_owned, secret_file};
+use crate::text::{MAX_FILE_BYTES, host_name, read_file};
+
+/// Where a configuration comes from.
+#[derive(Clone, Debug, Default)]
+pub struct Origin {
+    /// `None` if all settings come from flags and environment variables.
+    pub file: Option<PathBuf>,
+    /// Settings from flags and environment variables.
+    pub given: Overrides,
+}
+
+impl Origin {
+    /// A configuration file without overrides.
+    pub fn file(path: &Path) -> Self {
+        Self { file: Some(path.to_owned()), given: Overrides::default() }
+    }
+
+    /// The origin's name in messages.
+    pub fn name(&self) -> String {
+        match &self.file {
+            Some(path) => path.display().to_string(),
+            None => "the command line".to_owned(),
+        }
+    }
+
+    /// Reads and validates the configuration. The error lists all problems.
+    pub fn load(&self) -> Result<Config, ConfigError> {
+        let bytes = match &self.file {
+            Some(path) => read_file(path).map_err(|error| unreadable(&self.name(), &error))?,
+            None => Vec::new(),
+        };
+        self.parse(&bytes)
+    }
+
+    /// Like [`Origin::load`], with `bytes` as the file's content.
+    pub fn parse(&self, bytes: &[u8]) -> Result<Config, ConfigError> {
+        let mut config = Config::parse_given(bytes, &self.name(), &host_name(), &self.given)?;
+        let has_commands =
+            config.election.vrrp_groups().iter().any(|it| it.commands().next().is_some());
+        if let Some(Err(error)) =
+            self.file.as_deref().filter(|_| has_commands).map(root_owned::check)
+        {
+            return Err(ConfigError::whole(
+                &self.name(),
+                None,
+                format!("contains commands, but {error}"),
+            ));
+        }
+        if let (Some(SecretSource::Text(_)), Some(path)) = (config.election.secret(), &self.file) {
+            config.notices.extend(secret_file::exposure(path));
+        }
+        Ok(config)
+    }
+}
+
+/// Reads a regular file. Pipes and devices are rejected, because reading them could block.
+pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
+    let file = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
+    let kind = file.metadata()?.file_type();
+    if !kind.is_file() && !kind.is_dir() {
+        return Err(std::io::Error::other("not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn unreadable(source: &str, error: &std::io::Error) -> ConfigError {
+    let remedy = match error.kind() {
+        std::io::ErrorKind::NotFound => "; `kube-vip sample config` prints an example",
+        _ => "",
+    };
+    ConfigError::whole(source, None, format!("cannot be read: {error}{remedy}"))
+}
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_not_there_is_named() {
+        let error =
+            Origin::file(Path::new("/nonexistent/kube-vip.yaml")).load().unwrap_err().to_string();
+        assert!(
+            error.starts_with("/nonexistent/kube-vip.yaml: cannot be read: No such file"),
+            "{error}"
+        );
+    }
+}

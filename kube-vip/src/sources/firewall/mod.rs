@@ -1,0 +1,199 @@
+//! Warns about host firewall rules that match on a balanced VIP. They have no effect, because the destination is
+//! rewritten to a backend's before netfilter sees the packet.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_base::CowMap;
+use nix::time::ClockId;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use crate::config::{Protocol, TransportAddr};
+use crate::linux::netfilter::{Action, Bounds, Destinations, Filter, NetfilterError};
+use crate::plan::{ForwardingPath, Frontend};
+
+const INTERVAL: Duration = Duration::from_secs(3);
+/// The pause after a scan is at least this multiple of its CPU time.
+const PAUSE_FACTOR: u32 = 200;
+const MAX_WARNINGS: usize = 16;
+
+/// Prefixes of the tables and chains of kube-vip, service proxies and network plugins.
+const MANAGED_TABLES: [&str; 7] =
+    ["kube-", "calico", "cilium", "flannel", "kindnet", "cni_", "ovn-kubernetes"];
+const MANAGED_CHAINS: [&str; 8] =
+    ["KUBE-", "cali-", "CILIUM", "FLANNEL", "CNI-", "WEAVE", "ANTREA", "OVN-"];
+
+/// The frontends to check the firewall rules against.
+#[derive(Clone, Default, PartialEq)]
+pub struct Balanced {
+    pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
+    /// Whether the nftables data plane is in use, in which case conntrack has the VIP as the original destination.
+    pub by_nftables: bool,
+}
+
+/// Warnings by chain and frontend, which stay the same when a firewall is reloaded.
+pub type Warnings = BTreeMap<(String, TransportAddr), String>;
+
+/// Scans the ruleset after it or the frontends have changed, until the sender is gone.
+pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnings> {
+    let (warnings, receiver) = watch::channel(Warnings::new());
+    tokio::spawn(async move {
+        if balanced.wait_for(|it| !it.frontends.is_empty()).await.is_err() {
+            return;
+        }
+        note_legacy_iptables();
+        let mut scanned = None;
+        while let Ok(has_changed) = balanced.has_changed() {
+            let (input, known) =
+                (balanced.borrow_and_update().clone(), scanned.filter(|_| !has_changed));
+            let Ok((result, cost)) = spawn_blocking(move || timed(|| rescan(&input, known))).await
+            else {
+                return;
+            };
+            match result {
+                Ok(None) => {}
+                Ok(Some((generation, found))) => {
+                    scanned = generation;
+                    publish(&warnings, found);
+                }
+                // The kernel has no nf_tables, or a set was deleted during the scan.
+                Err(error) => {
+                    scanned = None;
+                    debug!(%error, "failed to list the host's filter rules");
+                }
+            }
+            sleep(INTERVAL.max(cost * PAUSE_FACTOR)).await;
+        }
+    });
+    receiver
+}
+
+fn note_legacy_iptables() {
+    let files = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
+    if files.into_iter().flat_map(std::fs::read_to_string).any(|it| it.contains("filter")) {
+        info!(
+            "legacy iptables rules are not inspected; rules for balanced ports must name the \
+             backend's address and port, not the VIP"
+        );
+    }
+}
+
+fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
+    let before = used();
+    (work(), used().saturating_sub(before))
+}
+
+fn publish(warnings: &watch::Sender<Warnings>, found: Warnings) {
+    warnings.send_if_modified(|known| {
+        for (_, warning) in found.iter().filter(|(key, _)| !known.contains_key(*key)) {
+            warn!("{warning}");
+        }
+        std::mem::replace(known, found) != *known
+    });
+}
+
+/// Returns the ruleset's generation and warnings, or `None` if the generation is still `known`.
+fn rescan(
+    balanced: &Balanced,
+    known: Option<u32>,
+) -> Result<Option<(Option<u32>, Warnings)>, NetfilterError> {
+    let filter = Filter::open()?;
+    let generation = filter.generation()?;
+    if known.is_some() && generation == known {
+        return Ok(None);
+    }
+    Ok(Some((generation, scan(&filter, balanced)?)))
+}
+
+fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Whether a chain belongs to kube-vip, a service proxy or a network plugin.
+pub(crate) fn is_managed(table: &str, chain: &str) -> bool {
+    has_prefix(table, &MANAGED_TABLES) || has_prefix(chain, &MANAGED_CHAINS)
+}
+
+pub(crate) fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, NetfilterError> {
+    // A netlink socket runs one dump at a time.
+    let for_sets = Filter::open()?;
+    let (mut warnings, mut failure) = (Warnings::new(), None);
+    for table in filter.tables()? {
+        // `nat` has no filter rules, and nearly all of kube-proxy's in iptables mode.
+        if table.name == "nat" || has_prefix(&table.name, &MANAGED_TABLES) {
+            continue;
+        }
+        let mut sets: BTreeMap<String, Rc<[Bounds]>> = BTreeMap::new();
+        let mut elements = |set: &str| {
+            Rc::clone(sets.entry(set.to_owned()).or_insert_with(|| {
+                let listed = for_sets.elements(&table, set).map_err(|error| failure = Some(error));
+                listed.unwrap_or_default().into()
+            }))
+        };
+        filter.rules(&table, |rule| {
+            if warnings.len() < MAX_WARNINGS
+                && !has_prefix(rule.chain, &MANAGED_CHAINS)
+                && let Some(named) = Destinations::read(rule.expressions, !balanced.by_nftables, &mut elements)
+                && let Some((port, frontend)) = named_frontend(&named, balanced)
+            {
+                let chain = format!("{} {} {}", table.family, table.name, rule.chain);
+                let warning = format!(
+                    "firewall rule with handle {} in chain `{chain}` names {} {}, but netfilter sees \
+                     only the backend's address; {}",
+                    rule.handle,
+                    port.2.name(),
+                    SocketAddr::new(port.0, port.1),
+                    remedy(named.action, port.2, frontend),
+                );
+                warnings.entry((chain, *port)).or_insert(warning);
+            }
+        })?;
+    }
+    failure.map_or(Ok(warnings), Err)
+}
+
+fn named_frontend<'a>(
+    rule: &Destinations,
+    balanced: &'a Balanced,
+) -> Option<(&'a TransportAddr, &'a Arc<Frontend>)> {
+    rule.addresses().into_iter().find_map(|vip| {
+        let ports = balanced.frontends.starting_at(&(vip, 0, Protocol::Tcp));
+        let mut ports = ports.take_while(|(port, _)| port.0 == vip);
+        // A delegated port's packets reach netfilter unchanged.
+        ports.find(|(port, it)| {
+            !it.host_address && it.delegated.is_none() && rule.matches(vip, port.2 as u8, port.1)
+        })
+    })
+}
+
+fn remedy(action: Action, protocol: Protocol, frontend: &Frontend) -> String {
+    let local = frontend.backends.iter().find(|(_, backend)| backend.way == ForwardingPath::Here);
+    let condition = match local {
+        Some((backend, _)) => {
+            let family = if backend.is_ipv4() { "ip" } else { "ip6" };
+            let (address, port) = (backend.ip(), backend.port());
+            format!("`{family} daddr {address} {} dport {port}`", protocol.name())
+        }
+        None if frontend.pods.is_some() => {
+            "the Pods' addresses and target port in the forward chain".to_owned()
+        }
+        None => "each backend's address and port on its host".to_owned(),
+    };
+    match action {
+        Action::Accept => format!("match {condition} instead"),
+        Action::Deny | Action::Other => format!(
+            "restrict clients with sourceRanges (for a Service, loadBalancerSourceRanges), or match \
+             {condition} instead"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,109 @@
+//! Caches the evaluation result of each Service. Unchanged Services keep their `Arc`s, so later stages can skip them.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use kube_vip_kubernetes::services::{Name, Omission, Service, Slice};
+
+use super::ports::backends;
+use crate::config::{self, LoadBalancer, Protocol, TransportAddr};
+use crate::linux::memory::pack;
+
+/// The cached results of all Services.
+#[derive(Default)]
+pub(super) struct Cache {
+    services: BTreeMap<Name, CacheEntry>,
+    /// Remaining backend capacity. `None` if a Service did not fit, since any change may then free capacity for it.
+    spare: Option<usize>,
+}
+
+/// A Service, its endpoint slices, and the load balancers derived from them.
+pub(super) struct CacheEntry {
+    pub(super) service: Arc<Service>,
+    pub(super) slices: Box<[Arc<Slice>]>,
+    pub(super) balancers: Box<[Arc<LoadBalancer>]>,
+    /// The evaluated Service. `None` if it must be re-evaluated every time, because it has errors or depends on other
+    /// state.
+    pub(super) evaluated: Option<Arc<config::Service>>,
+}
+
+impl CacheEntry {
+    /// Whether this entry was derived from exactly these objects.
+    pub(super) fn is_of(&self, service: &Arc<Service>, slices: &[Arc<Slice>]) -> bool {
+        Arc::ptr_eq(&self.service, service)
+            && self.slices.len() == slices.len()
+            && self.slices.iter().zip(slices).all(|(old, new)| Arc::ptr_eq(old, new))
+    }
+}
+
+impl Cache {
+    pub(super) fn of(&self, name: &Name) -> Option<&CacheEntry> {
+        self.services.get(name)
+    }
+
+    /// Stores the `changed` entries and the `spare` backend capacity, and evicts Services that are not in `ours`.
+    pub(super) fn learn(
+        &mut self,
+        changed: Vec<(Name, CacheEntry)>,
+        ours: &[(&Name, &Arc<Service>)],
+        spare: Option<usize>,
+    ) {
+        let are_most = 2 * changed.len() > self.services.len();
+        self.services.extend(changed);
+        if are_most {
+            pack(&mut self.services);
+        }
+        if self.services.len() > ours.len() {
+            let ours: HashSet<&Name> = ours.iter().map(|(name, _)| *name).collect();
+            self.services.retain(|name, _| ours.contains(name));
+        }
+        self.spare = spare;
+    }
+
+    /// Moves the entries of these Services into a separate cache.
+    pub(super) fn split_off<'a>(&mut self, names: impl Iterator<Item = &'a Name>) -> Self {
+        let services = names.filter_map(|name| self.services.remove_entry(name)).collect();
+        Self { services, spare: None }
+    }
+
+    /// Reverses [`Self::split_off`]. `backends` is an upper bound on the backends that `part` now uses.
+    pub(super) fn merge(&mut self, part: Self, backends: usize) {
+        self.services.extend(part.services);
+        self.spare = self.spare.and_then(|spare| spare.checked_sub(backends));
+    }
+
+    /// Applies new endpoint slices to a Service and returns its changed ports. `None` if more than backends would
+    /// change, for example because the last endpoint is gone.
+    pub(super) fn follow(
+        &mut self,
+        name: &Name,
+        slices: &[Arc<Slice>],
+    ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
+        // This agent does not serve the Service.
+        let Some(known) = self.services.get_mut(name) else { return Some(Vec::new()) };
+        let evaluated = known.evaluated.as_ref()?;
+        let is_balanced = |it: &Arc<LoadBalancer>| it.protocol != Protocol::Sctp;
+        if !slices.iter().any(|it| it.serves()) || !known.balancers.iter().all(is_balanced) {
+            return None;
+        }
+        // A rejected slice must be reported on its Service, which takes a full evaluation.
+        if slices.iter().any(|it| matches!(it.lacks, Some(Omission::Sense(_) | Omission::Room))) {
+            return None;
+        }
+        let (mut changed, mut balancers) = (Vec::new(), known.balancers.clone());
+        let mut spare = self.spare?;
+        for (port, balancer) in known.service.ports.iter().zip(&mut balancers) {
+            let backends = backends(port, slices);
+            if backends == balancer.backends {
+                continue;
+            }
+            spare = (spare + balancer.backends.len()).checked_sub(backends.len())?;
+            *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
+            let place = |vip| ((vip, balancer.port, balancer.protocol), Arc::clone(balancer));
+            changed.extend(evaluated.vips.iter().copied().map(place));
+        }
+        self.spare = Some(spare);
+        (known.slices, known.balancers) = (slices.into(), balancers);
+        Some(changed)
+    }
+}

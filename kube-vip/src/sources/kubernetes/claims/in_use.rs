@@ -1,0 +1,195 @@
+//! Rejects Service addresses that hosts outside the cluster already use. An address that is in no Service's status
+//! must pass duplicate address detection before it is assigned.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
+
+use crate::config::{ServiceCondition, VipInterface, is_network};
+use crate::settings::Services;
+use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
+use crate::sources::kubernetes::link_addresses::LinkAddresses;
+use crate::sources::links::Links;
+use crate::view::Mac;
+
+/// Checks addresses against the probe results, and collects the addresses to probe.
+pub(super) struct ConflictCheck<'a> {
+    rules: &'a Services,
+    services: &'a Objects,
+    answers: &'a ProbeResults,
+    links: &'a Links,
+    /// The first uplink.
+    interface: &'a str,
+    /// Addresses in any Service's status. Agents may answer for these, so only their owner probes them, before its
+    /// first claim.
+    served: OnceCell<HashSet<IpAddr>>,
+    asked: BTreeMap<IpAddr, Segment>,
+    /// Addresses that need no probe.
+    pub(super) exempt: BTreeSet<IpAddr>,
+}
+
+impl<'a> ConflictCheck<'a> {
+    pub(super) fn new(
+        rules: &'a Services,
+        services: &'a Objects,
+        answers: &'a ProbeResults,
+        (links, interface): (&'a Links, &'a str),
+    ) -> Self {
+        let (served, asked) = (OnceCell::new(), BTreeMap::new());
+        Self { rules, services, answers, links, interface, served, asked, exempt: BTreeSet::new() }
+    }
+
+    /// Returns the Service without the addresses that are still being probed. Fails if one is in use or all are
+    /// pending.
+    pub(super) fn check(
+        &mut self,
+        service: &Arc<Service>,
+        vips: &mut Vec<IpAddr>,
+    ) -> Result<Arc<Service>, ServiceCondition> {
+        let published: Vec<IpAddr> = service.ingress.iter().filter_map(Ingress::address).collect();
+        let mut pending = Vec::new();
+        for vip in vips.iter().filter(|vip| !published.contains(vip)) {
+            let Some(place) = self.place(service, *vip) else { continue };
+            if self.exempt.contains(vip) || self.served().contains(vip) {
+                continue;
+            }
+            self.asked.insert(*vip, place);
+            match self.answers.get(vip) {
+                None => pending.push(*vip),
+                Some(ProbeResult::Nobody) => {}
+                Some(ProbeResult::Somebody(mac)) => {
+                    let why = format!(
+                        "{vip} is taken: {mac} answers for it; set an unused address \
+                         (annotation kube-vip.io/loadbalancerIPs)"
+                    );
+                    return Err(ServiceCondition::new("AddressRefused", why));
+                }
+            }
+        }
+        let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
+        if pending.len() == vips.len() {
+            let text = format!("waiting for duplicate address detection of {first}");
+            return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
+        }
+        vips.retain(|vip| !pending.contains(vip));
+        let mut rest = Service::clone(service);
+        let words: Vec<String> = vips.iter().map(ToString::to_string).collect();
+        rest.annotations.extend([("loadbalancerIPs", &*words.join(","))]);
+        Ok(rest.into())
+    }
+
+    /// Retains the probes of Services outside this evaluation.
+    pub(super) fn keep(&mut self, asked: impl Iterator<Item = (IpAddr, Segment)>) {
+        self.asked.extend(asked);
+    }
+
+    /// The addresses to probe, plus the node addresses needed to recognise replies from other agents.
+    pub(super) fn questions(self, nodes: &Nodes, published: &LinkAddresses) -> ProbeTargets {
+        let addresses = self.asked;
+        if addresses.is_empty() {
+            return ProbeTargets::default();
+        }
+        let own = nodes.values().flat_map(|node| &node.addresses);
+        ProbeTargets {
+            addresses,
+            nodes: own.chain(published.values().flatten()).copied().collect(),
+        }
+    }
+
+    fn served(&self) -> &HashSet<IpAddr> {
+        self.served.get_or_init(|| {
+            let published = self.services.values().flat_map(|service| &service.ingress);
+            published.filter_map(Ingress::address).collect()
+        })
+    }
+
+    /// The segment on which to probe for `vip`; `None` if it is not on-link.
+    fn place(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
+        let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
+        let request = own.as_ref().or(self.rules.interface.as_ref());
+        let mut links = self.links.iter().filter(|(name, _)| match request {
+            None => *name == self.interface,
+            Some(VipInterface::Named(request)) => *name == request,
+            Some(_) => true,
+        });
+        links.find_map(|(_, link)| {
+            let mut networks = link.addresses.iter().filter(|it| is_network(it));
+            let network = networks.find(|it| it.contains(&vip))?.trunc();
+            let (interface, mac) = (link.index, link.mac);
+            (mac != Mac::default()).then_some(Segment { interface, mac, network })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::resolve;
+    use crate::testing::link;
+
+    fn links() -> Links {
+        let all = [
+            ("eth0", link(2, &["10.0.0.1/24", "10.9.0.9/32"])),
+            ("eth1", link(3, &["10.1.0.1/24"])),
+        ];
+        all.map(|(name, link)| (name.to_owned(), link)).into()
+    }
+
+    fn service(annotations: &[(&str, &str)], published: &[&str]) -> Arc<Service> {
+        let entry = |it: &&str| Ingress { place: (*it).into(), ports: Vec::new() };
+        let annotations = annotations.iter().copied().collect();
+        let ingress = published.iter().map(entry).collect();
+        Arc::new(Service { annotations, ingress, ..Service::default() })
+    }
+
+    /// Returns the admitted addresses or the error reason, and the indices of the probed interfaces.
+    fn check(service: &Arc<Service>, vips: &[&str], answers: &ProbeResults) -> (String, Vec<u32>) {
+        let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
+        let words = usual.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
+        let rules = resolve(&Vec::new(), &words, None).manager().unwrap().services.unwrap();
+        let other = kube_vip_kubernetes::services::Name { namespace: "a".into(), name: "b".into() };
+        let (services, links) = ([(other, self::service(&[], &["10.0.0.50"]))].into(), links());
+        let mut taken = ConflictCheck::new(&rules, &services, answers, (&links, "eth0"));
+        let mut vips: Vec<IpAddr> = vips.iter().map(|it| it.parse().unwrap()).collect();
+        let found = match taken.check(service, &mut vips) {
+            Ok(left) if Arc::ptr_eq(&left, service) => "all".to_owned(),
+            Ok(left) => left.annotations.get("loadbalancerIPs").unwrap().to_owned(),
+            Err(trouble) => trouble.reason.to_owned(),
+        };
+        (found, taken.asked.into_values().map(|it| it.interface).collect())
+    }
+
+    #[test]
+    fn an_address_that_nobody_serves_yet_is_asked_for_where_it_will_be() {
+        let none = ProbeResults::new();
+        let plain = service(&[], &["10.0.0.8"]);
+        for (vips, expected, asked) in [
+            (&["10.0.0.9"][..], "AddressPending", &[2][..]),
+            (&["10.0.0.8"], "all", &[]),
+            (&["10.0.0.8", "10.0.0.9"], "10.0.0.8", &[2]),
+            // Shared with another Service.
+            (&["10.0.0.50"], "all", &[]),
+            // Off-link addresses are not probed.
+            (&["10.1.0.9"], "all", &[]),
+            (&["10.9.0.9"], "all", &[]),
+        ] {
+            assert_eq!(
+                check(&plain, vips, &none),
+                (expected.to_owned(), asked.to_vec()),
+                "{vips:?}"
+            );
+        }
+        for interface in ["eth1", "auto"] {
+            let far = service(&[("serviceInterface", interface)], &[]);
+            assert_eq!(check(&far, &["10.1.0.9"], &none), ("AddressPending".to_owned(), vec![3]));
+        }
+        let vip = "10.0.0.9".parse().unwrap();
+        assert_eq!(check(&plain, &["10.0.0.9"], &[(vip, ProbeResult::Nobody)].into()).0, "all");
+        let router = ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 9]));
+        assert_eq!(check(&plain, &["10.0.0.9"], &[(vip, router)].into()).0, "AddressRefused");
+    }
+}

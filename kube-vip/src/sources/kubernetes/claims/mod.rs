@@ -1,0 +1,377 @@
+//! Admission of the addresses, ports, interfaces and Leases that Services request, so that a tenant cannot take over
+//! resources that are already in use.
+//!
+//! Rejected requests are removed from the Service before it is evaluated, and reported as errors on it.
+
+mod admission;
+mod cluster_state;
+mod in_use;
+pub(super) mod interfaces;
+mod leases;
+mod port_conflicts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::pools::permissions;
+use kube_vip_kubernetes::services::{Name, Service, Services as Objects, Slices};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+use tracing::warn;
+
+use self::admission::{AddressSources, Admission};
+pub(super) use self::cluster_state::ClusterState;
+use self::in_use::ConflictCheck;
+use self::port_conflicts::{Reservation, ServiceRequest};
+use super::link_addresses::LinkAddresses;
+use super::ports::awaits_endpoints;
+use super::watches::ClusterWatches;
+use super::{addresses, wireguard};
+use crate::config::{self, Config, ServiceCondition, ServicesByName, VipInterface, WireGuard};
+use crate::settings::{Manager, Services};
+use crate::sources::dns::Names;
+use crate::sources::duplicates::{self, ProbeResults, ProbeTargets};
+use crate::sources::links::Links;
+
+/// How long startup waits for lookups and probes, which may never complete.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long RBAC denials must persist to be believed: an API server that has just started denies everything.
+const RBAC_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Admits Services, and tracks the state needed to do so.
+pub(super) struct Claims {
+    facts: watch::Receiver<ClusterState>,
+    /// Leases that Services name.
+    leases: watch::Sender<BTreeSet<LeaseName>>,
+    answers: watch::Receiver<ProbeResults>,
+    /// Addresses submitted for duplicate address detection.
+    questions: watch::Sender<ProbeTargets>,
+    state: Mutex<State>,
+}
+
+/// A subscription to changes in the inputs of admission.
+pub(super) struct Subscription {
+    facts: watch::Receiver<ClusterState>,
+    answers: watch::Receiver<ProbeResults>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Addresses from DHCP.
+    leased: BTreeSet<IpAddr>,
+    /// The Services from the last evaluation.
+    served: ServicesByName,
+    /// The snapshot of probe results that admission uses.
+    answers: ProbeResults,
+    /// Addresses whose port reservations have changed since their last admission.
+    dirty_addresses: Vec<IpAddr>,
+    /// Port reservations of Services that currently have no endpoints.
+    reservations: BTreeMap<Name, Reservation>,
+    /// When the first reservation that has decided a port conflict expires.
+    next_expiry: Option<Instant>,
+}
+
+/// The inputs of admission, other than Services and endpoint slices.
+pub(super) struct AdmissionInputs<'a> {
+    pub(super) rules: &'a Services,
+    pub(super) nodes: &'a Nodes,
+    /// The nodes' addresses on additional interfaces.
+    pub(super) published: &'a LinkAddresses,
+    pub(super) links: &'a Links,
+    /// The first uplink.
+    pub(super) interface: &'a str,
+    /// Virtual IPs of this agent's control plane.
+    pub(super) control_plane: &'a [IpAddr],
+    /// The API server's URL.
+    pub(super) server: Option<String>,
+    pub(super) names: &'a Names,
+    /// In WireGuard mode, only the addresses of tunnels can be served.
+    pub(super) wireguard: Option<&'a WireGuard>,
+}
+
+/// The result of admission: the admitted Services, and errors for rejected Services and ports.
+pub(super) struct AdmissionResult {
+    services: Option<Objects>,
+    refused: Vec<config::Service>,
+    lost: BTreeMap<Name, Vec<ServiceCondition>>,
+    /// The interfaces that Services may use; `None` allows any.
+    interfaces: Option<Arc<[String]>>,
+}
+
+impl Claims {
+    /// Starts the cluster watches and duplicate address detection.
+    pub(super) fn start(
+        server: &Access,
+        manager: &Manager,
+        nodes: Option<watch::Receiver<Option<Nodes>>>,
+    ) -> Self {
+        let (leases, named) = watch::channel(BTreeSet::new());
+        let services = manager.services.as_ref();
+        let namespace = services.and_then(|it| super::lease_name(&it.lease).ok());
+        let facts = match namespace {
+            Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named),
+            None => watch::channel(ClusterState::default()).1,
+        };
+        let (questions, asked) = watch::channel(ProbeTargets::default());
+        let answers = duplicates::follow(asked);
+        Self { facts, leases, answers, questions, state: Mutex::default() }
+    }
+
+    /// An instance without an API server or network. The test receives the probe requests and supplies the results.
+    #[cfg(test)]
+    pub(super) fn detached(
+        answers: watch::Receiver<ProbeResults>,
+    ) -> (Self, watch::Receiver<ProbeTargets>) {
+        let (facts, leases) = (watch::channel(ClusterState::default()).1, watch::Sender::default());
+        let (questions, asked) = watch::channel(ProbeTargets::default());
+        (Self { facts, leases, answers, questions, state: Mutex::default() }, asked)
+    }
+
+    /// Exempts addresses from conflict detection, because their DHCP clients have done it.
+    pub(super) fn set_leased(&self, addresses: BTreeSet<IpAddr>) {
+        self.state().leased = addresses;
+    }
+
+    pub(super) fn news(&self) -> Subscription {
+        Subscription { facts: self.facts.clone(), answers: self.answers.clone() }
+    }
+
+    /// Waits for the initial lists that RBAC permits. Meanwhile the previous agent's data plane keeps serving.
+    pub(super) async fn listed(&self, server: &Access, following: &mut ClusterWatches) {
+        tokio::select! {
+            () = following.listed(server) => {}
+            () = permissions::without_nodes(server, RBAC_GRACE_PERIOD) => warn!(
+                "no RBAC permission to list Nodes (namespaced Role?): this node serves \
+                 Services without peers, and Pods on other nodes see it as their client"
+            ),
+        }
+        let _ = timeout(STARTUP_TIMEOUT, self.facts().wait_for(|facts| facts.is_synced)).await;
+    }
+
+    /// Waits briefly for address probes and Lease lookups. Returns whether any were requested.
+    pub(super) async fn answered(&self) -> bool {
+        let named = self.leases.borrow().clone();
+        let asked = self.questions.borrow().addresses.clone();
+        let Subscription { mut facts, mut answers } = self.news();
+        let all = async {
+            let are_known =
+                |it: &ClusterState| named.iter().all(|lease| it.lease_owners.contains_key(lease));
+            let _ = facts.wait_for(are_known).await;
+            let are_known = |it: &ProbeResults| asked.keys().all(|vip| it.contains_key(vip));
+            let _ = answers.wait_for(are_known).await;
+        };
+        let _ = timeout(STARTUP_TIMEOUT, all).await;
+        !named.is_empty() || !asked.is_empty()
+    }
+
+    /// Subscribes to the cluster state.
+    pub(super) fn facts(&self) -> watch::Receiver<ClusterState> {
+        self.facts.clone()
+    }
+
+    /// Waits until an admission result may have changed. Returns true if that affects all Services, and false if only
+    /// those at the addresses from [`Self::take_dirty_addresses`].
+    pub(super) async fn changed(&self, Subscription { facts, answers }: &mut Subscription) -> bool {
+        let due = self.state().next_expiry;
+        tokio::select! {
+            Ok(()) = facts.changed() => true,
+            Ok(()) = answers.changed() => false,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                self.state().next_expiry = None;
+                true
+            }
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Adopts the latest probe results and returns the addresses to re-evaluate.
+    pub(super) fn take_dirty_addresses(&self) -> Vec<IpAddr> {
+        let (mut state, new) = (self.state(), self.answers.borrow().clone());
+        let old = std::mem::replace(&mut state.answers, new);
+        let mut addresses = std::mem::take(&mut state.dirty_addresses);
+        let all = old.keys().chain(state.answers.keys());
+        addresses.extend(all.filter(|address| old.get(address) != state.answers.get(address)));
+        addresses
+    }
+
+    /// Runs admission on `services`: all Services, or all that use the addresses in `only`. In the latter case their
+    /// Lease names must be unchanged.
+    pub(super) fn admit(
+        &self,
+        services: &Objects,
+        slices: &Slices,
+        admission_inputs: &AdmissionInputs<'_>,
+        only: Option<&BTreeSet<IpAddr>>,
+    ) -> AdmissionResult {
+        let AdmissionInputs { rules, nodes, published, links, control_plane, names, .. } =
+            *admission_inputs;
+        let facts = self.facts.borrow();
+        // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
+        let none = LinkAddresses::new();
+        let estate = AddressSources {
+            nodes,
+            published: if admission_inputs.wireguard.is_some() { &none } else { published },
+            links,
+            control_plane,
+            others: &facts.control_planes,
+            server: admission_inputs.server.as_deref().and_then(host),
+            service_networks: &facts.service_networks,
+            services,
+            class: &rules.class.name,
+        };
+        let admission = Admission::new(&estate, rules.networks.as_deref(), &facts.namespaces);
+        let interfaces = interfaces::allowed(rules, admission_inputs.interface);
+        let (mut leases, answers) = (BTreeSet::new(), self.state().answers.clone());
+        let mut taken =
+            ConflictCheck::new(rules, services, &answers, (links, admission_inputs.interface));
+        taken.exempt.clone_from(&self.state().leased);
+        let mut check = |name: &Name, service: &Arc<Service>, vips: &mut Vec<IpAddr>| {
+            if let Some(why) = vips.iter().find_map(|vip| admission.refusal(&name.namespace, *vip))
+            {
+                return Err(ServiceCondition::new("AddressRefused", why));
+            }
+            admission_inputs.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
+            interfaces::check(service, interfaces.as_deref())?;
+            leases::check(rules, (name, service), &facts.lease_owners, &mut leases)?;
+            taken.check(service, vips)
+        };
+        let (mut requests, mut refused) = (Vec::new(), Vec::new());
+        for (name, service) in services.iter().filter(|(_, it)| is_ours(it, rules)) {
+            // Invalid addresses are reported later, by `services::add`.
+            let Ok((mut vips, _)) = addresses::of(service, names) else { continue };
+            match check(name, service, &mut vips) {
+                Ok(service) => {
+                    let has_pods = slices.of(name).iter().any(|slice| slice.serves());
+                    let waits = awaits_endpoints(rules, &service, slices.of(name));
+                    requests.push(ServiceRequest { name, service, vips, has_pods, waits });
+                }
+                Err(trouble) => refused.push(left_out(name, service, trouble)),
+            }
+        }
+        match only {
+            Some(only) => {
+                let asked = &self.questions.borrow().addresses;
+                let others = asked.iter().filter(|(address, _)| !only.contains(address));
+                taken.keep(others.map(|(address, segment)| (*address, *segment)));
+            }
+            None => send_if_changed(&self.leases, leases),
+        }
+        send_if_changed(&self.questions, taken.questions(nodes, published));
+        requests.sort_by(|one, other| {
+            (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
+        });
+        let mut state = self.state();
+        let (lost, expiry) =
+            port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
+        state.next_expiry = state.next_expiry.into_iter().chain(expiry).min();
+        let is_other = |it: &&ServiceRequest<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
+        let changed =
+            requests.iter().filter(is_other).map(|it| (it.name.clone(), Arc::clone(&it.service)));
+        let changed: Vec<(Name, Arc<Service>)> = changed.collect();
+        let services = (!refused.is_empty() || !changed.is_empty()).then(|| {
+            let mut services = services.clone();
+            refused.iter().for_each(|it| services.remove(&it.name));
+            services.extend(changed);
+            services
+        });
+        AdmissionResult { services, refused, lost, interfaces }
+    }
+
+    /// Records the evaluated Services, so that one without endpoints keeps its ports for a while.
+    pub(super) fn note(&self, config: &Config) {
+        let mut state = self.state();
+        let State { served, reservations, dirty_addresses, .. } = &mut *state;
+        dirty_addresses.extend(port_conflicts::note(reservations, served, &config.services));
+        served.clone_from(&config.services);
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AdmissionResult {
+    /// `all` without the rejected Services, addresses and ports.
+    pub(super) fn of<'a>(&'a self, all: &'a Objects) -> &'a Objects {
+        self.services.as_ref().unwrap_or(all)
+    }
+
+    /// Adds the admission errors and interface restrictions to `config`.
+    pub(super) fn apply_to(self, config: &mut Config) {
+        for (name, troubles) in self.lost {
+            if let Some(service) = config.services.get_mut(&name) {
+                Arc::make_mut(service).troubles.extend(troubles);
+            }
+        }
+        self.refused.into_iter().for_each(|service| config.add_service(service));
+        if let Some(allowed) = &self.interfaces {
+            config.vips.set_interfaces(|_, interface| match interface {
+                VipInterface::Auto => Some(VipInterface::OneOf(Arc::clone(allowed))),
+                other => Some(other.clone()),
+            });
+        }
+    }
+}
+
+/// Updates `channel`, notifying receivers only if the value differs.
+fn send_if_changed<T: PartialEq>(channel: &watch::Sender<T>, questions: T) {
+    channel.send_if_modified(|asked| {
+        let changed = *asked != questions;
+        *asked = questions;
+        changed
+    });
+}
+
+/// The IP address in a server URL; `None` for host names and loopback addresses.
+fn host(url: &str) -> Option<IpAddr> {
+    let (_, rest) = url.split_once("://")?;
+    let host = rest.split('/').next()?;
+    let address = host.parse::<SocketAddr>().map(|it| it.ip()).or_else(|_| host.parse()).ok()?;
+    Some(address.to_canonical()).filter(|it| !it.is_loopback())
+}
+
+pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
+    rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
+}
+
+pub(super) fn left_out(
+    name: &Name,
+    service: &Service,
+    trouble: ServiceCondition,
+) -> config::Service {
+    config::Service {
+        name: name.clone(),
+        uid: Arc::clone(&service.uid),
+        policy: service.policy,
+        vips: Vec::new(),
+        ports: Vec::new(),
+        last_owner: service.annotations.get("vipHost").map(str::to_owned),
+        true_status: addresses::true_status(service),
+        troubles: vec![trouble],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_api_server_is_where_its_url_says() {
+        for (url, expected) in [
+            ("https://10.0.0.9:6443/", Some("10.0.0.9")),
+            ("https://[fd00::9]:6443", Some("fd00::9")),
+            ("https://10.0.0.9", Some("10.0.0.9")),
+            ("https://127.0.0.1:6443", None),
+            ("https://api.example:6443", None),
+            ("", None),
+        ] {
+            assert_eq!(host(url).map(|it| it.to_string()).as_deref(), expected, "{url}");
+        }
+    }
+}

@@ -1,0 +1,408 @@
+//! Builds the base configuration: nodes as peers, and the control-plane VIP with the API servers as backends.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use hyper::Uri;
+use ipnet::IpNet;
+use kube_vip_kubernetes::nodes::{Node, Nodes};
+use kube_vip_quorum::node::even_number;
+
+use super::routing;
+use crate::config::vrrp::{Group, Tracked, Tracker, Vrrp};
+use crate::config::{
+    AllDown, Backend, Config, ConfigError, Election, HealthCheck, HttpProbe, LoadBalancer, Owner,
+    Peer, Probe, Protocol, Quorum, Trust, Vip,
+};
+use crate::instance;
+use crate::settings::{Balancer, ControlPlane, ElectionBackend, Manager, Raft};
+use crate::sources::dns::Names;
+
+/// The name of this source in messages.
+pub(super) const NAME: &str = "Kubernetes";
+
+/// Default interval and failure threshold of the local API server's health check.
+const PERIOD: Duration = Duration::from_secs(2);
+const FALL: u32 = 2;
+
+/// This node's local network settings.
+#[derive(Clone, Debug)]
+pub(crate) struct Host {
+    /// The first uplink.
+    pub(crate) interface: String,
+    /// The uplink's addresses, excluding VIPs.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// `vip_interface`, where that is a device like `lo` which only holds addresses.
+    pub(crate) device: Option<String>,
+}
+
+/// The addresses that the control plane's DNS names resolve to.
+pub(super) fn named(manager: &Manager, names: &Names) -> Vec<IpAddr> {
+    let plane = manager.control_plane.iter();
+    let places = plane.flat_map(|plane| &plane.names).filter_map(|name| names.get(name));
+    let found: BTreeSet<IpAddr> = places.flat_map(|place| &place.addresses).copied().collect();
+    found.into_iter().collect()
+}
+
+/// Builds and validates the configuration without Services. `nodes` may be empty, because the VIP must work while the
+/// first node bootstraps the cluster.
+pub(super) fn config(
+    manager: &Manager,
+    vips: &[IpAddr],
+    host: &Host,
+    nodes: &Nodes,
+) -> Result<Config, ConfigError> {
+    let plane = manager.control_plane.as_ref();
+    let raft = plane.and_then(ControlPlane::raft);
+    let balanced = plane.and_then(|plane| Some((plane, plane.balancer.as_ref()?)));
+    let has_peers = balanced.is_some() || manager.services.is_some();
+    let nodes = &distinct(nodes, manager, vips, host);
+    let local_peer = Peer {
+        id: manager.node.clone(),
+        addresses: host.addresses.clone(),
+        port: if has_peers { manager.peer_port } else { Peer::DEFAULT_PORT },
+        pods: nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default(),
+    };
+    let mut local_server = local_server(manager, host);
+    let election = match plane.map(|plane| &plane.agreement) {
+        Some(ElectionBackend::Vrrp(group)) => vrrp(group, vips, local_server.take()),
+        Some(ElectionBackend::Raft(Raft { secret, state_dir, .. })) => {
+            Election::Quorum(Box::new(Quorum::discovered(secret.clone(), state_dir.clone())))
+        }
+        _ => Election::Lease { keeps_address: manager.keeps_address },
+    };
+    let vip = |address: &IpAddr| {
+        let named = plane.is_some_and(|plane| !plane.vips.contains(address));
+        let announce = plane.map(|plane| plane.announce).unwrap_or_default();
+        let holding = routing::holding_of_control_plane(manager, host.device.as_ref());
+        let needs_local_server = plane.is_some_and(|plane| !plane.elected);
+        let owner = if needs_local_server { Owner::Everyone } else { Owner::by(&election) };
+        (*address, Vip { announce, named, holding, needs_local_server, ..Vip::new(owner) })
+    };
+    let balancer = balanced.map(|(plane, balancer)| balance(manager, plane, balancer, host, nodes));
+    let config = Config {
+        vips: vips.iter().map(vip).collect(),
+        election,
+        remote_peers: if has_peers { peers(manager, vips, host, nodes) } else { Vec::new() },
+        start_as_leader: raft.is_some_and(|raft| may_bootstrap(manager, raft, nodes)),
+        load_balancers: balancer.into_iter().collect(),
+        local_server,
+        conflict_detection: manager.conflict_detection,
+        outlier_detection: manager.outlier_detection,
+        announce_interval: manager.announce_interval,
+        prometheus_server: manager.prometheus_server,
+        prometheus_details: manager.prometheus_details || manager.prometheus_server.is_none(),
+        health_check_port: manager.health_check_port,
+        xdp_mode: manager.xdp_mode,
+        cgroup_root: manager.cgroup_root.clone(),
+        ..Config::new(instance::file_name(&manager.instance), host.interface.clone(), local_peer)
+    };
+    let mut config = config.checked(NAME)?;
+    if raft.is_some() {
+        config.notices.extend(even_number(config.remote_peers.len() + 1));
+    }
+    Ok(config)
+}
+
+/// A node whose API server is down becomes the last resort or, since that needs preemption, ineligible.
+fn vrrp(
+    group: &Group,
+    vips: &[IpAddr],
+    local_server: Option<(SocketAddr, HealthCheck)>,
+) -> Election {
+    let tracker = local_server.map(|(address, check)| Tracker {
+        name: "API server".to_owned(),
+        target: Tracked::Server(address, HealthCheck { held: false, ..check }),
+        weight: if group.preempt_delay.is_some() { -i16::from(group.priority) } else { 0 },
+    });
+    let group =
+        Group { vips: vips.to_vec(), track: tracker.into_iter().collect(), ..group.clone() };
+    Election::Vrrp(Box::new(Vrrp { groups: vec![group], secret: None, discovered: true }))
+}
+
+/// The other nodes that this one can reach, and the hosts of `vip_peers` that the API does not know.
+fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<Peer> {
+    let known = nodes.iter().map(|(name, node)| Peer {
+        id: name.clone(),
+        addresses: reached(node, host),
+        port: manager.peer_port,
+        pods: pods(node, vips),
+    });
+    let raft = manager.control_plane.as_ref().and_then(ControlPlane::raft);
+    let given = raft.into_iter().flat_map(|raft| &raft.peers);
+    let all = known.chain(given.filter(|peer| !nodes.contains_key(&peer.id)).cloned());
+    all.filter(|peer| peer.id != manager.node && !peer.addresses.is_empty()).collect()
+}
+
+/// The default API server probe. 401 and 403 count as healthy, since anonymous access may be disabled.
+fn readyz() -> HttpProbe {
+    HttpProbe {
+        path: "/readyz".to_owned(),
+        host: None,
+        status: (200, 499),
+        tls: Some(Trust::Anybody),
+    }
+}
+
+/// The local API server's health check. Needed if the VIP is not balanced, or if this node's route depends on it.
+fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
+    let plane = manager
+        .control_plane
+        .as_ref()
+        .filter(|plane| plane.balancer.is_none() || !plane.elected)?;
+    let mut address = SocketAddr::new(*host.addresses.first()?, plane.port);
+    let mut http = readyz();
+    let (mut period, mut timeout, mut fall) = (PERIOD, PERIOD / 2, FALL);
+    if let Some(wanted) = &plane.health {
+        // A host name may resolve to another node. For a routed VIP, probe this node with that name as `Host`.
+        let url: Uri = wanted.url.parse().ok()?;
+        let tls = url.scheme_str() == Some("https");
+        let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        let ip = match url.host()?.trim_matches(['[', ']']) {
+            "localhost" => Ipv4Addr::LOCALHOST.into(),
+            name if !plane.elected && name.parse::<IpAddr>().is_err() => {
+                http.host = Some(name.to_owned());
+                address.ip()
+            }
+            ip => ip.parse().ok()?,
+        };
+        address = SocketAddr::new(ip, port);
+        let trust = wanted.ca.clone().map_or(Trust::Anybody, Trust::CaFile);
+        let path = url.path_and_query().map_or("/", |it| it.as_str()).to_owned();
+        http = HttpProbe { path, status: (200, 200), tls: tls.then_some(trust), ..http };
+        (period, timeout, fall) = (wanted.period, wanted.timeout, wanted.failures);
+    }
+    let probe = Probe::Http(http);
+    let timeout = timeout.min(period);
+    Some((address, HealthCheck { probe, port: None, period, timeout, fall, rise: 1, held: true }))
+}
+
+/// A node's Pod CIDRs: at most one per family, excluding any that contains a VIP.
+fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
+    let of = |v4: bool| {
+        let fits = |it: &&IpNet| {
+            it.addr().is_ipv4() == v4
+                && it.prefix_len() > 0
+                && !vips.iter().any(|vip| it.contains(vip))
+        };
+        node.pods.iter().find(fits).map(IpNet::trunc)
+    };
+    [of(true), of(false)].into_iter().flatten().collect()
+}
+
+/// Whether this node may bootstrap the Raft cluster: a lone node with `vip_startleader`, or else the oldest Node, on
+/// which all agents agree. The quorum still checks for an existing cluster first.
+fn may_bootstrap(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
+    let oldest = nodes.iter().min_by_key(|(name, node)| (&node.created, *name));
+    match oldest {
+        Some((name, _)) if nodes.len() > 1 || !raft.first => *name == manager.node,
+        _ => raft.first,
+    }
+}
+
+/// Removes VIPs and duplicates from the nodes' addresses. The newest Node keeps a duplicate, because a node that was
+/// recreated under another name leaves its old object behind for a while.
+fn distinct(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> Nodes {
+    let mut taken: BTreeSet<IpAddr> = vips.iter().chain(&host.addresses).copied().collect();
+    let mut newest: Vec<_> = nodes.iter().collect();
+    newest.sort_by(|(_, a), (_, b)| b.created.cmp(&a.created));
+    let mut distinct = Nodes::new();
+    for (name, node) in newest {
+        let mut node = node.clone();
+        if *name != manager.node {
+            node.addresses.retain(|address| taken.insert(*address));
+        }
+        distinct.insert(name.clone(), node);
+    }
+    distinct
+}
+
+/// The node's addresses in the families that this host also has.
+fn reached(node: &Node, host: &Host) -> Vec<IpAddr> {
+    let has = |it: &&IpAddr| host.addresses.iter().any(|own| own.is_ipv4() == it.is_ipv4());
+    node.addresses.iter().filter(has).copied().collect()
+}
+
+fn balance(
+    manager: &Manager,
+    plane: &ControlPlane,
+    balancer: &Balancer,
+    host: &Host,
+    nodes: &Nodes,
+) -> LoadBalancer {
+    // During bootstrap no node is Ready, because the CNI plugin is installed later.
+    let serving = || nodes.iter().filter(|(_, node)| node.control_plane);
+    let any_ready = serving().any(|(_, node)| node.ready);
+    let mut servers: Vec<(IpAddr, bool)> = Vec::new();
+    for (name, node) in serving() {
+        let addresses = if *name == manager.node { &host.addresses } else { &reached(node, host) };
+        servers.extend(addresses.iter().map(|it| (*it, any_ready && !node.ready)));
+    }
+    if serving().all(|(name, _)| *name != manager.node) {
+        servers.extend(host.addresses.iter().map(|it| (*it, false)));
+    }
+    let backend = |(address, drains): (IpAddr, bool)| Backend {
+        address,
+        port: plane.port,
+        weight: u16::from(!drains),
+        node: None,
+    };
+    let backends = servers.into_iter().map(backend).collect();
+    let check = HealthCheck {
+        probe: Probe::Http(readyz()),
+        period: balancer.interval,
+        timeout: HealthCheck::TCP.timeout.min(balancer.interval),
+        // API servers can afford one open connection per node.
+        held: true,
+        ..HealthCheck::TCP
+    };
+    LoadBalancer {
+        forwarding: balancer.forwarding,
+        health_check: Some(Box::new(check)),
+        // The API server may listen on `lb_port` itself while `port` is unset, as in MicroK8s' values.
+        all_down: if balancer.port == plane.port { AllDown::Keep } else { AllDown::Local },
+        ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::settings::resolve;
+
+    fn manager(more: &[(&str, &str)]) -> Manager {
+        let usual = [
+            ("vip_arp", "true"),
+            ("cp_enable", "true"),
+            ("address", "10.0.0.100,fd00::100"),
+            ("vip_nodename", "n1"),
+        ];
+        let words = usual.iter().chain(more).map(|(name, it)| ((*name).into(), (*it).into()));
+        resolve(&Vec::new(), &words.collect(), None).manager().unwrap()
+    }
+
+    fn host() -> Host {
+        let addresses = ["10.0.0.1", "fd00::1"].map(|it| it.parse().unwrap()).into();
+        Host { interface: "eth0".into(), addresses, device: None }
+    }
+
+    fn nodes(known: &[(&str, &[&str], bool)]) -> Nodes {
+        let node = |addresses: &[&str], ready| Node {
+            addresses: addresses.iter().map(|it| it.parse().unwrap()).collect(),
+            ready,
+            control_plane: true,
+            ..Node::default()
+        };
+        let known = known.iter().map(|(name, at, ready)| ((*name).to_owned(), node(at, *ready)));
+        known.collect::<BTreeMap<_, _>>()
+    }
+
+    fn config(manager: &Manager, nodes: &Nodes) -> Config {
+        let vips = &manager.control_plane.as_ref().unwrap().vips;
+        super::config(manager, vips, &host(), nodes).unwrap()
+    }
+
+    fn served(config: &Config) -> Vec<(String, bool)> {
+        let backends = config.load_balancers.iter().flat_map(|lb| lb.backends.iter());
+        backends
+            .map(|it| (SocketAddr::new(it.address, it.port).to_string(), it.weight == 0))
+            .collect()
+    }
+
+    #[test]
+    fn without_a_balancer_there_are_only_the_addresses() {
+        let config = config(&manager(&[]), &nodes(&[("n2", &["10.0.0.2"], true)]));
+        assert_eq!(config.vips.len(), 2);
+        assert!(config.load_balancers.is_empty() && config.remote_peers.is_empty());
+    }
+
+    #[test]
+    fn an_address_belongs_to_one_node_and_is_not_the_virtual_one() {
+        let manager = manager(&[("lb_enable", "true")]);
+        let addresses: &[&str] = &["10.0.0.2", "10.0.0.100"];
+        let known = nodes(&[("n1", &["10.0.0.1"], true), ("n2", addresses, true)]);
+        let mut twice = known.clone();
+        twice.insert("n9".to_owned(), known["n2"].clone());
+        for known in [known, twice] {
+            let config = config(&manager, &known);
+            assert_eq!(served(&config).len(), 3, "{:?}", served(&config));
+            assert_eq!(config.remote_peers.len(), 1);
+        }
+    }
+
+    /// Nodes created in the order n3, n1, n2.
+    fn aged(names: &[&str]) -> Nodes {
+        let object = |name: &str| {
+            let age = ["n3", "n1", "n2"].iter().position(|it| *it == name).unwrap();
+            let created = format!("\"2026-01-01T00:00:0{age}Z\"");
+            let address = [10, 0, 0, name.as_bytes()[1] - b'0'].into();
+            let created = serde_json::from_str(&created).unwrap();
+            let node = Node { addresses: vec![address], ready: true, created, ..Node::default() };
+            (name.to_owned(), Node { control_plane: true, ..node })
+        };
+        names.iter().map(|name| object(name)).collect()
+    }
+
+    #[test]
+    fn nodes_that_agree_among_themselves_know_each_other_and_who_begins() {
+        let raft = ("vip_leaderelectiontype", "raft");
+        let first = manager(&[raft, ("vip_startleader", "true")]);
+        let later = manager(&[raft, ("vip_peers", "n2:10.0.0.2,n4:10.0.0.4:10001")]);
+        for (manager, known, may_bootstrap) in [
+            (&first, &[][..], true),
+            (&first, &["n1"], true),
+            // n1 was recreated: only the oldest node may bootstrap.
+            (&first, &["n1", "n2", "n3"], false),
+            (&later, &[], false),
+            (&later, &["n1"], true),
+            (&later, &["n1", "n2"], true),
+            (&later, &["n1", "n2", "n3"], false),
+            // A node that is not registered yet must not bootstrap.
+            (&later, &["n2"], false),
+        ] {
+            let config = config(manager, &aged(known));
+            assert_eq!(config.start_as_leader, may_bootstrap, "{known:?}");
+            assert_eq!(config.load_balancers.len(), 1, "always balanced");
+        }
+        let config = config(&later, &aged(&["n1", "n2", "n3"]));
+        let peers = config.remote_peers.iter();
+        let peers: Vec<_> = peers.map(|it| format!("{}:{}", it.id, it.port)).collect();
+        assert_eq!(peers, ["n2:10000", "n3:10000", "n4:10001"]);
+    }
+
+    #[test]
+    fn the_first_node_serves_before_there_is_any_object_of_it() {
+        let manager = manager(&[("lb_enable", "true")]);
+        let alone = [("10.0.0.1:6443".to_owned(), false), ("[fd00::1]:6443".to_owned(), false)];
+        assert_eq!(served(&config(&manager, &Nodes::new())), alone);
+        // A node that is not Ready for lack of a CNI plugin is still a backend.
+        let first = nodes(&[("n1", &["10.0.0.1", "fd00::1"], false)]);
+        assert_eq!(served(&config(&manager, &first)), alone);
+    }
+
+    #[test]
+    fn nodes_that_are_not_ready_get_no_new_connections_where_others_are() {
+        let manager = manager(&[("lb_enable", "true"), ("lb_port", "443")]);
+        let known = nodes(&[
+            ("n1", &["10.0.0.1", "fd00::1"], true),
+            ("n2", &["10.0.0.2"], false),
+            ("n3", &["10.0.0.3"], true),
+            ("n4", &[], true),
+        ]);
+        let config = config(&manager, &known);
+        let balancer = &config.load_balancers[0];
+        assert_eq!((balancer.port, balancer.bind_to_vip), (443, true));
+        let expected = [
+            ("10.0.0.1:6443", false),
+            ("[fd00::1]:6443", false),
+            ("10.0.0.2:6443", true),
+            ("10.0.0.3:6443", false),
+        ];
+        assert_eq!(served(&config), expected.map(|(at, drain)| (at.to_owned(), drain)));
+        let peers: Vec<_> = config.remote_peers.iter().map(|peer| peer.id.as_str()).collect();
+        assert_eq!(peers, ["n2", "n3"]);
+    }
+}

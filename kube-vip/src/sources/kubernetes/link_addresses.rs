@@ -1,0 +1,123 @@
+//! Node addresses on additional interfaces, which the Node status lacks. Agents publish them in an annotation, so
+//! that they can reach each other on every link that has VIPs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use kube_vip_kubernetes::nodes::{Node, Nodes};
+use tokio::sync::watch;
+
+use crate::config::{Config, Peer, is_network};
+use crate::sources::links::Links;
+use crate::sources::peer_annotation;
+
+/// Maximum number of addresses that a node publishes.
+const MAX_ADDRESSES: usize = 16;
+
+/// The addresses that this node publishes. An interface for Services may be added while the agent runs.
+pub(super) fn follow_own(
+    local: Peer,
+    mut links: watch::Receiver<Links>,
+) -> watch::Receiver<Vec<IpAddr>> {
+    let (sender, receiver) = watch::channel(own(&local, &links.borrow()));
+    tokio::spawn(async move {
+        while links.changed().await.is_ok() && !sender.is_closed() {
+            let now = own(&local, &links.borrow());
+            if now != *sender.borrow() {
+                sender.send_replace(now);
+            }
+        }
+    });
+    receiver
+}
+
+fn own(local: &Peer, links: &Links) -> Vec<IpAddr> {
+    let Peer { addresses, pods, .. } = local;
+    let is_further =
+        |ip: &IpAddr| !addresses.contains(ip) && !pods.iter().any(|it| it.contains(ip));
+    networks(links).map(IpNet::addr).filter(is_further).take(MAX_ADDRESSES).collect()
+}
+
+/// Addresses on additional interfaces, by node name.
+pub(super) type LinkAddresses = BTreeMap<String, Vec<IpAddr>>;
+
+/// The addresses that all nodes have published. A stopping agent removes its annotation but may leave its data plane
+/// running, so its addresses in `before` are retained.
+pub(super) fn published(nodes: &Nodes, before: &LinkAddresses) -> LinkAddresses {
+    let of = |(name, node): (&String, &Node)| {
+        let published =
+            peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
+        Some((name.clone(), published))
+    };
+    nodes.iter().filter_map(of).collect()
+}
+
+/// The peers' published addresses that are in one of this node's subnets.
+pub(super) fn of_others(
+    config: &Config,
+    links: &Links,
+    published: &LinkAddresses,
+) -> LinkAddresses {
+    let is_near = |ip: &IpAddr| networks(links).any(|it| it.contains(ip) && it.addr() != *ip);
+    let of = |peer: &Peer| {
+        let near = published.get(&peer.id)?.iter().copied().filter(is_near);
+        Some((peer.id.clone(), near.collect()))
+    };
+    config.remote_peers.iter().filter_map(of).collect()
+}
+
+fn networks(links: &Links) -> impl Iterator<Item = &IpNet> {
+    links.values().flat_map(|link| &link.addresses).filter(|it| is_network(it))
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_kubernetes::annotation::SERVICES_PEER;
+    use kube_vip_quorum::transport::Keys;
+
+    use super::*;
+    use crate::testing::link as numbered;
+
+    fn links() -> Links {
+        let link = |addresses: &[&str]| numbered(2, addresses);
+        let links = [
+            ("cni0", link(&["10.244.1.1/24"])),
+            ("eth0", link(&["10.0.0.1/24", "fe80::1/64"])),
+            ("eth1", link(&["10.1.0.1/24", "10.1.0.9/32", "fd01::1/64"])),
+        ];
+        links.map(|(name, link)| (name.to_owned(), link)).into()
+    }
+
+    fn config() -> Config {
+        let text = "localPeer: {id: n1, address: 10.0.0.1, podCIDR: 10.244.1.0/24}\n\
+                    remotePeers: [{id: n2, address: 10.0.0.2}]\ninterface: eth0\nvip: 10.0.0.9\n";
+        Config::parse(text, "test", "n1").unwrap()
+    }
+
+    #[test]
+    fn a_node_tells_what_its_object_does_not_have() {
+        let published: Vec<_> =
+            own(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
+        assert_eq!(published, ["10.1.0.1", "fd01::1"]);
+    }
+
+    #[test]
+    fn what_others_told_counts_on_links_in_common_until_they_tell_otherwise() {
+        let key = Keys::random().unwrap().public();
+        let nodes = |addresses: Option<&str>| {
+            let card =
+                |published| format!(r#"{{"port":10001,"key":"{key}","addresses":[{published}]}}"#);
+            let peers =
+                addresses.map(|published| (SERVICES_PEER, card(published))).into_iter().collect();
+            Nodes::from([("n2".to_owned(), Node { peers, ..Node::default() })])
+        };
+        let known =
+            |now, before: &_| of_others(&config(), &links(), &published(&nodes(now), before));
+        let first = known(Some(r#""10.1.0.2","192.0.2.1","10.1.0.1""#), &BTreeMap::new());
+        assert_eq!(first["n2"], ["10.1.0.2".parse::<IpAddr>().unwrap()]);
+        assert_eq!(known(None, &first), first, "its agent has ended");
+        assert_eq!(known(Some(""), &first)["n2"], [] as [IpAddr; 0]);
+        assert!(known(None, &BTreeMap::new()).is_empty());
+    }
+}

@@ -1,0 +1,461 @@
+//! Builds this node's configuration from the settings and the cluster state, and keeps it up to date.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use anyhow::Context as _;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::lease::{LeaseName, Shards};
+use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::services::Services;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::catalog::{Catalog, EvaluationInputs};
+use super::claims::{AdmissionInputs, Claims};
+use super::control_plane::{self, Host, NAME};
+use super::link_addresses::{self, LinkAddresses};
+use super::reserved::Reserved;
+use super::routing::{self, SecretRouters};
+use super::throttle::Throttle;
+use super::uplink::{self, Uplinks};
+use super::watches::{ClusterWatches, Delta, Snapshot};
+use super::{capacity, egress, network, node_name, own_links, services, wireguard};
+use crate::config::{
+    Config, ConfigError, DhcpBindings, Limits, Mirror, ServicePorts, VipInterface, is_link_local,
+    is_network,
+};
+use crate::settings::{Manager, Mode};
+use crate::sources::dns::{Names, Wanted};
+use crate::sources::links::{self, Links};
+use crate::sources::preflight;
+use crate::sources::{Change, Source};
+use crate::view::{Link, Mac};
+
+/// Watches shared with other parts of the agent, so that each resource is watched only once.
+pub struct Watches {
+    /// `None` if the settings do not need Nodes.
+    pub nodes: Option<watch::Receiver<Option<Nodes>>>,
+    /// `None` if Services are disabled.
+    pub services: Option<watch::Receiver<Option<Services>>>,
+    /// The addresses that no pool may give out.
+    pub reserved: Reserved,
+    /// This node's addresses on additional interfaces, at startup.
+    pub link_addresses: Vec<IpAddr>,
+    /// Updates to `link_addresses`.
+    pub link_address_updates: watch::Receiver<Vec<IpAddr>>,
+}
+
+/// Starts the Kubernetes source. With a control-plane VIP it does not require the API server, which may itself depend
+/// on that VIP. `leases` are the Leases that Service addresses are sharded over.
+///
+/// # Errors
+/// The settings are invalid for this host.
+pub async fn follow(
+    manager: Manager,
+    server: &Access,
+    leases: Option<&Shards>,
+) -> anyhow::Result<(Source, Watches)> {
+    follow_with_dhcp(manager, server, leases, watch::channel(None).1).await
+}
+
+/// Like [`follow`], with the leases from [`Dhcp::bindings`](crate::features::dhcp::Dhcp::bindings).
+///
+/// # Errors
+/// The settings are invalid for this host.
+pub async fn follow_with_dhcp(
+    mut manager: Manager,
+    server: &Access,
+    leases: Option<&Shards>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
+) -> anyhow::Result<(Source, Watches)> {
+    let all = links::follow().await.context("cannot read this host's interfaces")?;
+    if manager.mode == Mode::WireGuard {
+        // Go kube-vip's manifests name a tunnel here.
+        let links = all.borrow();
+        manager.interface.take_if(|name| {
+            links
+                .get(preflight::primary_name(name, &links).unwrap_or(name))
+                .is_none_or(|it| it.mac == Mac::default())
+        });
+    }
+    let Uplinks { first: interface, device, default_route } =
+        uplink::find(&manager, &all.borrow().clone()).await?;
+    if manager.mode == Mode::Arp {
+        uplink::addressed(&manager, &interface, all.clone()).await;
+    }
+    let links = own_links::follow(all);
+    if let Some(VipInterface::Named(name)) =
+        manager.services.as_mut().and_then(|it| it.interface.as_mut())
+        && let Some(first) = preflight::primary_name(name, &links.borrow())
+    {
+        first.clone_into(name);
+    }
+    if let Some(services) = &mut manager.services {
+        if manager.mode.is_routed() {
+            services.interface.take_if(|it| uplink::only_holds(it, &links.borrow()));
+        } else if let Some(VipInterface::Named(name)) = &services.interface
+            && uplink::is_local_device(name, &links.borrow())
+        {
+            warn!(
+                "vip_servicesinterface: {name} is a loopback or dummy interface; using \
+             {interface} for Services"
+            );
+            services.interface = None;
+        }
+    }
+    let mut following = ClusterWatches::start(server, &manager);
+    let mut node = Node {
+        claims: Claims::start(server, &manager, following.nodes()),
+        server: server.clone(),
+        leases: leases.map(|leases| keys(&manager, leases)).unwrap_or_default(),
+        manager,
+        interface,
+        device,
+        default_route,
+        secret_routers: SecretRouters::default(),
+        links,
+        bindings,
+        wireguard: wireguard::Input::default(),
+        map_limits: OnceLock::new(),
+        catalog: Mutex::default(),
+    };
+    let saved_tunnels = wireguard::saved(server, &node.manager);
+    // The Services that an earlier agent's data plane serves must be in the first configuration.
+    node.claims.listed(server, &mut following).await;
+    let networks = wireguard::Networks {
+        links: node.links.clone(),
+        nodes: following.nodes(),
+        facts: node.claims.facts(),
+    };
+    let mut tunnels = wireguard::follow(server, &node.manager, networks, saved_tunnels).await;
+    node.wireguard = tunnels.borrow_and_update().clone();
+    let names = following.evaluate(|known, _| node.names(known));
+    following.find(names);
+    following.found().await;
+    let (mut config, mut ports) = node.evaluate(&mut following, &BTreeMap::new())?;
+    if node.claims.answered().await {
+        (config, ports) = node.evaluate(&mut following, &BTreeMap::new())?;
+    }
+    let link_address_updates =
+        link_addresses::follow_own(config.local_peer.clone(), node.links.clone());
+    let link_addresses = link_address_updates.borrow().clone();
+    let watches = Watches {
+        nodes: following.nodes(),
+        services: following.services(),
+        reserved: Reserved {
+            manager: node.manager.clone(),
+            names: following.names(),
+            facts: node.claims.facts(),
+        },
+        link_addresses,
+        link_address_updates,
+    };
+    let (sender, changes) = mpsc::channel(1);
+    tokio::spawn(node.follow((config.clone(), ports.clone()), following, tunnels, sender));
+    Ok((Source { name: NAME.to_owned(), config, ports, changes }, watches))
+}
+
+/// The minimum map sizes for these settings, regardless of the cluster's size.
+pub fn least_limits(manager: &Manager) -> Limits {
+    match manager.services {
+        Some(_) => capacity::usual(&Limits::default()),
+        None => capacity::of_api_servers(&Limits::default()),
+    }
+}
+
+/// The Lease of each shard; `None` means the agent's default Lease.
+fn keys(manager: &Manager, leases: &Shards) -> Vec<Option<LeaseName>> {
+    let is_for_all = |name: &LeaseName| manager.control_plane.is_none() && *name == leases.first;
+    leases.names().map(|name| (!is_for_all(&name)).then_some(name)).collect()
+}
+
+/// The state from which this node's configuration is built.
+struct Node {
+    manager: Manager,
+    /// The Leases that Service addresses are sharded over; `None` means the agent's default Lease.
+    leases: Vec<Option<LeaseName>>,
+    interface: String,
+    /// See [`Uplinks::device`].
+    device: Option<String>,
+    default_route: Option<String>,
+    secret_routers: SecretRouters,
+    /// This node's interfaces, with VIPs filtered out.
+    links: watch::Receiver<Links>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
+    wireguard: wireguard::Input,
+    /// The map sizes, fixed by the first evaluation.
+    map_limits: OnceLock<Limits>,
+    /// The state of the last Service evaluation.
+    catalog: Mutex<Catalog>,
+    claims: Claims,
+    server: Access,
+}
+
+impl Node {
+    async fn follow(
+        mut self,
+        mut current: (Config, ServicePorts),
+        mut following: ClusterWatches,
+        mut tunnels: watch::Receiver<wireguard::Input>,
+        changes: mpsc::Sender<Result<Change, ConfigError>>,
+    ) {
+        let (mut pace, mut ended) = (Throttle::default(), Instant::now());
+        let mut news = self.claims.news();
+        let (mut links, mut bindings) = (self.links.clone(), self.bindings.clone());
+        loop {
+            let affects_all = tokio::select! {
+                () = changes.closed() => return,
+                () = following.changed() => false,
+                all = self.claims.changed(&mut news) => all,
+                Ok(()) = tunnels.changed() => {
+                    self.wireguard = tunnels.borrow_and_update().clone();
+                    true
+                }
+                Ok(()) = links.changed() => true,
+                Ok(()) = bindings.changed() => true,
+            };
+            let begun = Instant::now();
+            let few = following.evaluate(|known, since| {
+                self.evaluate_incremental(known, &since.filter(|_| !affects_all)?, &current)
+            });
+            let change = few.map(Ok).unwrap_or_else(|| {
+                let (config, ports) = self.evaluate(&mut following, &current.0.link_addresses)?;
+                Ok(Change::All(Box::new(config), ports))
+            });
+            let is_news = match &change {
+                Ok(Change::Ports(ports)) => {
+                    current.1.extend(ports.iter().cloned());
+                    !ports.is_empty()
+                }
+                Ok(Change::All(config, ports)) => {
+                    let new = (Config::clone(config), ports.clone());
+                    std::mem::replace(&mut current, new) != current
+                }
+                Err(_) => true,
+            };
+            if is_news && changes.send(change).await.is_err() {
+                return;
+            }
+            // Changes that arrive during the pause are batched.
+            let pause = pace.pause(begun - ended, begun.elapsed());
+            ended = Instant::now();
+            sleep(pause).await;
+        }
+    }
+
+    /// Evaluates the full configuration and starts resolving new DNS names. `published` holds the extra addresses
+    /// that other nodes have published so far.
+    fn evaluate(
+        &self,
+        following: &mut ClusterWatches,
+        published: &LinkAddresses,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        self.catalog().invalidate();
+        let (names, config) =
+            following.evaluate(|known, _| (self.names(known), self.config(known, published)));
+        following.find(names);
+        config
+    }
+
+    /// Updates `current` incrementally for changed Services or endpoints. `None` if a full evaluation is needed.
+    fn evaluate_incremental(
+        &self,
+        known: &Snapshot<'_>,
+        since: &Delta<'_>,
+        current: &(Config, ServicePorts),
+    ) -> Option<Change> {
+        let (services, slices) = known.services?;
+        let (mut catalog, dirty_addresses) = (self.catalog(), self.claims.take_dirty_addresses());
+        if dirty_addresses.is_empty()
+            && since.services == *services
+            && let Some(ports) = catalog.follow_pods(slices, &since.slices)
+        {
+            return Some(Change::Ports(ports));
+        }
+        let (links, vips) = (self.links.borrow().clone(), self.control_plane(known.names));
+        let published = link_addresses::published(known.nodes, &current.0.link_addresses);
+        let terms = self.terms(known, (&links, &published), &vips)?;
+        let (mut config, ports) =
+            catalog.revise(current, &terms, (services, slices), since, &dirty_addresses)?;
+        config.limits.ipv6 = config.vips.has_ipv6();
+        Some(Change::All(Box::new(config), ports))
+    }
+
+    fn catalog(&self) -> MutexGuard<'_, Catalog> {
+        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The inputs for evaluating Services; `None` if Services are disabled.
+    fn terms<'a>(
+        &'a self,
+        known: &Snapshot<'a>,
+        (links, published): (&'a Links, &'a LinkAddresses),
+        control_plane: &'a [IpAddr],
+    ) -> Option<EvaluationInputs<'a>> {
+        let admission_inputs = AdmissionInputs {
+            rules: self.manager.services.as_ref()?,
+            nodes: known.nodes,
+            published,
+            links,
+            interface: &self.interface,
+            control_plane,
+            server: self.server.server(),
+            names: known.names,
+            wireguard: self.wireguard.wireguard.as_deref(),
+        };
+        let holding = routing::holding_of_services(&self.manager, self.device.as_ref());
+        Some(EvaluationInputs {
+            claims: &self.claims,
+            admission_inputs,
+            holding,
+            leases: &self.leases,
+        })
+    }
+
+    /// The virtual IPs of the control plane.
+    fn control_plane(&self, names: &Names) -> Vec<IpAddr> {
+        let plane = self.manager.control_plane.as_ref();
+        let mut vips = plane.map(|plane| plane.vips.clone()).unwrap_or_default();
+        let mut named = control_plane::named(&self.manager, names);
+        if plane.is_some_and(|plane| plane.ddns) {
+            let clients = network::control_plane_clients(
+                &self.manager,
+                names,
+                self.bindings.borrow().as_ref(),
+            );
+            named = clients.iter().filter_map(|(_, client)| client.address).collect();
+        }
+        named.retain(|vip| !vips.contains(vip));
+        vips.extend(named);
+        vips
+    }
+
+    /// The DNS names to resolve to VIPs.
+    fn names(&self, known: &Snapshot<'_>) -> Wanted {
+        let services = self.manager.services.iter().zip(known.services);
+        let mut wanted: Wanted =
+            services.flat_map(|(rules, (all, _))| services::names(all, rules)).collect();
+        let plane = self.manager.control_plane.iter().flat_map(|plane| plane.names.clone());
+        wanted.extend(plane.map(|name| (name, None)));
+        wanted
+    }
+
+    fn config(
+        &self,
+        known: &Snapshot<'_>,
+        published: &LinkAddresses,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        let (nodes, vips) = (known.nodes, self.control_plane(known.names));
+        let links = &self.links.borrow().clone();
+        let addresses = self.addresses(links, nodes, &vips);
+        let host =
+            Host { interface: self.interface.clone(), addresses, device: self.device.clone() };
+        let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
+        config.notices.extend(node_name::error(&self.manager.node, nodes, &host.addresses));
+        self.wireguard.apply(&mut config);
+        let device = self.device.as_ref();
+        routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;
+        let (mut ports, bindings) = (ServicePorts::default(), self.bindings.borrow().clone());
+        let published = link_addresses::published(nodes, published);
+        if let Some(terms) = self.terms(known, (links, &published), &vips) {
+            services::prepare(&mut config);
+            config.mirror = self.mirror();
+            let map_limits = || capacity::of(&config.limits, known.services);
+            config.limits = self.map_limits.get_or_init(map_limits).clone();
+            if let Some((services, slices)) =
+                known.services.filter(|_| !self.wireguard.is_pending())
+            {
+                let context = network::Context {
+                    rules: terms.admission_inputs.rules,
+                    dhcp: self.manager.dhcp,
+                    nodes,
+                    interface: &self.interface,
+                    leases: &self.leases,
+                    bindings: bindings.as_ref(),
+                };
+                let resolved = network::resolve(services, context);
+                self.claims.set_leased(resolved.leased());
+                ports = self.catalog().add_all(&mut config, &terms, (&resolved.services, slices));
+                resolved.apply(&mut config, context);
+                let control_planes = self
+                    .claims
+                    .facts()
+                    .borrow()
+                    .control_planes
+                    .keys()
+                    .chain(&vips)
+                    .copied()
+                    .collect();
+                egress::add(&mut config, services, context.rules, control_planes);
+            }
+        } else {
+            config.limits = capacity::of_api_servers(&config.limits);
+        }
+        config.limits.ipv6 = config.vips.has_ipv6();
+        let ddns = network::control_plane_clients(&self.manager, known.names, bindings.as_ref());
+        Arc::make_mut(&mut config.network).dhcp.extend(ddns);
+        let uplinks = self.home(links, &config).into_iter().chain(self.of_services(links));
+        let routed = uplink::towards_routers(&config, links).chain(self.default_route.clone());
+        let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));
+        let uplinks: BTreeSet<_> = uplinks.chain(routed).collect();
+        config.uplinks.extend(uplinks);
+        // Peers must be known on a link before the first Service uses it.
+        config.link_addresses = link_addresses::of_others(&config, links, &published);
+        Ok((config, ports))
+    }
+
+    fn mirror(&self) -> Option<Mirror> {
+        let services = self.manager.services.as_ref()?;
+        let source = match &services.interface {
+            Some(VipInterface::Named(name)) => name,
+            _ => &self.interface,
+        };
+        Some(Mirror { source: source.clone(), target: services.mirror.clone()? })
+    }
+
+    /// The interface with this node's address, if it has peers and that is not the VIP interface.
+    fn home(&self, links: &Links, config: &Config) -> Option<String> {
+        let known_by =
+            config.local_peer.addresses.first().filter(|_| !config.remote_peers.is_empty())?;
+        let is_there = |link: &Link| {
+            link.mac != Mac::default() && link.addresses.iter().any(|net| net.addr() == *known_by)
+        };
+        let (name, _) = links.iter().find(|(_, link)| is_there(link))?;
+        Some(name.clone()).filter(|name| *name != self.interface)
+    }
+
+    /// `vip_servicesinterface`, if it exists and is not the first uplink. It is always an uplink, because packets may
+    /// arrive there as soon as another node sees a Service.
+    fn of_services(&self, links: &Links) -> Option<String> {
+        let named = match &self.manager.services.as_ref()?.interface {
+            Some(VipInterface::Named(name)) if *name != self.interface => name,
+            _ => return None,
+        };
+        let link = links.get(named).filter(|link| link.mac != Mac::default());
+        link.map(|_| named.clone())
+    }
+
+    /// This node's address in each family: from its Node object, or else the first on its uplink.
+    fn addresses(&self, links: &Links, nodes: &Nodes, vips: &[IpAddr]) -> Vec<IpAddr> {
+        let on = |link: &Link| link.addresses.iter().map(ipnet::IpNet::addr).collect::<Vec<_>>();
+        let here: Vec<IpAddr> = links.values().flat_map(on).collect();
+        let mut uplink =
+            links.get(&self.interface).map(|it| it.addresses.clone()).unwrap_or_default();
+        // A Service's address has no subnet, and IPv6 lists the newest address first.
+        uplink.sort_by_key(|address| !is_network(address));
+        let uplink = uplink.iter().map(ipnet::IpNet::addr);
+        let known = nodes.get(&self.manager.node).map(|node| node.addresses.clone());
+        let known = known.unwrap_or_default().into_iter().filter(|ip| here.contains(ip));
+        let fit = |ip: &IpAddr| !vips.contains(ip) && !is_link_local(*ip);
+        let mut candidates: Vec<IpAddr> = known.chain(uplink).filter(fit).collect();
+        if candidates.is_empty() && self.manager.mode.is_routed() {
+            // Behind unnumbered links a node has its address on lo.
+            candidates.extend(here.iter().filter(|ip| fit(ip) && !ip.is_loopback()));
+        }
+        let first = |v4| candidates.iter().find(move |ip| ip.is_ipv4() == v4).copied();
+        [first(true), first(false)].into_iter().flatten().collect()
+    }
+}

@@ -1,0 +1,22 @@
+//! The configuration that the agent would start with, before it has contacted the API server.
+
+use kube_vip_kubernetes::nodes::Nodes;
+
+use super::control_plane::{self, Host};
+use super::uplink;
+use crate::config::{Config, is_network};
+use crate::settings::Manager;
+use crate::sources::links::Links;
+
+pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<Config> {
+    let uplinks = uplink::find(manager, links).await?;
+    let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
+    let networks = links.get(&uplinks.first).into_iter().flat_map(|link| &link.addresses);
+    let addresses = networks
+        .filter(|it| is_network(it))
+        .map(ipnet::IpNet::addr)
+        .filter(|it| !vips.contains(it))
+        .collect();
+    let host = Host { interface: uplinks.first, addresses, device: uplinks.device };
+    Ok(control_plane::config(manager, vips, &host, &Nodes::default())?)
+}

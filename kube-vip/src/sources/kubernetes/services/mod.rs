@@ -1,0 +1,518 @@
+//! Converts Services of type LoadBalancer into VIPs, ports and backends.
+//!
+//! An invalid Service is skipped with a [`ServiceCondition`], and does not affect the others.
+//!
+//! These errors feed the log, status, metrics and Kubernetes events, since a Service's author usually sees only
+//! events.
+//!
+//! The last terminating Pod on a node still receives traffic forwarded by other nodes, because nodes see an
+//! EndpointSlice change some milliseconds apart.
+
+mod pending;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_base::reuse;
+use kube_vip_bgp::Attributes;
+use kube_vip_common::lease::LEASES;
+use kube_vip_common::source::RANGES;
+use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::services::{
+    IngressPort, Name, Omission, Port, Service, Services as Objects, Slice, Slices,
+};
+
+use super::cache::{Cache, CacheEntry};
+use super::capacity::{self, Backends, CAPACITY_HINT, MAX_EXTRA_SLOTS};
+use super::placement::{common_lease, interface, own_lease};
+use super::ports::{
+    TABLE_SIZE, awaits_endpoints, balancer, is_announce_only, table_size, unsupported,
+};
+use super::watches::Snapshot;
+use super::{addresses, annotations, fair_share, quota, routing, source_ranges};
+use crate::config::{
+    self, Announce, Config, Forwarding, Holding, LoadBalancer, LocalClients, Owner, Protocol,
+    ServiceCondition, ServicePorts, TransportAddr, Vip,
+};
+use crate::settings::{Class, Services};
+use crate::sources::dns::Names;
+use crate::text::quote;
+
+/// Port conflicts are no longer reported once a Service has this many errors.
+const MAX_ERRORS: usize = 16;
+
+/// Prepares `config` for Services, making them reachable from all local network namespaces, including Pods.
+pub(super) fn prepare(config: &mut Config) {
+    config.local_clients = LocalClients::All;
+    // Pin existing load balancers to the current VIPs, so that they do not bind to Service addresses.
+    for balancer in config.load_balancers.iter_mut().filter(|it| it.bind_to_vip) {
+        balancer.vips.get_or_insert_with(|| config.vips.addresses().copied().collect());
+    }
+}
+
+/// Adds the Services that `rules` select to `config` and returns their ports. The result is the same on all nodes.
+/// Addresses without their own Lease are sharded over `leases`, in which `None` means the default Lease.
+pub(super) fn add(
+    config: &mut Config,
+    (rules, holding): (&Services, Holding),
+    leases: &[Option<LeaseName>],
+    known: &Snapshot<'_>,
+    memory: &mut Cache,
+) -> ServicePorts {
+    let (nodes, Some((services, slices))) = (known.nodes, known.services) else {
+        return ServicePorts::default();
+    };
+    let ours = services.iter().filter(|(_, service)| is_ours(service, &rules.class));
+    let mut ours: Vec<(&Name, &Arc<Service>)> = ours.collect();
+    // The oldest Service wins a conflict.
+    ours.sort_by_key(|(name, service)| (&service.created, *name));
+    let names = known.names;
+    let hosts =
+        nodes.iter().flat_map(|(name, node)| node.addresses.iter().map(move |it| (*it, name)));
+    let nodes: HashMap<IpAddr, &String> = hosts.collect();
+    let mut had = None;
+    loop {
+        let mut adding = Builder {
+            rules,
+            holding,
+            leases,
+            had: had.as_ref(),
+            taken: HashMap::new(),
+            newly_taken: Vec::new(),
+            ports: BTreeMap::new(),
+            backends: Backends::default(),
+            ranges: 0,
+            slots: 0,
+            is_full: false,
+            vips: config
+                .vips
+                .iter()
+                .map(|(address, vip)| (*address, Arc::new(vip.clone())))
+                .collect(),
+            records: HashSet::new(),
+
+            nodes: &nodes,
+            names,
+            evaluated: Vec::with_capacity(ours.len()),
+            config,
+        };
+        let changed = adding.all(&ours, slices, memory);
+        let Builder { taken, ports, backends, is_full, vips, evaluated, .. } = adding;
+        if is_full && had.is_none() {
+            // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
+            let need = |name: &Name, service: &Service| {
+                let vips = addresses::of(service, names).map_or(0, |(vips, _)| vips.len());
+                fair_share::need(service, vips, slices.of(name), &config.limits)
+            };
+            ours = fair_share::fair_order(&ours, need);
+            had = Some(taken);
+            continue;
+        }
+        config.vips = vips.into_iter().collect();
+        let misspelt =
+            services.iter().filter_map(|(name, it)| pending::wrong_class(name, it, &rules.class));
+        config.services =
+            evaluated.into_iter().chain(misspelt).map(|it| (it.name.clone(), it)).collect();
+        let spare = backends.spare(capacity::for_pods(&config.limits));
+        memory.learn(changed, &ours, (!is_full).then_some(spare));
+        return ports.into_iter().collect();
+    }
+}
+
+/// The DNS names in Service addresses, each with its namespace, up to the per-namespace quota.
+pub(super) fn names<'a>(
+    services: &'a Objects,
+    rules: &'a Services,
+) -> impl Iterator<Item = (String, Option<Arc<str>>)> {
+    let ours = services.iter().filter(|(_, service)| is_ours(service, &rules.class));
+    let names = ours.filter(|(_, service)| !service.annotations.is_on("ddns")).flat_map(
+        |(name, service)| addresses::names(service).map(|it| (it, Arc::clone(&name.namespace))),
+    );
+    // Services are sorted by namespace.
+    let (mut last, mut count) = (None, 0);
+    let names = names.filter(move |(_, namespace)| {
+        if last.as_ref() != Some(namespace) {
+            (last, count) = (Some(Arc::clone(namespace)), 0);
+        }
+        count += 1;
+        count <= quota::MAX_NAMES_PER_NAMESPACE
+    });
+    names.map(|(name, namespace)| (name.to_owned(), Some(namespace)))
+}
+
+/// Whether this agent serves the Service, according to its class and `ignore` annotation.
+fn is_ours(service: &Service, class: &Class) -> bool {
+    let is_ignored = service.annotations.is_on("ignore");
+    class.serves(service.class.as_deref()) && !is_ignored
+}
+
+struct Builder<'a, 'c> {
+    rules: &'c Services,
+    holding: Holding,
+    leases: &'c [Option<LeaseName>],
+    /// Port owners from the first pass, which still win conflicts after fair-share reordering.
+    had: Option<&'c HashMap<TransportAddr, &'a Name>>,
+    taken: HashMap<TransportAddr, &'a Name>,
+    /// Ports taken by the current Service, released if it is rejected.
+    newly_taken: Vec<TransportAddr>,
+    ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
+    backends: Backends,
+    /// Source ranges of all ports on all addresses.
+    ranges: usize,
+    /// Maglev slots in use beyond the default table size.
+    slots: usize,
+    /// Whether a capacity limit was hit.
+    is_full: bool,
+    /// All VIPs so far. Until the pass ends, `config` has only the control plane's.
+    vips: BTreeMap<IpAddr, Arc<Vip>>,
+    /// One of each distinct record, for the VIPs to share.
+    records: HashSet<Arc<Vip>>,
+    /// Node names by address.
+    nodes: &'c HashMap<IpAddr, &'c String>,
+    names: &'c Names,
+    /// The Services evaluated so far.
+    evaluated: Vec<Arc<config::Service>>,
+    config: &'c Config,
+}
+
+impl<'a> Builder<'a, '_> {
+    /// Adds the Services in order, and returns the cache entries that changed.
+    fn all(
+        &mut self,
+        ours: &[(&'a Name, &'a Arc<Service>)],
+        slices: &Slices,
+        memory: &Cache,
+    ) -> Vec<(Name, CacheEntry)> {
+        let mut changed = Vec::new();
+        for (name, service) in ours {
+            let slices = slices.of(name);
+            let last = memory.of(name);
+            let before = last.filter(|it| it.is_of(service, slices));
+            if before.is_some_and(|it| self.add_cached(name, it)) {
+                continue;
+            }
+            let mut evaluated = config::Service {
+                name: (*name).clone(),
+                uid: Arc::clone(&service.uid),
+                policy: service.policy,
+                vips: Vec::new(),
+                ports: Vec::new(),
+                last_owner: None,
+                true_status: None,
+                troubles: Vec::new(),
+            };
+            let known = last.map_or(&[][..], |it| &it.balancers);
+            let balancers = self.service(&mut evaluated, name, service, slices, known);
+            self.backends.end(balancers.is_ok());
+            let newly_taken = std::mem::take(&mut self.newly_taken);
+            let balancers = balancers.unwrap_or_else(|trouble| {
+                evaluated.troubles.push(trouble);
+                for place in &newly_taken {
+                    self.taken.remove(place);
+                }
+                Vec::new()
+            });
+            // Only for unserved Services: otherwise every status update by the owner would change the configuration.
+            if evaluated.vips.is_empty() {
+                evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
+                let admitted = evaluated.true_status.take();
+                evaluated.true_status = admitted.map_or_else(
+                    || addresses::true_status(service),
+                    |status| Some(status).filter(|it| !addresses::is_published(service, it)),
+                );
+            }
+            let evaluated = reuse(last.and_then(|it| it.evaluated.as_ref()), evaluated);
+            let same = |(old, new): (&Arc<LoadBalancer>, &Arc<LoadBalancer>)| Arc::ptr_eq(old, new);
+            let all_same = known.len() == balancers.len() && known.iter().zip(&balancers).all(same);
+            if before.is_none() || !all_same {
+                let is_whole = evaluated.troubles.is_empty()
+                    && evaluated.ports.len() == service.ports.len()
+                    && service.source_ranges.is_empty()
+                    && addresses::names(service).next().is_none();
+                changed.push((
+                    (*name).clone(),
+                    CacheEntry {
+                        service: Arc::clone(service),
+                        slices: slices.into(),
+                        balancers: balancers.into(),
+                        evaluated: is_whole.then(|| Arc::clone(&evaluated)),
+                    },
+                ));
+            }
+            self.evaluated.push(evaluated);
+        }
+        changed
+    }
+
+    /// Adds a Service from its cache entry. Returns false if it must be re-evaluated, e.g. because of a new conflict.
+    fn add_cached(&mut self, name: &'a Name, known: &CacheEntry) -> bool {
+        let Some(evaluated) = &known.evaluated else { return false };
+        let new = evaluated.vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
+        let places = || {
+            let ports = known.balancers.iter().map(|it| (it.port, it.protocol));
+            ports.flat_map(|(port, protocol)| {
+                evaluated.vips.iter().map(move |vip| (*vip, port, protocol))
+            })
+        };
+        let more: usize = known.balancers.iter().map(|it| capacity::slots(it)).sum();
+        let fits = self.vips.len() + new <= LEASES
+            && self.slots + more <= MAX_EXTRA_SLOTS
+            && self.taken.len() + places().count() <= self.config.limits.frontends as usize
+            && !evaluated.vips.iter().any(|vip| self.nodes.contains_key(vip))
+            && !places().any(|place| self.other(&place, name).is_some());
+        let most = capacity::for_pods(&self.config.limits);
+        let mut balancers = known.balancers.iter();
+        let fits = fits && balancers.all(|it| self.backends.take(it, &self.ports, most));
+        self.backends.end(fits);
+        if !fits {
+            return false;
+        }
+        self.taken.extend(places().map(|place| (place, name)));
+        self.open(&known.balancers);
+        self.hold(name, &known.service, &evaluated.vips);
+        self.evaluated.push(Arc::clone(evaluated));
+        true
+    }
+
+    /// The other Service that holds this port, if any.
+    fn other(&self, place: &TransportAddr, name: &Name) -> Option<&'a Name> {
+        let had = self.had.and_then(|had| had.get(place)).filter(|it| **it != name);
+        self.taken.get(place).or(had).copied()
+    }
+
+    /// Records that a capacity limit was hit, and returns the error.
+    fn full(&mut self, most: usize, what: &str, remedy: &str) -> ServiceCondition {
+        self.is_full = true;
+        let why = format!(
+            "the limit of {most} {what} is reached, and namespaces that use fewer have \
+             priority; {remedy}"
+        );
+        ServiceCondition::new("TooMany", why)
+    }
+
+    /// Registers each load balancer on all its VIPs.
+    fn open(&mut self, balancers: &[Arc<LoadBalancer>]) {
+        for balancer in balancers {
+            let place = |vip: &IpAddr| (*vip, balancer.port, balancer.protocol);
+            self.slots += capacity::slots(balancer);
+            let vips = balancer.vips.iter().flatten();
+            self.ports.extend(vips.map(|vip| (place(vip), Arc::clone(balancer))));
+        }
+    }
+
+    /// Evaluates and adds one Service, records the outcome in `evaluated`, and returns its load balancers.
+    fn service(
+        &mut self,
+        evaluated: &mut config::Service,
+        name: &'a Name,
+        service: &Service,
+        slices: &[Arc<Slice>],
+        before: &[Arc<LoadBalancer>],
+    ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
+        evaluated
+            .troubles
+            .extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
+        evaluated.troubles.extend(left_out(name, slices));
+        evaluated.troubles.extend(self.attributes(service).1);
+        let (vips, lost) = addresses::of(service, self.names)?;
+        let of_node = |vip: &IpAddr| Some((*vip, *self.nodes.get(vip)?));
+        if let Some((vip, node)) = vips.iter().find_map(of_node) {
+            let why = format!(
+                "{vip} is the address of node {node}, which would be cut off; set an unused \
+                 address (annotation kube-vip.io/loadbalancerIPs)"
+            );
+            return Err(ServiceCondition::new("AddressRefused", why));
+        }
+        match lost {
+            Some(trouble) if vips.is_empty() => return Err(trouble),
+            lost => evaluated.troubles.extend(lost),
+        }
+        if vips.is_empty() {
+            return Err(pending::no_address(self.rules));
+        }
+        if awaits_endpoints(self.rules, service, slices) {
+            // Some controllers create endpoints only once the status has an address.
+            evaluated.true_status = addresses::admitted_status(service, &vips);
+            return Err(pending::no_endpoints(&vips, slices));
+        }
+        let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
+        if self.vips.len() + new > LEASES {
+            return Err(self.full(LEASES, "addresses", "several Services may share one"));
+        }
+        let (sources, wrong) = source_ranges::read(&service.source_ranges);
+        evaluated
+            .troubles
+            .extend(wrong.into_iter().map(|why| ServiceCondition::new("SourceRangeRefused", why)));
+        let (mut size, wrong) = table_size(service);
+        evaluated.troubles.extend(wrong.map(|why| ServiceCondition::new("TableSizeRefused", why)));
+        let each = sources.as_ref().map_or(0, Vec::len);
+        let ranges = self.ranges + each * service.ports.len() * vips.len();
+        if ranges > RANGES {
+            let what = "source ranges (counted per port and address)";
+            return Err(self.full(RANGES, what, "use fewer ranges"));
+        }
+        let more = capacity::larger(size) * service.ports.len() * vips.len();
+        if self.slots + more > MAX_EXTRA_SLOTS {
+            let what = "extra table slots";
+            evaluated.troubles.push(self.full(
+                MAX_EXTRA_SLOTS,
+                what,
+                "using the default table size",
+            ));
+            size = TABLE_SIZE;
+        }
+        let (mut balancers, mut ports) =
+            (Vec::with_capacity(service.ports.len()), Vec::with_capacity(service.ports.len()));
+        let announce_only = is_announce_only(self.rules, service);
+        for port in &service.ports {
+            let made = |vips: Vec<IpAddr>, protocol| {
+                let same =
+                    |it: &&Arc<LoadBalancer>| it.port == port.port && it.protocol == protocol;
+                let ranges = sources.clone();
+                let new = balancer((name, service), (port, protocol), vips, slices, ranges);
+                let forwarding = if announce_only { Forwarding::Bypass } else { new.forwarding };
+                reuse(
+                    before.iter().find(same),
+                    LoadBalancer { table_size: size, forwarding, ..new },
+                )
+            };
+            if let Some(balancer) = self.port(evaluated, name, port, &vips, made)? {
+                balancers.push(balancer);
+                ports.push(IngressPort { port: port.port, protocol: port.protocol });
+            }
+        }
+        if !ports.is_empty() {
+            self.open(&balancers);
+            self.hold(name, service, &vips);
+            self.ranges = ranges;
+            (evaluated.vips, evaluated.ports) = (vips, ports);
+        }
+        Ok(balancers)
+    }
+
+    /// A Service's BGP path attributes and annotation errors. A shared address uses its oldest Service's attributes.
+    fn attributes(&self, service: &Service) -> (Attributes, Vec<ServiceCondition>) {
+        match self.rules.announce {
+            Announce::Routers => routing::attributes(service),
+            Announce::Link | Announce::Table | Announce::WireGuard => Default::default(),
+        }
+    }
+
+    /// Creates or updates the VIP records of a Service's addresses.
+    fn hold(&mut self, name: &Name, service: &Service, vips: &[IpAddr]) {
+        let own = own_lease(self.rules, name, service);
+        let guards = self.rules.guards && !service.annotations.is_on("ignore-service-security");
+        let (attributes, _) = self.attributes(service);
+        for address in vips {
+            let mut vip = self.vips.get(address).map_or_else(
+                || {
+                    let owner = match own.is_some() || self.rules.elected {
+                        true => {
+                            Owner::lease(own.clone().or_else(|| common_lease(self.leases, address)))
+                        }
+                        false => Owner::Everyone,
+                    };
+                    Vip {
+                        interface: interface(self.rules, service),
+                        announce: self.rules.announce,
+                        attributes: attributes.clone(),
+                        holding: self.holding,
+                        of_service: true,
+                        ..Vip::new(owner)
+                    }
+                },
+                |known| Vip::clone(known),
+            );
+            if let Owner::Lease { name, tied } = &mut vip.owner
+                && *name != own
+                && vip.of_service
+            {
+                tied.extend(own.clone());
+            }
+            vip.guarded |= guards && !self.config.vips.contains(address);
+            vip.flushed |= service.annotations.is_on("flush-conntrack");
+            let record = self.records.get(&vip).cloned().unwrap_or_else(|| {
+                let record = Arc::new(vip);
+                self.records.insert(Arc::clone(&record));
+                record
+            });
+            self.vips.insert(*address, record);
+        }
+    }
+
+    /// Reserves one Service port. `None` if other Services hold it on all of `vips`.
+    fn port(
+        &mut self,
+        evaluated: &mut config::Service,
+        name: &'a Name,
+        port: &Port,
+        vips: &[IpAddr],
+        made: impl FnOnce(Vec<IpAddr>, Protocol) -> Arc<LoadBalancer>,
+    ) -> Result<Option<Arc<LoadBalancer>>, ServiceCondition> {
+        let protocol = match port.protocol.as_str() {
+            "TCP" => Protocol::Tcp,
+            "UDP" => Protocol::Udp,
+            "SCTP" => Protocol::Sctp,
+            other => {
+                let why = format!("invalid protocol {}: expected TCP, UDP or SCTP", quote(other));
+                return Err(ServiceCondition::new("ProtocolUnknown", why));
+            }
+        };
+        let mut free = Vec::new();
+        for vip in vips {
+            match self.other(&(*vip, port.port, protocol), name) {
+                None => free.push(*vip),
+                // A Service may have thousands of conflicting ports.
+                Some(_) if evaluated.troubles.len() >= MAX_ERRORS => {}
+                Some(other) => {
+                    let (number, protocol) = (port.port, port.protocol);
+                    let why = format!(
+                        "{protocol} port {number} of {vip} is used by {other}; give one of \
+                         the two another port or address"
+                    );
+                    evaluated.troubles.push(ServiceCondition::new("PortTaken", why));
+                }
+            }
+        }
+        if free.is_empty() {
+            return Ok(None);
+        }
+        if self.taken.len() + free.len() > self.config.limits.frontends as usize {
+            return Err(self.full(self.config.limits.frontends as usize, "ports", CAPACITY_HINT));
+        }
+        let balancer = made(free.clone(), protocol);
+        evaluated.troubles.extend(unsupported(&balancer));
+        let most = capacity::for_pods(&self.config.limits);
+        if !self.backends.take(&balancer, &self.ports, most) {
+            return Err(self.full(most, "backends", CAPACITY_HINT));
+        }
+        let places = free.iter().map(|vip| (*vip, port.port, protocol));
+        self.taken.extend(places.clone().map(|place| (place, name)));
+        self.newly_taken.extend(places);
+        Ok(Some(balancer))
+    }
+}
+
+/// An error for one of the Service's endpoint slices that was dropped as invalid or over quota.
+fn left_out(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
+    let warnings = slices.iter().filter_map(|slice| match &slice.lacks {
+        Some(Omission::Sense(why)) => {
+            let why = format!("EndpointSlice {} is ignored: {why}", slice.name);
+            Some(ServiceCondition::new("EndpointSliceRefused", why))
+        }
+        Some(Omission::Room) => {
+            let why = format!(
+                "EndpointSlice {} is ignored: this Service has too many slices, or namespace \
+                 {} has too many endpoints",
+                slice.name, name.namespace
+            );
+            Some(ServiceCondition::new("TooMany", why))
+        }
+        Some(Omission::Unasked(_)) | None => None,
+    });
+    warnings.min()
+}
+
+#[cfg(test)]
+mod tests;

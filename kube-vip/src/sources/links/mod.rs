@@ -1,0 +1,260 @@
+//! Tracks this host's interfaces and addresses over netlink.
+//!
+//! Any event triggers a full dump, so lost and unparsable events need no special handling, and addresses stay in the
+//! kernel's order.
+//!
+//! Events for VIPs are applied directly instead, because dumping thousands of addresses takes tens of milliseconds.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoVlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType,
+    LinkMessage, Prop,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{debug, warn};
+
+use super::throttle;
+use crate::linux::netlink::{EVENT_BUFFER, Event, Events, NetlinkError, Requests, local_address};
+use crate::view::{Link, Mac};
+
+const GROUPS: [MulticastGroup; 3] =
+    [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+
+/// Devices whose packets begin with the IP header (`include/linux/if_arp.h`, `dev_is_mac_header_xmit`).
+const WITHOUT_ETHERNET: [LinkLayerType; 8] = [
+    LinkLayerType::None,
+    LinkLayerType::Ppp,
+    LinkLayerType::Sit,
+    LinkLayerType::Ipgre,
+    LinkLayerType::Ip6gre,
+    LinkLayerType::Tunnel,
+    LinkLayerType::Tunnel6,
+    LinkLayerType::Rawip,
+];
+
+/// Interval between full dumps in the absence of events.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay after a failed dump or subscription.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Above this many queued VIP events, a full dump is faster.
+const MAX_VIP_EVENTS: usize = 32;
+
+/// Interfaces by name.
+pub type Links = BTreeMap<String, Link>;
+
+/// Lists the current interfaces and their addresses.
+pub async fn snapshot() -> Result<Links, NetlinkError> {
+    let requests = Requests::open()?;
+    let mut query = LinkMessage::default();
+    // Statistics make up most of a link message and are not needed.
+    query.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    let links = requests.dump("list the interfaces", RouteNetlinkMessage::GetLink(query)).await?;
+    let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    let addresses = requests.dump("list the addresses", query).await?;
+    let mut links = assemble(links, addresses);
+    for (name, link) in links.iter_mut().filter(|(_, link)| link.kind.is_empty()) {
+        link.driver = driver(name).unwrap_or_default();
+    }
+    Ok(links)
+}
+
+fn driver(interface: &str) -> Option<String> {
+    let path = std::fs::read_link(format!("/sys/class/net/{interface}/device/driver")).ok()?;
+    Some(path.file_name()?.to_str()?.to_owned())
+}
+
+/// Tracks the interfaces until all receivers are dropped. Fails only if the initial subscription or dump does.
+pub async fn follow() -> Result<watch::Receiver<Links>, NetlinkError> {
+    follow_with(EVENT_BUFFER).await
+}
+
+async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkError> {
+    // Subscribe first, so that no change during the initial dump is missed.
+    let events = Events::open(&GROUPS, buffer)?;
+    let (sender, receiver) = watch::channel(snapshot().await?);
+    tokio::spawn(run(events, buffer, sender));
+    Ok(receiver)
+}
+
+async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
+    let mut refresh_at = Instant::now() + RESYNC_INTERVAL;
+    loop {
+        let (alive, first) = tokio::select! {
+            biased;
+            () = links.closed() => return,
+            () = sleep_until(refresh_at) => (true, None),
+            event = events.next() => (event.is_some(), event),
+        };
+        if !alive {
+            warn!("netlink link event stream closed; resubscribing");
+            sleep(RETRY).await;
+            match Events::open(&GROUPS, buffer) {
+                Ok(opened) => events = opened,
+                Err(error) => warn!(%error, "failed to subscribe to netlink link events"),
+            }
+        }
+        let (mut vips, mut only_vips) = (Vec::new(), first.is_some());
+        for event in first.into_iter().chain(std::iter::from_fn(|| events.waiting())) {
+            if matches!(event, Event::Lost) {
+                debug!("lost netlink link events; listing all interfaces again");
+            }
+            match VipEvent::read(&event).filter(|_| vips.len() < MAX_VIP_EVENTS) {
+                Some(vip) => vips.push(vip),
+                None => only_vips = false,
+            }
+        }
+        if only_vips {
+            links
+                .send_if_modified(|links| vips.iter().fold(false, |any, it| it.apply(links) | any));
+            sleep(throttle::after(Duration::ZERO, 0)).await;
+            continue;
+        }
+        let started = Instant::now();
+        refresh_at = started + RESYNC_INTERVAL;
+        match snapshot().await {
+            Ok(now) => {
+                let entries = now.values().map(|link| 1 + link.addresses.len()).sum();
+                links.send_if_modified(|known| {
+                    let changed = *known != now;
+                    *known = now;
+                    changed
+                });
+                sleep(throttle::after(started.elapsed(), entries)).await;
+            }
+            Err(error) => {
+                warn!(%error, "failed to list interfaces");
+                sleep(RETRY).await;
+                refresh_at = Instant::now();
+            }
+        }
+    }
+}
+
+/// An agent has added or removed a VIP.
+struct VipEvent {
+    interface: u32,
+    address: IpNet,
+    is_there: bool,
+}
+
+impl VipEvent {
+    /// Recognises a VIP as a deprecated /32 or /128 address with a metric (see `address/entry.rs`).
+    fn read(event: &Event) -> Option<Self> {
+        let (message, is_there) = match event {
+            Event::Message(RouteNetlinkMessage::NewAddress(message)) => (message, true),
+            Event::Message(RouteNetlinkMessage::DelAddress(message)) => (message, false),
+            _ => return None,
+        };
+        let address = IpNet::from(local_address(message)?);
+        let has_metric = |it: &AddressAttribute| matches!(it, AddressAttribute::RoutePriority(_));
+        let is_vip = message.header.prefix_len == address.prefix_len()
+            && message.header.flags.contains(AddressHeaderFlags::Deprecated)
+            && message.attributes.iter().any(has_metric);
+        is_vip.then_some(Self { interface: message.header.index, address, is_there })
+    }
+
+    /// Returns whether `links` changed.
+    fn apply(&self, links: &mut Links) -> bool {
+        let Some(link) = links.values_mut().find(|it| it.index == self.interface) else {
+            return false;
+        };
+        match link.addresses.iter().rposition(|it| *it == self.address) {
+            None if self.is_there => link.addresses.push(self.address),
+            Some(place) if !self.is_there => drop(link.addresses.remove(place)),
+            _ => return false,
+        }
+        true
+    }
+}
+
+pub(crate) fn assemble(
+    links: Vec<RouteNetlinkMessage>,
+    addresses: Vec<RouteNetlinkMessage>,
+) -> Links {
+    let mut by_index: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
+    for message in addresses {
+        if let RouteNetlinkMessage::NewAddress(message) = message
+            && let Some(address) = local_address(&message)
+            && let Ok(network) = IpNet::new(address, message.header.prefix_len)
+        {
+            by_index.entry(message.header.index).or_default().push(network);
+        }
+    }
+    links
+        .into_iter()
+        .filter_map(|message| {
+            let RouteNetlinkMessage::NewLink(message) = message else { return None };
+            let addresses = by_index.remove(&message.header.index).unwrap_or_default();
+            read_link(&message, addresses)
+        })
+        .collect()
+}
+
+/// A new attribute must also be listed in `host/netlink_message.rs`.
+fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Link)> {
+    let flags = message.header.flags;
+    let mut link = Link {
+        index: message.header.index,
+        mac: Mac::default(),
+        kind: String::new(),
+        mtu: 0,
+        up: flags.contains(LinkFlags::Up),
+        carrier: flags.contains(LinkFlags::LowerUp),
+        addresses,
+        other_names: Vec::new(),
+        parent: None,
+        controller: None,
+        driver: String::new(),
+        group: 0,
+        vlan: None,
+        lacks_ethernet: WITHOUT_ETHERNET.contains(&message.header.link_layer_type),
+    };
+    let mut name = None;
+    let is_in_other_netns =
+        message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::Link(parent) if !is_in_other_netns => link.parent = Some(*parent),
+            LinkAttribute::IfName(found) => name = Some(found.clone()),
+            LinkAttribute::Controller(index) => link.controller = Some(*index),
+            LinkAttribute::Group(group) => link.group = *group,
+            LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::PropList(found) => {
+                link.other_names.extend(found.iter().filter_map(|it| match it {
+                    Prop::AltIfName(name) => Some(name.clone()),
+                    _ => None,
+                }));
+            }
+            LinkAttribute::LinkInfo(infos) => {
+                for info in infos {
+                    match info {
+                        LinkInfo::Kind(kind) => link.kind = kind.to_string(),
+                        LinkInfo::Data(InfoData::Vlan(data)) => {
+                            link.vlan = data.iter().find_map(|it| {
+                                if let InfoVlan::Id(id) = it { Some(*id) } else { None }
+                            });
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            // Non-Ethernet addresses have other lengths and are ignored.
+            LinkAttribute::Address(bytes) => {
+                link.mac = bytes.as_slice().try_into().map(Mac).unwrap_or_default();
+            }
+            _ => {}
+        }
+    }
+    Some((name?, link))
+}
+
+#[cfg(test)]
+mod tests;

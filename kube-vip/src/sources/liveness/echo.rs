@@ -1,0 +1,94 @@
+//! A raw socket for ICMP echo requests and replies (RFC 792, RFC 4443 §4).
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+use std::time::Duration;
+
+use nix::sys::socket::{SockaddrStorage, recvfrom, setsockopt, sockopt};
+use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use tokio::io::unix::AsyncFd;
+
+use crate::linux::poll::poll;
+use crate::linux::{boot_time, frames};
+
+/// Type, code, checksum, identifier and sequence number, then the token and the time of sending.
+const LENGTH: usize = 24;
+
+/// Probes to dead hosts wait for address resolution, and must not block the others.
+const SEND_BUFFER: usize = 4 << 20;
+
+pub(super) struct EchoSocket {
+    socket: AsyncFd<Socket>,
+    v4: bool,
+    /// Unknown to hosts that do not see the requests. Its first bytes are also the identifier.
+    token: [u8; 8],
+}
+
+impl EchoSocket {
+    pub(super) fn open(v4: bool) -> io::Result<Self> {
+        let (domain, protocol) =
+            if v4 { (Domain::IPV4, Protocol::ICMPV4) } else { (Domain::IPV6, Protocol::ICMPV6) };
+        let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
+        socket.attach_filter(&replies(v4))?;
+        let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
+        let token = RandomState::new().hash_one(()).to_ne_bytes();
+        Ok(Self { socket: poll(socket)?, v4, token })
+    }
+
+    /// A send error shows up as an unanswered probe.
+    pub(super) fn send(&self, to: IpAddr) {
+        let [first, second, ..] = self.token;
+        let header = [if self.v4 { 8 } else { 128 }, 0, 0, 0, first, second, 0, 0];
+        let mut request = [header, self.token, boot_time().to_be_bytes()].concat();
+        // The kernel computes the ICMPv6 checksum (RFC 3542 §3.1).
+        if self.v4 {
+            let checksum = frames::internet_checksum(&[&request]);
+            request[2..4].copy_from_slice(&checksum.to_ne_bytes());
+        }
+        let _ = self.socket.get_ref().send_to(&request, &SocketAddr::new(to, 0).into());
+    }
+
+    /// Waits until [`Self::receive`] may have a result. Cancel safe.
+    pub(super) async fn readable(&self) {
+        if let Ok(mut guard) = self.socket.readable().await {
+            guard.clear_ready();
+        }
+    }
+
+    /// The sender and round-trip time of the next queued reply.
+    pub(super) fn receive(&self) -> Option<(IpAddr, Duration)> {
+        let mut buffer = [0; 128];
+        loop {
+            let (length, from) =
+                recvfrom::<SockaddrStorage>(self.socket.as_raw_fd(), &mut buffer).ok()?;
+            let reply = buffer.get(..length).and_then(<[u8]>::last_chunk::<LENGTH>);
+            let Some([_, token, sent]) = reply.map(|reply| reply.as_chunks().0) else { continue };
+            let from = from.and_then(|from| match self.v4 {
+                true => Some(IpAddr::from(from.as_sockaddr_in()?.ip())),
+                false => Some(from.as_sockaddr_in6()?.ip().into()),
+            });
+            if let Some(from) = from.filter(|_| *token == self.token) {
+                let round_trip = boot_time().saturating_sub(u64::from_be_bytes(*sent));
+                return Some((from, Duration::from_nanos(round_trip)));
+            }
+        }
+    }
+}
+
+/// Classic BPF that passes only echo replies. An IPv4 socket sees the IP header too (raw(7)).
+fn replies(v4: bool) -> [SockFilter; 5] {
+    const HEADER_LENGTH: u16 = 0xb1; // BPF_LDX | BPF_B | BPF_MSH
+    const ZERO: u16 = 0x01; // BPF_LDX | BPF_IMM
+    const BYTE: u16 = 0x50; // BPF_LD | BPF_B | BPF_IND
+    const IS: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
+    const RETURN: u16 = 0x06; // BPF_RET | BPF_K
+    [
+        SockFilter::new(if v4 { HEADER_LENGTH } else { ZERO }, 0, 0, 0),
+        SockFilter::new(BYTE, 0, 0, 0),
+        SockFilter::new(IS, 0, 1, if v4 { 0 } else { 129 }),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+        SockFilter::new(RETURN, 0, 0, 0),
+    ]
+}

@@ -1,0 +1,156 @@
+//! Netlink requests for routes and neighbour entries.
+
+use std::net::IpAddr;
+
+use rtnetlink::packet_core::NLM_F_CREATE;
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
+};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::table::{Neighbour, Route};
+use crate::linux::netlink::{NetlinkError, Requests};
+
+/// An entry of the kernel's neighbour table.
+pub(crate) struct Entry {
+    pub(crate) interface: u32,
+    pub(crate) address: IpAddr,
+    pub(crate) is_resolved: bool,
+}
+
+/// Lists the hosts that the kernel knows on its links.
+pub(crate) async fn list() -> Result<Vec<Entry>, NetlinkError> {
+    Query::open()?.entries().await
+}
+
+pub(super) struct Query(Requests);
+
+impl Query {
+    pub(super) fn open() -> Result<Self, NetlinkError> {
+        Requests::open().map(Self)
+    }
+
+    /// Looks up the route to `address` like `ip route get`, including policy rules.
+    pub(super) async fn path(&self, address: IpAddr) -> Result<Route, NetlinkError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(address);
+        message.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
+        message.attributes.push(RouteAttribute::Destination(address.into()));
+        let action = format!("look up the route to {address}");
+        match self.0.get(&action, RouteNetlinkMessage::GetRoute(message)).await {
+            Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(read_route(&route)),
+            Ok(_) => Ok(Route::None),
+            // No route, and routes of the types unreachable, prohibit and blackhole
+            // (fib_props in net/ipv4/fib_semantics.c).
+            Err(error) => match error.errno() {
+                Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL) => {
+                    Ok(Route::None)
+                }
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// Looks up the neighbour table entry of `address`.
+    pub(super) async fn neighbour(
+        &self,
+        interface: u32,
+        address: IpAddr,
+    ) -> Result<Neighbour, NetlinkError> {
+        let action = format!("look up the neighbour {address}");
+        let message = RouteNetlinkMessage::GetNeighbour(entry(interface, address));
+        match self.0.get(&action, message).await {
+            Ok(Some(RouteNetlinkMessage::NewNeighbour(found))) => Ok(Neighbour::read(&found)),
+            Ok(_) => Ok(Neighbour::Missing),
+            Err(error) => match error.errno() {
+                Some(libc::ENOENT | libc::ENODEV) => Ok(Neighbour::Missing),
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// Lists the unicast entries of the neighbour table.
+    async fn entries(&self) -> Result<Vec<Entry>, NetlinkError> {
+        let message = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+        let entries = self.0.dump("list neighbours", message).await?.into_iter().filter_map(|it| {
+            let RouteNetlinkMessage::NewNeighbour(entry) = it else { return None };
+            let address = entry.attributes.iter().find_map(|attribute| match attribute {
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(it)) => Some((*it).into()),
+                NeighbourAttribute::Destination(NeighbourAddress::Inet6(it)) => Some((*it).into()),
+                _ => None,
+            })?;
+            let is_resolved = matches!(Neighbour::read(&entry), Neighbour::Known(_));
+            let is_unicast = entry.header.state != NeighbourState::Noarp;
+            is_unicast.then_some(Entry { interface: entry.header.ifindex, address, is_resolved })
+        });
+        Ok(entries.collect())
+    }
+
+    /// Starts resolution as an outgoing packet would, creating the entry if needed (`NTF_USE`, `neigh_add` in
+    /// net/core/neighbour.c).
+    pub(super) async fn resolve(
+        &self,
+        interface: u32,
+        address: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let mut message = entry(interface, address);
+        message.header.flags = NeighbourFlags::Use;
+        let action = format!("resolve the neighbour {address}");
+        self.0.change(&action, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE).await
+    }
+
+    /// Triggers a unicast probe of a known neighbour, whose MAC address stays in use meanwhile. Fails if the entry is
+    /// missing or unresolved (`__neigh_update` in net/core/neighbour.c).
+    pub(super) async fn probe(&self, interface: u32, address: IpAddr) -> Result<(), NetlinkError> {
+        let mut message = entry(interface, address);
+        message.header.state = NeighbourState::Probe;
+        let action = format!("probe the neighbour {address}");
+        self.0.change(&action, RouteNetlinkMessage::NewNeighbour(message), 0).await
+    }
+}
+
+fn entry(interface: u32, address: IpAddr) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family(address);
+    message.header.ifindex = interface;
+    message.attributes.push(NeighbourAttribute::Destination(address.into()));
+    message
+}
+
+fn family(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
+}
+
+pub(super) fn read_route(route: &RouteMessage) -> Route {
+    let (mut oif, mut gateway, mut mtu) = (None, None, None);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => oif = Some(*index),
+            RouteAttribute::Gateway(RouteAddress::Inet(address))
+            | RouteAttribute::Via(RouteVia::Inet(address)) => gateway = Some((*address).into()),
+            RouteAttribute::Gateway(RouteAddress::Inet6(address))
+            | RouteAttribute::Via(RouteVia::Inet6(address)) => gateway = Some((*address).into()),
+            // A path MTU that the kernel has learnt appears as the route's MTU (`rt_fill_info` in
+            // net/ipv4/route.c, `rt6_fill_node` in net/ipv6/route.c).
+            RouteAttribute::Metrics(metrics) => {
+                let of = |metric: &RouteMetric| match metric {
+                    RouteMetric::Mtu(mtu) if *mtu != 0 => Some(*mtu),
+                    _ => None,
+                };
+                mtu = metrics.iter().find_map(of);
+            }
+            _ => {}
+        }
+    }
+    match (route.header.kind, oif, gateway) {
+        (RouteType::Local, ..) => Route::Here,
+        (RouteType::Unicast, Some(interface), Some(gateway)) => {
+            Route::Via { gateway, interface, mtu }
+        }
+        (RouteType::Unicast, Some(interface), None) => Route::OnLink { interface },
+        _ => Route::None,
+    }
+}

@@ -1,0 +1,347 @@
+//! Validates the configuration against a snapshot of the host's interfaces.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::config::{
+    Config, ConfigError, HttpBalancer, Peer, Probe, Problem, Trust, Vip, is_link_local,
+};
+use crate::linux::tls::check_ca_file;
+use crate::text::quote;
+use crate::view::{Link, Mac};
+
+/// The interface to which kube-proxy in IPVS mode assigns every Service address, on every node.
+const KUBE_IPVS: &str = "kube-ipvs0";
+
+/// Validates the host-dependent settings and returns all problems in one error. VIPs left by a killed agent are
+/// accepted.
+pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(), ConfigError> {
+    let mut problems = Vec::new();
+    let mut refuse = |path: &str, message: String| {
+        problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
+    };
+    // VIPs with their own interface belong to Services, which are validated individually.
+    let on_first =
+        config.vips.iter().filter(|(_, vip)| vip.interface.is_none() && !vip.is_routed());
+    match links.get(&config.interface) {
+        None => refuse("interface", missing_interface(&config.interface, links)),
+        Some(link) => {
+            if let Some(message) = interface_error(&config.interface, link, links) {
+                refuse("interface", message);
+            }
+            for (vip, _) in on_first.clone() {
+                if let Some(message) = vip_on_interface(*vip, &config.interface, config, link) {
+                    refuse("vip", message);
+                }
+            }
+        }
+    }
+    for name in &config.uplinks {
+        let message = match links.get(name) {
+            None => Some(missing_interface(name, links)),
+            Some(link) if link.lacks_ethernet => None,
+            Some(link) => interface_error(name, link, links),
+        };
+        if let Some(message) = message {
+            refuse("uplinks", message);
+        }
+    }
+    for (vip, _) in on_first.filter(|(_, vip)| vip.macvlan.is_none()) {
+        if let Some(message) = vip_elsewhere(*vip, &config.interface, links) {
+            refuse("vip", message);
+        }
+    }
+    for (vip, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
+        if let Some(message) = ordinary(*vip, config, links) {
+            refuse("vip", message);
+        }
+    }
+    for address in &config.local_peer.addresses {
+        if !links.values().any(|link| has(link, *address)) {
+            refuse("localPeer.address", not_ours(*address, config, links));
+        }
+    }
+    let balanced = config.load_balancers.iter().map(|it| (&*it.name, it.health_check.as_deref()));
+    let proxied = config.http_balancers.iter().map(|it| (&*it.name, it.health_check.as_ref()));
+    for (name, check) in balanced.chain(proxied) {
+        if let Some(Probe::Http(http)) = check.as_ref().map(|check| &check.probe)
+            && let Some(Trust::CaFile(file)) = &http.tls
+            && let Err(error) = check_ca_file(file)
+        {
+            refuse("loadBalancers", format!("healthCheck.caFile of {name:?}: {error}"));
+        }
+    }
+    for HttpBalancer { name, trust, .. } in &config.http_balancers {
+        if let Some(Trust::CaFile(file)) = trust
+            && let Err(error) = check_ca_file(file)
+        {
+            refuse("loadBalancers", format!("caFile of {name:?}: {error}"));
+        }
+    }
+    super::vrrp::errors(config, links).into_iter().for_each(|message| refuse("vrrp", message));
+    if problems.is_empty() { Ok(()) } else { Err(ConfigError::new("", problems)) }
+}
+
+fn has(link: &Link, address: IpAddr) -> bool {
+    link.addresses.iter().any(|net| net.addr() == address)
+}
+
+pub(crate) fn missing_interface(name: &str, links: &BTreeMap<String, Link>) -> String {
+    let usable = list(usable(links));
+    format!("interface {} does not exist; this host has {usable}", quote(name))
+}
+
+fn usable(links: &BTreeMap<String, Link>) -> impl Iterator<Item = String> {
+    links.iter().filter(|(_, link)| link.mac != Mac::default()).map(|(name, _)| name.clone())
+}
+
+pub(super) fn interface_error(
+    name: &str,
+    link: &Link,
+    links: &BTreeMap<String, Link>,
+) -> Option<String> {
+    if link.mac != Mac::default() {
+        return None;
+    }
+    let loopback =
+        !link.addresses.is_empty() && link.addresses.iter().all(|net| net.addr().is_loopback());
+    let what = if loopback { "is the loopback" } else { "has no hardware address" };
+    let usable = list(usable(links));
+    Some(format!("interface {name:?} {what} and cannot carry a VIP; this host has {usable}"))
+}
+
+/// The error message if `vip` cannot be assigned on this host.
+pub(crate) fn unfit_vip(
+    vip: IpAddr,
+    config: &Config,
+    links: &BTreeMap<String, Link>,
+) -> Option<String> {
+    if config.vips.get(&vip).is_some_and(Vip::is_routed) {
+        return ordinary(vip, config, links);
+    }
+    let Some(interface) = config.interface_of(&vip) else {
+        return vip_elsewhere(vip, "", links);
+    };
+    let on_interface = links.get(interface).and_then(|link| match *interface == config.interface {
+        true => vip_on_interface(vip, interface, config, link),
+        // An interface for Services alone often has no address; replies leave by the host's routes.
+        false => ordinary_on(vip, interface, link),
+    });
+    // A leased VIP may be on another link: the address driver moves it to its macvlan, or that link is deleted.
+    let has_macvlan = config.vips.macvlan(&vip).is_some();
+    on_interface.or_else(|| vip_elsewhere(vip, interface, links).filter(|_| !has_macvlan))
+}
+
+/// Checks that the interface has its own address of the VIP's family, and that the VIP is not that address.
+fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
+    if let Some(message) = ordinary_on(vip, name, link) {
+        return Some(message);
+    }
+    let of_family = |net: &&IpNet| {
+        let address = net.addr();
+        let global = match address {
+            IpAddr::V4(v4) => !v4.is_link_local(),
+            IpAddr::V6(_) => true,
+        };
+        address.is_ipv4() == vip.is_ipv4()
+            && !address.is_loopback()
+            // Ignore VIPs that are already assigned, which are always /32 or /128.
+            && !(is_host_net(net) && config.vips.contains(&address))
+            && global
+    };
+    if link.addresses.iter().any(|net| of_family(&net)) {
+        return None;
+    }
+    let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
+    Some(format!(
+        "cannot assign {vip} to {name}, which has no {family} address of its own; add one, or \
+         remove the VIP"
+    ))
+}
+
+/// Checks that a routed VIP is not a regular address of this host. It may already be on any device as /32 or /128.
+fn ordinary(vip: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
+    // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix.
+    let mut links =
+        links.iter().filter(|(_, it)| config.wireguard.is_none() || it.kind != "wireguard");
+    links.find_map(|(name, link)| ordinary_on(vip, name, link))
+}
+
+fn ordinary_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
+    let own = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net))?;
+    Some(format!("{vip} is an ordinary address of {name} ({own}); a VIP must be an unused address"))
+}
+
+fn is_host_net(net: &IpNet) -> bool {
+    net.prefix_len() == net.max_prefix_len()
+}
+
+fn vip_elsewhere(vip: IpAddr, interface: &str, links: &BTreeMap<String, Link>) -> Option<String> {
+    let (name, _) = links
+        .iter()
+        .find(|(name, link)| *name != interface && *name != KUBE_IPVS && has(link, vip))?;
+    Some(format!(
+        "{vip} is already assigned to interface {name}; remove it (ip address del {vip} dev \
+         {name}), or set `interface: {name}`"
+    ))
+}
+
+fn not_ours(address: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> String {
+    let own = links
+        .values()
+        .flat_map(|link| &link.addresses)
+        .map(IpNet::addr)
+        .filter(|own| !own.is_loopback() && !is_link_local(*own) && !config.vips.contains(own))
+        .map(|own| own.to_string());
+    let own = list(own);
+    // The usual cause is a configuration file copied from another host.
+    let copied = config.remote_peers.iter().find(|peer| {
+        peer.addresses.iter().any(|address| links.values().any(|link| has(link, *address)))
+    });
+    let hint = match copied {
+        Some(Peer { id, .. }) => {
+            format!("; this host matches {id:?} in remotePeers, so set that entry as localPeer")
+        }
+        None => String::new(),
+    };
+    format!("{address} is not an address of this host, which has {own}{hint}")
+}
+
+/// Joins `words` with commas, truncating long lists.
+fn list(words: impl Iterator<Item = String>) -> String {
+    const SHOWN: usize = 8;
+    let words: Vec<String> = words.collect();
+    match words.len() {
+        0 => "none".into(),
+        n if n > SHOWN => format!("{} and {} more", words[..SHOWN].join(", "), n - SHOWN),
+        _ => words.join(", "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::link;
+
+    const FILE: &str = "localPeer: {id: a, address: '10.0.0.1,fd00::1'}\n\
+                        interface: eth0\nvip: 10.0.0.100,fd00::100\n";
+
+    fn verdict(file: &str, links: &[(&str, Link)]) -> Result<(), String> {
+        let config = Config::parse(file, "test", "host").expect("valid");
+        let mut all = BTreeMap::from([("lo".to_owned(), link(0, &["127.0.0.1/8", "::1/128"]))]);
+        all.extend(links.iter().map(|(name, link)| ((*name).to_owned(), link.clone())));
+        check_host(&config, &all).map_err(|error| error.to_string())
+    }
+
+    const OWN: [&str; 3] = ["10.0.0.1/24", "fd00::1/64", "fe80::1/64"];
+
+    #[test]
+    fn a_fitting_host_passes() {
+        assert_eq!(verdict(FILE, &[("eth0", link(1, &OWN))]), Ok(()));
+    }
+
+    #[test]
+    fn link_local_is_enough_for_an_ipv6_vip() {
+        let file = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: fd00::100\n";
+        assert_eq!(verdict(file, &[("eth0", link(1, &["10.0.0.1/24", "fe80::1/64"]))]), Ok(()));
+    }
+
+    #[test]
+    fn a_vip_left_by_a_killed_agent_is_no_fault() {
+        let left = ["10.0.0.1/24", "fd00::1/64", "10.0.0.100/32", "fd00::100/128"];
+        assert_eq!(verdict(FILE, &[("eth0", link(1, &left))]), Ok(()));
+    }
+
+    #[test]
+    fn kube_proxy_may_hold_the_vip_too() {
+        let ipvs = link(9, &["10.0.0.100/32"]);
+        assert_eq!(verdict(FILE, &[("eth0", link(1, &OWN)), (KUBE_IPVS, ipvs)]), Ok(()));
+    }
+
+    #[test]
+    fn what_does_not_fit_is_named() {
+        type Case = (&'static str, Vec<(&'static str, Link)>, &'static str);
+        let cases: [Case; 8] = [
+            (
+                FILE,
+                vec![("eth1", link(1, &OWN)), ("wlan0", link(2, &[]))],
+                "interface: interface \"eth0\" does not exist; this host has eth1, wlan0",
+            ),
+            (
+                FILE,
+                vec![("eth0", link(0, &OWN)), ("eth1", link(2, &[]))],
+                "interface: interface \"eth0\" has no hardware address and cannot carry a VIP; \
+                 this host has eth1",
+            ),
+            (
+                "localPeer: {id: a, address: 10.0.0.1}\ninterface: lo\nloadBalancers: []\nvip: 10.0.0.9\n",
+                vec![("eth0", link(1, &OWN))],
+                "interface: interface \"lo\" is the loopback and cannot carry a VIP; \
+                 this host has eth0 (and 1 more)",
+            ),
+            (
+                FILE,
+                vec![("eth0", link(1, &["10.0.0.1/24"])), ("eth1", link(2, &["fd00::1/64"]))],
+                "vip: cannot assign fd00::100 to eth0, which has no IPv6 address of its own; \
+                 add one, or remove the VIP",
+            ),
+            (
+                FILE,
+                vec![
+                    ("eth0", link(1, &["fd00::1/64", "10.0.0.100/32"])),
+                    ("eth1", link(2, &["10.0.0.1/24"])),
+                ],
+                "vip: cannot assign 10.0.0.100 to eth0, which has no IPv4 address of its own; \
+                 add one, or remove the VIP",
+            ),
+            (
+                FILE,
+                vec![("eth0", link(1, &["10.0.0.7/24", "fd00::1/64"]))],
+                "localPeer.address: 10.0.0.1 is not an address of this host, \
+                 which has 10.0.0.7, fd00::1",
+            ),
+            (
+                FILE,
+                vec![("eth0", link(1, &OWN)), ("eth1", link(2, &["10.0.0.100/32"]))],
+                "vip: 10.0.0.100 is already assigned to interface eth1; remove it (ip address \
+                 del 10.0.0.100 dev eth1), or set `interface: eth1`",
+            ),
+            (
+                FILE,
+                vec![("eth0", link(1, &["10.0.0.1/24", "10.0.0.100/24", "fd00::1/64"]))],
+                "vip: 10.0.0.100 is an ordinary address of eth0 (10.0.0.100/24); \
+                 a VIP must be an unused address",
+            ),
+        ];
+        for (file, links, expected) in cases {
+            assert_eq!(verdict(file, &links), Err(expected.to_owned()));
+        }
+    }
+
+    #[test]
+    fn each_uplink_must_be_there() {
+        let file = format!("{FILE}uplinks: [eth1, eth2]\n");
+        let wrong = "uplinks: interface \"eth2\" does not exist; this host has eth0, eth1";
+        let links = [("eth0", link(1, &OWN)), ("eth1", link(2, &[]))];
+        assert_eq!(verdict(&file, &links), Err(wrong.to_owned()));
+        let links = [("eth0", link(1, &OWN)), ("eth1", link(2, &[])), ("eth2", link(0, &[]))];
+        assert_eq!(
+            verdict(&file, &links),
+            Err("uplinks: interface \"eth2\" has no hardware address and cannot carry a VIP; \
+                 this host has eth0, eth1"
+                .to_owned())
+        );
+    }
+
+    #[test]
+    fn a_file_copied_from_another_host_says_so() {
+        let file = "localPeer: {id: a, address: 10.0.0.1}\nremotePeers: [{id: b, address: 10.0.0.2}]\n\
+                    interface: eth0\nvip: 10.0.0.100\n";
+        let swapped = file.replace("10.0.0.1}", "10.0.0.3}");
+        let expected = "localPeer.address: 10.0.0.3 is not an address of this host, which has \
+                        10.0.0.2; this host matches \"b\" in remotePeers, so set that entry as localPeer";
+        assert_eq!(verdict(&swapped, &[("eth0", link(1, &["10.0.0.2/24"]))]), Err(expected.into()));
+    }
+}

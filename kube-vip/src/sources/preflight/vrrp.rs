@@ -1,0 +1,45 @@
+//! Validates VRRP groups against the host.
+
+use std::collections::BTreeMap;
+
+use super::{missing_interface, primary_name, unfit_vip};
+use crate::config::vrrp::Tracked;
+use crate::config::{Config, HealthCheck, HttpProbe, Probe, Trust};
+use crate::linux::root_owned;
+use crate::linux::tls::check_ca_file;
+use crate::view::Link;
+
+pub(super) fn errors(config: &Config, links: &BTreeMap<String, Link>) -> Vec<String> {
+    let mut errors = Vec::new();
+    for group in config.election.vrrp_groups() {
+        let is_missing =
+            |name: &&String| !links.contains_key(*name) && primary_name(name, links).is_none();
+        errors.extend(
+            group.interface.iter().filter(is_missing).map(|name| missing_interface(name, links)),
+        );
+        if let Some(source) = group.source
+            && !links.values().flat_map(|link| &link.addresses).any(|net| net.addr() == source)
+        {
+            errors.push(format!("source {source} is not an address of this host"));
+        }
+        let elsewhere =
+            group.vips.iter().filter(|vip| config.interface_of(vip) != Some(&config.interface));
+        errors.extend(elsewhere.filter_map(|vip| unfit_vip(*vip, config, links)));
+        errors.extend(
+            group.commands().filter_map(|command| root_owned::program(&command.program).err()),
+        );
+        for tracker in &group.track {
+            if let Tracked::Server(_, HealthCheck { probe: Probe::Http(http), .. }) =
+                &tracker.target
+                && let HttpProbe { tls: Some(Trust::CaFile(file)), .. } = http
+            {
+                errors.extend(
+                    check_ca_file(file)
+                        .err()
+                        .map(|error| format!("caFile of {:?}: {error}", tracker.name)),
+                );
+            }
+        }
+    }
+    errors
+}

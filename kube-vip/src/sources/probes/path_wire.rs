@@ -1,0 +1,78 @@
+//! Encodes and sends path probes, and encodes path reports.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use kube_vip_common::mark::{self, DEFAULT_TTL};
+use kube_vip_common::probe::{Message, NEEDS_TUNNEL, REPLIES_BLOCKED, REPORTED};
+use tracing::{debug, warn};
+
+use super::verifier::{PathProbe, Shape};
+use crate::linux::frames::{self, UDP};
+use crate::linux::{PacketSocket, Wire as _};
+use crate::view::PathReport;
+
+/// Stand-ins for a client that belong to no host: the dummy address (RFC 7600) and the discard prefix (RFC 6666).
+const CLIENT4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
+const CLIENT6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
+
+/// Sends path probes. Like forwarded packets they bypass routing and the IP firewall, and like replies they pass TC
+/// egress. The socket receives nothing, so it adds no cost to other traffic.
+#[derive(Default)]
+pub(super) struct PathSocket {
+    socket: Option<PacketSocket>,
+    warned: bool,
+}
+
+impl PathSocket {
+    pub(super) fn send(
+        &mut self,
+        probe: &PathProbe,
+        from: SocketAddr,
+        to: SocketAddr,
+        message: &Message,
+    ) {
+        match self.socket.take().map_or_else(PacketSocket::open, Ok) {
+            Ok(socket) => {
+                let frame = frame(probe, from, to, message);
+                if let Err(error) = self.socket.insert(socket).send(probe.hop.interface, &frame) {
+                    debug!(%to, %error, "failed to send a path probe");
+                }
+            }
+            Err(error) if !self.warned => {
+                self.warned = true;
+                warn!(%error, "failed to open a packet socket for path probes; it needs NET_RAW");
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+fn frame(probe: &PathProbe, from: SocketAddr, to: SocketAddr, message: &Message) -> Vec<u8> {
+    let (client, encapsulation) = if to.is_ipv4() { (CLIENT4, 4) } else { (CLIENT6, 41) };
+    let (source, ttl) = match probe.shape {
+        Shape::Control => (from.ip(), DEFAULT_TTL),
+        Shape::Direct | Shape::OtherLink | Shape::Tunnel => (client, mark::ttl(0)),
+        Shape::Reply(vip) | Shape::ServiceReply(vip) => (vip, DEFAULT_TTL),
+    };
+    let payload = [message.words().concat(), frames::octets(from.ip())].concat();
+    let datagram = frames::udp((source, from.port()).into(), to, &payload);
+    let mut packet = frames::ip(source, to.ip(), UDP, ttl, &datagram);
+    if probe.shape == Shape::Tunnel {
+        packet = frames::ip(from.ip(), to.ip(), encapsulation, DEFAULT_TTL, &packet);
+    }
+    frames::ethernet(probe.hop.source, probe.hop.destination, to.is_ipv4(), &packet)
+}
+
+pub(super) fn encode_report(report: Option<PathReport>) -> u32 {
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    report.map_or(0, |it| {
+        REPORTED | flag(it.needs_tunnel, NEEDS_TUNNEL) | flag(it.replies_blocked, REPLIES_BLOCKED)
+    })
+}
+
+pub(super) fn decode_report(flags: u32) -> Option<PathReport> {
+    (flags & REPORTED != 0).then_some(PathReport {
+        needs_tunnel: flags & NEEDS_TUNNEL != 0,
+        replies_blocked: flags & REPLIES_BLOCKED != 0,
+    })
+}

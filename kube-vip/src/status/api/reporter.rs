@@ -1,0 +1,147 @@
+//! Feeds each plan to the background writers of events, statuses and labels.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::events::{Event, Events, Subject};
+use kube_vip_kubernetes::label::Label;
+use kube_vip_kubernetes::service_labels::ServiceLabels;
+use kube_vip_kubernetes::services::{Services, Statuses};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::egress::EgressEvents;
+use super::events::EventState;
+use super::sessions::SessionEvents;
+use crate::config::{Config, Network};
+use crate::drivers::announce::bgp::SessionReport;
+use crate::plan::egress::EgressPlan;
+use crate::plan::{self, Desired, Status};
+use crate::settings::Manager;
+use crate::status::history::conflicts::Claim;
+use crate::view::View;
+
+/// Writes to the API in the background; no call waits for the API server.
+pub struct Reporter {
+    events: Events,
+    label: Option<Label>,
+    service_labels: Option<ServiceLabels>,
+    statuses: Option<Statuses<Status>>,
+    event_state: EventState,
+    sessions: SessionEvents,
+    egress: EgressEvents,
+}
+
+impl Reporter {
+    /// Starts the writers. `services` is the Service watch, if Services are enabled.
+    pub fn start(
+        manager: &Manager,
+        server: &Access,
+        services: Option<watch::Receiver<Option<Services>>>,
+    ) -> Self {
+        let node = &manager.node;
+        let writes = manager.services.as_ref().is_some_and(|services| services.writes);
+        let service_labels = services.clone().filter(|_| manager.label_node).map(|services| {
+            let namespace = manager.services.as_ref().and_then(|it| it.namespace.clone());
+            ServiceLabels::start(server.clone(), node, namespace, services)
+        });
+        let services = services.filter(|_| writes);
+        Self {
+            events: Events::start(server.clone(), node),
+            label: manager.label_node.then(|| Label::start(server.clone(), node)),
+            service_labels,
+            statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
+            event_state: EventState::new(node),
+            sessions: SessionEvents::default(),
+            egress: EgressEvents::default(),
+        }
+    }
+
+    /// Reports a plan's changes. `leaving` means that VIPs are being released for shutdown.
+    pub(crate) fn apply(&mut self, view: &View, desired: &Desired, leaving: bool) {
+        if let Some(labels) = &self.service_labels {
+            labels.set(plan::service_labels(view, desired));
+        }
+        if let Some(label) = &self.label {
+            let mut vips = desired.dataplane.vips.iter();
+            label.set(vips.find(|(_, vip)| vip.grant.is_some()).map(|(address, _)| *address));
+        }
+        if let Some(statuses) = &self.statuses {
+            statuses.set(&desired.statuses);
+        }
+        let events = &self.events;
+        self.event_state.follow(desired, leaving, Instant::now(), |event| events.tell(event));
+    }
+
+    /// Reports BGP sessions that have come up or failed.
+    pub(crate) fn sessions(&mut self, reports: &[SessionReport]) {
+        for event in self.sessions.follow(reports) {
+            self.events.tell(event);
+        }
+    }
+
+    /// Reports to a sublink's Services that it could not be set up.
+    pub(crate) fn link_error(&self, network: &Network, link: &str, error: &str) {
+        let clients = network
+            .dhcp
+            .values()
+            .filter(|it| it.macvlan.as_ref().is_some_and(|it| it.name == link));
+        let services =
+            clients.map(|it| &it.services).chain(network.vlans.get(link).map(|it| &it.services));
+        for (name, uid) in services.flatten().cloned().collect::<BTreeSet<_>>() {
+            let (about, note) = (Subject::Service { name, uid }, error.to_owned());
+            self.event(Event {
+                about,
+                warning: true,
+                reason: "LinkFailed",
+                action: "CreateLink",
+                note,
+            });
+        }
+    }
+
+    /// Reports what prevents egress on this node.
+    pub(crate) fn egress(
+        &mut self,
+        config: &Config,
+        plan: &EgressPlan,
+        driver_error: Option<&String>,
+    ) {
+        for event in self.egress.follow(config, plan, driver_error) {
+            self.event(event);
+        }
+    }
+
+    /// Queues an event.
+    pub(crate) fn event(&self, event: Event) {
+        self.events.tell(event);
+    }
+
+    /// Time until the next pending Service problem is due to be reported.
+    pub(crate) fn settles_in(&self, now: Instant) -> Option<Duration> {
+        self.event_state.settles_in(now)
+    }
+
+    /// Reports an address conflict on a VIP that this node owns.
+    pub(crate) fn conflict(&self, claim: &Claim) {
+        for event in self.event_state.conflict(claim) {
+            self.events.tell(event);
+        }
+    }
+
+    /// Removes the Node labels and flushes events, within `timeout`.
+    pub(crate) async fn stop(self, timeout: Duration) {
+        let label = async {
+            if let Some(label) = self.label {
+                label.stop(timeout).await;
+            }
+        };
+        let service_labels = async {
+            if let Some(labels) = self.service_labels {
+                labels.stop(timeout).await;
+            }
+        };
+        tokio::join!(label, service_labels, self.events.stop(timeout));
+    }
+}

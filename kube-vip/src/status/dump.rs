@@ -1,0 +1,210 @@
+//! The SIGUSR1 state dump, with Go kube-vip's layout and headings.
+
+use std::fmt::{Display, Write as _};
+use std::time::Duration;
+
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
+
+use super::{FenceStrength, Status, Style, render};
+use crate::settings::{ControlPlane, ElectionBackend, Manager, Mode};
+
+const LINE: &str =
+    "================================================================================\n";
+
+/// Renders the dump. `manager` is `None` outside Kubernetes.
+pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
+    let mut now = String::new();
+    // Writing to a `String` cannot fail.
+    let _ = SystemTime.format_time(&mut Writer::new(&mut now));
+    let mut dump = Dump(format!("\n{LINE}{:>46}\n{LINE}", "KUBE-VIP CONFIGURATION DUMP"));
+    dump.line("Timestamp", now);
+    dump.line("Node Name", &status.host);
+    dump.line("Process ID", status.pid);
+    dump.0 += LINE;
+    let plane = manager.and_then(|manager| manager.control_plane.as_ref());
+    dump.basic(status, plane);
+    dump.modes(status, manager);
+    dump.kubernetes(status, manager);
+    dump.section("NETWORK INTERFACES");
+    for uplink in &status.uplinks {
+        let (xdp, egress) = (uplink.xdp, uplink.egress);
+        dump.line(&uplink.name, format!("XDP {xdp:?}, egress {egress:?}").to_lowercase());
+    }
+    dump.election(status, manager, plane);
+    dump.section("RUNTIME STATISTICS");
+    if let Some(process) = &status.process {
+        dump.line("Resident Memory", format!("{} KiB", process.resident_bytes / 1024));
+        dump.line("CPU Time", format!("{:.2} s", process.cpu_seconds));
+        dump.line("Open Files", process.open_files);
+    }
+    let _ =
+        writeln!(dump.0, "\n{}", render(status, Style { wide: true, colour: false }).trim_end());
+    dump.section("NFTABLES CONFIGURATION");
+    let fence = status.fence.as_ref().map(|fence| fence.strength);
+    dump.line("Rules That End Ownership", fence == Some(FenceStrength::Nftables));
+    let _ = write!(dump.0, "\n{LINE}{:>44}\n{LINE}\n", "END OF CONFIGURATION DUMP");
+    dump.0
+}
+
+struct Dump(String);
+
+impl Dump {
+    fn section(&mut self, title: &str) {
+        let _ = writeln!(self.0, "\n--- {title} ---");
+    }
+
+    fn line(&mut self, name: &str, value: impl Display) {
+        let _ = writeln!(self.0, "{name}: {value}");
+    }
+
+    fn basic(&mut self, status: &Status, plane: Option<&ControlPlane>) {
+        self.section("BASIC CONFIGURATION");
+        let vips: Vec<_> = status.vips.iter().map(|vip| vip.address.to_string()).collect();
+        self.line("VIP", vips.join(","));
+        if let Some(plane) = plane {
+            self.line("Port", plane.port);
+        }
+        if let Some(vip) = status.vips.first() {
+            self.line("Interface", &vip.interface);
+        }
+        self.line("Instance", &status.instance);
+        self.line("Version", &status.version);
+        self.line("Configuration", &status.config.path);
+    }
+
+    /// Writes the announcement mode and Services sections. Without `manager`, the mode is ARP.
+    fn modes(&mut self, status: &Status, manager: Option<&Manager>) {
+        let mode = manager.map_or(Mode::Arp, |manager| manager.mode);
+        self.section("BGP CONFIGURATION");
+        self.line("BGP Enabled", mode == Mode::Bgp);
+        if let Some(bgp) = manager.and_then(|manager| manager.bgp.as_ref()) {
+            self.line("BGP AS", bgp.speaker.local_as);
+            self.bgp(status);
+        }
+        self.section("ARP/NDP CONFIGURATION");
+        self.line("ARP Enabled", mode == Mode::Arp);
+        if let Some(manager) = manager {
+            self.line("ARP Broadcast Rate", manager.announce_interval.as_millis());
+        }
+        self.line("Wireguard Enabled", mode == Mode::WireGuard);
+        self.line("Routing Table Enabled", mode == Mode::RoutingTable);
+        self.section("SERVICES CONFIGURATION");
+        let wanted = manager.is_some_and(|manager| manager.services.is_some());
+        self.line("Services Enabled", wanted);
+    }
+
+    fn bgp(&mut self, status: &Status) {
+        for router in status.routing.iter().flat_map(|routing| &routing.routers) {
+            let problem = router.problem().map(|it| format!(" ({it})")).unwrap_or_default();
+            let summary = format!("{}, {} routes{problem}", router.state.name(), router.announced);
+            self.line(&format!("BGP Peer {}", router.name), summary);
+        }
+        self.section("ACTIVE BGP RIB STATE");
+        for (vip, route) in status.vips.iter().filter_map(|vip| Some((vip, vip.route.as_ref()?))) {
+            let prefix = ipnet::IpNet::from(vip.address).to_string();
+            self.line(&prefix, route.reason.as_deref().unwrap_or("announced"));
+        }
+    }
+
+    fn kubernetes(&mut self, status: &Status, manager: Option<&Manager>) {
+        let Some(kubernetes) = &status.kubernetes else { return };
+        self.section("KUBERNETES CONFIGURATION");
+        self.line("API Server", kubernetes.server.as_deref().unwrap_or("not found yet"));
+        if let Some(manager) = manager {
+            self.line("Kubeconfig", manager.kubernetes.config.display());
+        }
+        for request in &kubernetes.requests {
+            let code = request.code.map_or_else(|| "no answer".to_owned(), |it| it.to_string());
+            let name = format!("Requests, {} {}, {code}", request.verb, request.resource);
+            self.line(&name, request.count);
+        }
+    }
+
+    fn election(
+        &mut self,
+        status: &Status,
+        manager: Option<&Manager>,
+        plane: Option<&ControlPlane>,
+    ) {
+        self.section("LEADER ELECTION CONFIGURATION");
+        self.line("Control Plane Enabled", plane.is_some());
+        if let Some(plane) = plane {
+            let kind = match plane.agreement {
+                ElectionBackend::Lease => "kubernetes",
+                ElectionBackend::Raft(_) => "raft",
+                ElectionBackend::Vrrp(_) => "vrrp",
+                ElectionBackend::Etcd(_) => "etcd",
+            };
+            self.line("Leader Election Type", kind);
+        }
+        let lease = status.kubernetes.as_ref().and_then(|kubernetes| kubernetes.lease.as_ref());
+        if let (Some(lease), Some(plane)) = (lease, plane) {
+            let seconds = |time: Duration| format!("{} seconds", time.as_secs());
+            self.line("Lease Name", lease);
+            self.line("Lease Duration", seconds(plane.lease.duration));
+            self.line("Renew Deadline", seconds(plane.lease.renew_deadline));
+            self.line("Retry Period", seconds(plane.lease.retry_period));
+        }
+        for vip in &status.vips {
+            let owner = vip.owner.as_deref().unwrap_or("unknown");
+            self.line(&format!("Owner of {}", vip.address), owner);
+        }
+        self.line("Node Labeling Enabled", manager.is_some_and(|manager| manager.label_node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::model::tests::example;
+    use super::*;
+    use crate::settings::resolve;
+
+    #[test]
+    fn it_has_the_headings_that_people_look_for_in_their_order() {
+        let words = [
+            ("vip_arp", "true"),
+            ("cp_enable", "true"),
+            ("address", "10.77.0.100"),
+            ("enable_node_labeling", "true"),
+        ];
+        let words = words.map(|(name, text)| (name.to_owned(), text.to_owned()));
+        let manager = resolve(&Vec::new(), &words.into(), None).manager().unwrap();
+        let mut status = example();
+        status.kubernetes.as_mut().unwrap().lease = Some("kube-system/plndr-cp-lock".to_owned());
+        let text = dump(&status, Some(&manager));
+        let mut rest = text.as_str();
+        for part in [
+            LINE,
+            "   KUBE-VIP CONFIGURATION DUMP\n",
+            "Node Name: n1\nProcess ID: 1\n",
+            "--- BASIC CONFIGURATION ---\nVIP: 10.77.0.100,fd77::100\nPort: 6443\nInterface: eth0\n",
+            "--- BGP CONFIGURATION ---\nBGP Enabled: false\n",
+            "--- ARP/NDP CONFIGURATION ---\nARP Enabled: true\nARP Broadcast Rate: 3000\n",
+            "--- SERVICES CONFIGURATION ---\n",
+            "--- KUBERNETES CONFIGURATION ---\n",
+            "Requests, update leases, 200: 30\n",
+            "--- NETWORK INTERFACES ---\neth0: xdp native, egress tcx\n",
+            "--- LEADER ELECTION CONFIGURATION ---\nControl Plane Enabled: true\n",
+            "Lease Name: kube-system/plndr-cp-lock\nLease Duration: 15 seconds\n",
+            "Owner of 10.77.0.100: n1\n",
+            "Node Labeling Enabled: true\n",
+            "--- RUNTIME STATISTICS ---\nResident Memory: 14000 KiB\n",
+            "--- NFTABLES CONFIGURATION ---\n",
+            "   END OF CONFIGURATION DUMP\n",
+            LINE,
+        ] {
+            let at = rest.find(part).unwrap_or_else(|| panic!("no {part:?} in\n{text}"));
+            rest = &rest[at + part.len()..];
+        }
+    }
+
+    #[test]
+    fn a_host_without_kubernetes_has_one_too() {
+        let mut status = example();
+        status.kubernetes = None;
+        let text = dump(&status, None);
+        assert!(text.contains("--- RUNTIME STATISTICS ---"), "{text}");
+        assert!(!text.contains("KUBERNETES"), "{text}");
+    }
+}

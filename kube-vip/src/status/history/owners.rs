@@ -1,0 +1,107 @@
+//! Counts the VIP ownership changes that this host observes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::time::UNIX_EPOCH;
+
+use kube_vip_base::{Change, CowMap, Symbol};
+
+use crate::linux::memory::pack;
+use crate::plan::Vip;
+use crate::status::FailoverStatus;
+
+const MAX_FAILOVERS: usize = 20;
+
+/// A VIP's ownership changes since the agent started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Number of times the owner changed.
+    pub transitions: u64,
+    /// Number of times this host became the owner.
+    pub takeovers: u64,
+}
+
+/// The VIPs and their last owners.
+#[derive(Debug, Default)]
+pub struct Owners {
+    records: BTreeMap<IpAddr, OwnerRecord>,
+    /// The VIPs at the last update.
+    vips: CowMap<IpAddr, Vip>,
+    /// Newest first.
+    pub(crate) failovers: VecDeque<FailoverStatus>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct OwnerRecord {
+    owner: Option<Symbol>,
+    epoch: Option<u64>,
+    changes: Changes,
+}
+
+impl Owners {
+    /// Updates the counts from the current VIPs and owners.
+    pub fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
+        for Change { key: address, new, .. } in self.vips.changes(vips) {
+            let Some(vip) = new.filter(|vip| !vip.host_address) else {
+                self.records.remove(address);
+                continue;
+            };
+            let known = self.records.entry(*address).or_default();
+            // A period without an owner is not a transition.
+            if vip.owner.is_some() && vip.owner != known.owner {
+                if let Some((from, to)) = known.owner.zip(vip.owner) {
+                    known.changes.transitions += 1;
+                    let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+                    self.failovers.truncate(MAX_FAILOVERS - 1);
+                    self.failovers.push_front(FailoverStatus {
+                        address: *address,
+                        from: from.to_string(),
+                        to: to.to_string(),
+                        time,
+                    });
+                }
+                known.owner = vip.owner;
+            }
+            let epoch = vip.grant.map(|grant| grant.epoch);
+            known.changes.takeovers += u64::from(epoch.is_some() && epoch != known.epoch);
+            known.epoch = epoch;
+        }
+        if vips.len() > 2 * self.vips.len() {
+            pack(&mut self.records);
+        }
+        self.vips = vips.clone();
+    }
+
+    pub fn changes(&self, address: &IpAddr) -> Changes {
+        self.records.get(address).map_or_else(Changes::default, |known| known.changes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::Grant;
+
+    #[test]
+    fn each_new_owner_counts_once_and_each_grant_of_this_host() {
+        let address = IpAddr::from([10, 0, 0, 100]);
+        let mut owners = Owners::default();
+        let mut after = |owner: Option<&str>, epoch: Option<u64>| {
+            let (owner, grant) = (owner.map(Symbol::from), epoch.map(|epoch| Grant { epoch }));
+            let vip = Vip { grant, owner, ..Vip::default() };
+            owners.note(&[(address, vip)].into());
+            let Changes { transitions, takeovers } = owners.changes(&address);
+            (transitions, takeovers)
+        };
+        assert_eq!(after(None, None), (0, 0));
+        assert_eq!(after(Some("n2"), None), (0, 0), "it had one before this agent knew");
+        assert_eq!(after(None, None), (0, 0));
+        assert_eq!(after(Some("n2"), None), (0, 0), "the same again");
+        assert_eq!(after(Some("n1"), Some(7)), (1, 1));
+        assert_eq!(after(Some("n1"), Some(7)), (1, 1));
+        assert_eq!(after(Some("n1"), Some(9)), (1, 2), "it was lost in between");
+        assert_eq!(after(Some("n3"), None), (2, 2));
+        owners.note(&CowMap::default());
+        assert_eq!(owners.changes(&address), Changes::default());
+    }
+}

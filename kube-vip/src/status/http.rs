@@ -1,0 +1,475 @@
+//! HTTP endpoints: `/metrics`, `/healthz`, `/readyz` and `/ui/`.
+//!
+//! Responses are not cached. Each request queries the agent's state; only a stalled main loop is detected without a
+//! query.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::connections::{Connections, IdleSince};
+use super::{Overview, Status, metrics, ui};
+use crate::config::Config;
+use crate::linux::tcp;
+
+/// Connection limit per listener. Monitoring needs only a few.
+const MAX_CONNECTIONS: usize = 16;
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than Prometheus' usual scrape interval of 15 to 60 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Prometheus' default scrape timeout.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Below the kubelet's default probe timeout of 1 s.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// A query from an HTTP handler to the agent.
+pub enum HttpQuery {
+    /// The full status, for metrics.
+    Status(oneshot::Sender<Status>),
+    /// Liveness and readiness.
+    Verdict(oneshot::Sender<AgentHealth>),
+    /// The status page's data for a search.
+    Overview(String, oneshot::Sender<Overview>),
+}
+
+/// The result of the liveness and readiness checks. `None` means passed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentHealth {
+    /// Why the data plane is unhealthy.
+    pub broken: Option<String>,
+    /// Why this host is not ready.
+    pub unready: Option<String>,
+}
+
+/// The endpoints that a listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Endpoints {
+    All,
+    /// All endpoints, but remote clients get only the public metrics.
+    Public,
+    /// `/healthz` and `/readyz`.
+    Health,
+}
+
+/// The handlers' access to the agent.
+#[derive(Clone)]
+struct Source {
+    questions: mpsc::Sender<HttpQuery>,
+    beat: watch::Receiver<Instant>,
+    stall_timeout: Duration,
+}
+
+/// The HTTP listeners. Dropping this closes them.
+pub struct HttpServer {
+    source: Source,
+    listeners: BTreeMap<SocketAddr, (Endpoints, AbortHandle)>,
+    /// Bind errors by address.
+    failed: BTreeMap<SocketAddr, String>,
+}
+
+impl HttpServer {
+    /// Creates a server without listeners. The main loop counts as stalled once its heartbeat, `beat`, is older than
+    /// `stall_timeout`.
+    pub fn new(
+        questions: mpsc::Sender<HttpQuery>,
+        beat: watch::Receiver<Instant>,
+        stall_timeout: Duration,
+    ) -> Self {
+        let source = Source { questions, beat, stall_timeout };
+        Self { source, listeners: BTreeMap::new(), failed: BTreeMap::new() }
+    }
+
+    /// Opens and closes listeners to match the configuration. Returns the bind errors; the next call retries those
+    /// addresses.
+    pub fn apply(&mut self, config: &Config) -> Vec<String> {
+        self.listen(config.health_check_port, config.prometheus_server, config.prometheus_details)
+    }
+
+    /// Like [`Self::apply`]. With `details`, remote clients get all metrics and the status page.
+    pub(crate) fn listen(
+        &mut self,
+        health: Option<u16>,
+        metrics: Option<SocketAddr>,
+        details: bool,
+    ) -> Vec<String> {
+        let endpoints = if details { Endpoints::All } else { Endpoints::Public };
+        let health = health.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
+        let wanted: BTreeMap<_, _> = health
+            .map(|address| (address, (Endpoints::Health, "healthCheckPort")))
+            .into_iter()
+            .chain(metrics.map(|it| (it, (endpoints, "prometheusServer"))))
+            .collect();
+        let stays = |address: &SocketAddr, endpoints: Endpoints| {
+            wanted.get(address).is_some_and(|(wanted, _)| *wanted == endpoints)
+        };
+        for (_, (_, task)) in
+            self.listeners.extract_if(.., |address, (endpoints, _)| !stays(address, *endpoints))
+        {
+            task.abort();
+        }
+        self.failed.retain(|address, _| wanted.contains_key(address));
+        for (address, (endpoints, key)) in wanted {
+            if self.listeners.contains_key(&address) {
+                continue;
+            }
+            match tcp::bind(address) {
+                Ok(socket) => {
+                    tracing::info!(%address, "{key}: listening");
+                    let task = tokio::spawn(serve(socket, endpoints, self.source.clone()));
+                    self.listeners.insert(address, (endpoints, task.abort_handle()));
+                    self.failed.remove(&address);
+                }
+                Err(error) => {
+                    let line = format!(
+                        "{key}: failed to listen on {address}: {error}; continuing without it"
+                    );
+                    if self.failed.get(&address) != Some(&line) {
+                        tracing::warn!("{line}");
+                    }
+                    self.failed.insert(address, line);
+                }
+            }
+        }
+        self.failed.values().cloned().collect()
+    }
+}
+
+impl Drop for HttpServer {
+    fn drop(&mut self) {
+        self.listeners.values().for_each(|(_, task)| task.abort());
+    }
+}
+
+async fn serve(socket: TcpListener, endpoints: Endpoints, source: Source) {
+    let mut connections = Connections::new(MAX_CONNECTIONS);
+    loop {
+        match socket.accept().await {
+            Ok((stream, _)) => {
+                let source = source.clone();
+                connections.add(|idle| connection(stream, endpoints, source, idle));
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to accept an HTTP connection");
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+}
+
+async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
+    let endpoints = match endpoints {
+        Endpoints::Public if ends(&stream).is_some_and(is_one_host) => Endpoints::All,
+        endpoints => endpoints,
+    };
+    let asked = Arc::new(Notify::new());
+    let first = Arc::clone(&asked);
+    let handle = service_fn(move |request: Request<Incoming>| {
+        first.notify_one();
+        let (source, idle) = (source.clone(), idle.clone());
+        async move {
+            let answer = source.answer(endpoints, &request);
+            Ok::<_, Infallible>(idle.interrupted_by(answer).await)
+        }
+    });
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), handle);
+    let silence = async {
+        if timeout(FIRST_REQUEST_TIMEOUT, asked.notified()).await.is_ok() {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        served = served => if let Err(error) = served {
+            tracing::debug!(%error, "HTTP connection failed");
+        },
+        () = silence => tracing::debug!("timed out waiting for an HTTP request"),
+    }
+}
+
+fn ends(stream: &TcpStream) -> Option<[IpAddr; 2]> {
+    Some([stream.local_addr().ok()?.ip(), stream.peer_addr().ok()?.ip()])
+}
+
+/// Whether the client is local: it uses loopback or the server's own address.
+fn is_one_host(ends: [IpAddr; 2]) -> bool {
+    let [own, other] = ends.map(|end| end.to_canonical());
+    own == other || other.is_loopback()
+}
+
+type Page = Response<Full<Bytes>>;
+
+const UNAVAILABLE: &str = "the agent is starting or busy; see /readyz\n";
+
+const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>\
+    <li><a href=\"/ui/\">/ui/</a> status page\
+    <li><a href=\"/metrics\">/metrics</a> for Prometheus\
+    <li><a href=\"/healthz\">/healthz</a> liveness\
+    <li><a href=\"/readyz\">/readyz</a> readiness</ul>\n";
+
+impl Source {
+    async fn answer<B>(&self, endpoints: Endpoints, request: &Request<B>) -> Page {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            let mut refusal =
+                text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
+            refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return refusal;
+        }
+        match (request.uri().path(), endpoints) {
+            // kube-keepalived-vip's manifests probe `/health`.
+            ("/healthz" | "/health", _) => self.verdict(|verdict| verdict.broken, None).await,
+            ("/readyz", _) => {
+                let busy = "the agent is busy with a change";
+                self.verdict(|verdict| verdict.broken.or(verdict.unready), Some(busy)).await
+            }
+            ("/metrics", Endpoints::All) => self.metrics(true).await,
+            ("/metrics", Endpoints::Public) => self.metrics(false).await,
+            ("/", Endpoints::All | Endpoints::Public) => {
+                page(StatusCode::OK, "text/html; charset=utf-8", INDEX)
+            }
+            (path, Endpoints::Public) if path.starts_with("/ui") => text(
+                StatusCode::FORBIDDEN,
+                "only local clients may see this page: use `kubectl port-forward`, or set prometheusDetails\n",
+            ),
+            (path, Endpoints::All) if path.starts_with("/ui") => {
+                let mut page = self.status_page(request).await;
+                ui::protect(page.headers_mut());
+                page
+            }
+            _ => text(StatusCode::NOT_FOUND, "not found\n"),
+        }
+    }
+
+    async fn status_page<B>(&self, request: &Request<B>) -> Page {
+        if !ui::has_safe_host(request.headers()) {
+            return text(StatusCode::FORBIDDEN, "open this page by IP address or as localhost\n");
+        }
+        if let Some((kind, content)) = ui::file(request.uri().path()) {
+            return page(StatusCode::OK, kind, content);
+        }
+        if request.uri().path() != "/ui/state" {
+            return text(StatusCode::NOT_FOUND, "not found\n");
+        }
+        let search = ui::search(request.uri().query());
+        match self
+            .ask(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT)
+            .await
+            .map(|it| serde_json::to_string(&it))
+        {
+            Some(Ok(json)) => page(StatusCode::OK, "application/json", json),
+            Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
+        }
+    }
+
+    async fn metrics(&self, details: bool) -> Page {
+        let status = self.ask(HttpQuery::Status, STATUS_TIMEOUT).await;
+        match status.map(|it| metrics::page(&it, details)) {
+            Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
+            Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
+        }
+    }
+
+    /// Serves a health endpoint. `wrong` selects the relevant failure. `busy` is the failure to report, if any, when
+    /// the query times out.
+    async fn verdict(&self, wrong: fn(AgentHealth) -> Option<String>, busy: Option<&str>) -> Page {
+        let silent = self.beat.borrow().elapsed();
+        let wrong = if silent > self.stall_timeout {
+            Some(format!("the agent's main loop has stalled for {} s", silent.as_secs()))
+        } else {
+            match self.ask(HttpQuery::Verdict, VERDICT_TIMEOUT).await {
+                Some(verdict) => wrong(verdict),
+                None => busy.map(str::to_owned),
+            }
+        };
+        match wrong {
+            None => text(StatusCode::OK, "OK"),
+            Some(wrong) => {
+                text(StatusCode::SERVICE_UNAVAILABLE, wrong.replace(['\r', '\n'], " ") + "\n")
+            }
+        }
+    }
+
+    /// Queries the agent. Returns `None` on timeout.
+    async fn ask<T>(
+        &self,
+        question: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
+        limit: Duration,
+    ) -> Option<T> {
+        let (sender, answer) = oneshot::channel();
+        let asked = async {
+            self.questions.send(question(sender)).await.ok()?;
+            answer.await.ok()
+        };
+        timeout(limit, asked).await.ok().flatten()
+    }
+}
+
+fn text(status: StatusCode, body: impl Into<Bytes>) -> Page {
+    page(status, "text/plain; charset=utf-8", body)
+}
+
+fn page(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Page {
+    let mut page = Response::new(Full::new(body.into()));
+    *page.status_mut() = status;
+    page.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    page
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::status::model::tests::example;
+
+    /// Requests `path` from a mock agent whose last heartbeat was `silent` ago.
+    async fn ask(
+        verdict: Option<AgentHealth>,
+        silent: Duration,
+        endpoints: Endpoints,
+        path: &str,
+    ) -> (u16, String) {
+        let (questions, mut asked) = mpsc::channel(1);
+        let (_beat, beat) = watch::channel(Instant::now() - silent);
+        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let agent = tokio::spawn(async move {
+            while let Some(question) = asked.recv().await {
+                match (question, &verdict) {
+                    (HttpQuery::Status(answer), _) => drop(answer.send(example())),
+                    (HttpQuery::Verdict(answer), Some(verdict)) => {
+                        drop(answer.send(verdict.clone()));
+                    }
+                    // Keep the channel open without replying.
+                    (question, _) => std::mem::forget(question),
+                }
+            }
+        });
+        let request = Request::get(path).body(()).unwrap();
+        let response = source.answer(endpoints, &request).await;
+        agent.abort();
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        (status, String::from_utf8(body.into()).unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn health_pages_say_what_is_wrong_in_one_line() {
+        let line = |text: &str| Some(text.to_owned());
+        let well = AgentHealth::default();
+        let unready = AgentHealth { unready: line("no leader"), ..AgentHealth::default() };
+        let broken = AgentHealth { broken: line("eth0: no\nprogram"), unready: line("too") };
+        let (ok, busy) = ((200, "OK"), (503, "the agent is busy with a change\n"));
+        for (verdict, silent, healthz, readyz) in [
+            (Some(well), 0, ok, ok),
+            (Some(unready), 0, ok, (503, "no leader\n")),
+            (Some(broken), 0, (503, "eth0: no program\n"), (503, "eth0: no program\n")),
+            (None, 9, ok, busy),
+        ] {
+            let silent = Duration::from_secs(silent);
+            for (path, (status, said)) in [("/healthz", healthz), ("/readyz", readyz)] {
+                for endpoints in [Endpoints::All, Endpoints::Health] {
+                    let found = ask(verdict.clone(), silent, endpoints, path).await;
+                    assert_eq!(found, (status, said.to_owned()), "{path} {verdict:?}");
+                }
+            }
+        }
+        let hangs = ask(
+            Some(AgentHealth::default()),
+            Duration::from_secs(12),
+            Endpoints::Health,
+            "/healthz",
+        );
+        let said = "the agent's main loop has stalled for 12 s\n";
+        assert_eq!(hangs.await, (503, said.to_owned()));
+    }
+
+    #[tokio::test]
+    async fn metrics_are_not_at_the_port_for_health() {
+        let asked =
+            |endpoints, path| ask(Some(AgentHealth::default()), Duration::ZERO, endpoints, path);
+        let (status, page) = asked(Endpoints::All, "/metrics").await;
+        assert!(status == 200 && page.contains("kube_vip_build_info{"), "{status} {page}");
+        let (status, page) = asked(Endpoints::All, "/").await;
+        assert!(status == 200 && page.contains("href=\"/metrics\""), "{status} {page}");
+        for path in ["/metrics", "/"] {
+            assert_eq!(asked(Endpoints::Health, path).await.0, 404);
+        }
+    }
+
+    #[tokio::test]
+    async fn this_host_is_told_more_than_others_where_that_is_asked_for() {
+        let (questions, mut asked) = mpsc::channel(1);
+        let (_beat, beat) = watch::channel(Instant::now());
+        tokio::spawn(async move {
+            while let Some(HttpQuery::Status(answer)) = asked.recv().await {
+                let _ = answer.send(example());
+            }
+        });
+        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let listener = TcpListener::bind(("::", 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let served = tokio::spawn(serve(listener, Endpoints::Public, source));
+        for address in ["127.0.0.1", "::1"] {
+            let mut stream = TcpStream::connect((address, port)).await.unwrap();
+            let question = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
+            stream.write_all(question).await.unwrap();
+            let mut page = String::new();
+            stream.read_to_string(&mut page).await.unwrap();
+            assert!(page.contains("kube_vip_backends{"), "{page}");
+        }
+        served.abort();
+        let ends = |own: &str, other: &str| [own, other].map(|end| end.parse().unwrap());
+        assert!(is_one_host(ends("::ffff:10.0.0.1", "10.0.0.1")));
+        assert!(is_one_host(ends("fd00::1", "fd00::1")));
+        assert!(!is_one_host(ends("10.0.0.1", "::ffff:10.0.0.2")));
+        assert!(!is_one_host(ends("fd00::1", "fd00::2")));
+    }
+
+    #[tokio::test]
+    async fn who_connects_and_says_nothing_keeps_nobody_out() {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        let (questions, _asked) = mpsc::channel(1);
+        let (_beat, beat) = watch::channel(Instant::now());
+        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let serving = tokio::spawn(serve(socket, Endpoints::Health, source));
+        let mut silent = Vec::new();
+        for _ in 0..2 * MAX_CONNECTIONS {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(b"GET /hea").await.unwrap();
+            silent.push(stream);
+        }
+        let ask = async {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(b"GET /nothing HTTP/1.0\r\n\r\n").await.unwrap();
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).await.unwrap();
+            answer
+        };
+        let answer = timeout(FIRST_REQUEST_TIMEOUT / 2, ask).await.expect("an answer");
+        assert!(answer.contains("not found"), "{answer}");
+        let last = silent.last_mut().unwrap();
+        let end = timeout(2 * FIRST_REQUEST_TIMEOUT, last.read(&mut [0])).await.expect("an end");
+        assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
+        serving.abort();
+    }
+}

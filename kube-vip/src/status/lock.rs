@@ -1,0 +1,420 @@
+//! Locks against other instances on the same host.
+//!
+//! Locks use `flock`, which the kernel releases however the process exits. Containers may not share files, so an
+//! instance also binds an abstract Unix socket, which is visible throughout the network namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Read, Write};
+use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use crate::linux::memory::pack;
+use crate::linux::run_dir;
+use crate::linux::run_dir::{DEFAULT_RUN_DIR, SHARED_MEMORY};
+
+#[derive(Debug, thiserror::Error)]
+pub enum LockError {
+    /// Another process uses the instance name.
+    #[error(
+        "instance {instance:?} is already running on this host ({holder}): stop it, or give \
+         this one another name (`instance: NAME` in the configuration)"
+    )]
+    InstanceTaken { instance: String, holder: Holder },
+    /// Another instance has the VIP.
+    #[error(
+        "VIP {vip} belongs to another instance on this host ({holder}): \
+         remove it from one of the two configurations, or stop that instance"
+    )]
+    VipTaken { vip: IpAddr, holder: Holder },
+    #[error("failed to lock {}: {cause}", path.display())]
+    Io { path: PathBuf, cause: io::Error },
+}
+
+/// The lock holder, as recorded in the lock file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Holder {
+    /// The instance name; empty if the file has none.
+    pub instance: String,
+    pub pid: Option<u32>,
+}
+
+impl std::fmt::Display for Holder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.instance.as_str(), self.pid) {
+            ("", _) => f.write_str("unnamed"),
+            (instance, Some(pid)) => write!(f, "instance {instance:?}, pid {pid}"),
+            (instance, None) => write!(f, "instance {instance:?}"),
+        }
+    }
+}
+
+/// A lock on the instance name, held until dropped.
+#[derive(Debug)]
+pub struct InstanceLock {
+    // Dropped first, because the next holder of the file lock checks this socket.
+    _marker: Option<Socket>,
+    _lock: Lock,
+}
+
+impl InstanceLock {
+    /// Locks the instance name without blocking.
+    pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
+        let taken = |holder| LockError::InstanceTaken { instance: instance.to_owned(), holder };
+        let path = dir.join(format!("{instance}.lock"));
+        let lock = Lock::acquire(path.clone(), Some(instance))?.map_err(|holder| {
+            // The PID in the file may belong to a container's PID namespace.
+            match marker_address(&path).map(|marker| marker_owner(&marker)) {
+                Some(MarkerOwner::Root(pid)) => taken(Holder { pid, ..holder }),
+                _ => taken(holder),
+            }
+        })?;
+        let named = |pid| taken(Holder { instance: instance.to_owned(), pid });
+        let marker = bind_marker(&path).map_err(named)?;
+        Ok(Self { _marker: marker, _lock: lock })
+    }
+}
+
+/// Connections to the marker socket are never accepted, so a small backlog suffices.
+const BACKLOG: i32 = 16;
+
+/// The marker socket may close between a failed bind and the check of its owner.
+const BIND_ATTEMPTS: usize = 3;
+
+/// Binds the abstract socket that marks the name as taken. Returns `None` if that is impossible, leaving only the
+/// file lock. The error holds the current owner's PID, if visible.
+fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
+    let Some(address) = marker_address(path) else { return Ok(None) };
+    for _ in 0..BIND_ATTEMPTS {
+        let Ok(marker) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return Ok(None) };
+        match marker.bind(&address) {
+            Ok(()) => return Ok(marker.listen(BACKLOG).is_ok().then_some(marker)),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            Err(_) => return Ok(None),
+        }
+        match marker_owner(&address) {
+            MarkerOwner::Root(pid) => return Err(pid),
+            // Any user can bind an abstract socket, so only root's may block startup.
+            MarkerOwner::Unprivileged => return Ok(None),
+            MarkerOwner::Closed => {}
+        }
+    }
+    Ok(None)
+}
+
+/// The abstract socket address for a lock file: its path after a NUL byte (unix(7), "Abstract sockets").
+fn marker_address(path: &Path) -> Option<SockAddr> {
+    // Agents that use the fallback run directory must bind the same address as all others.
+    let usual = path.strip_prefix(SHARED_MEMORY).map(|name| Path::new(DEFAULT_RUN_DIR).join(name));
+    let path = usual.as_deref().unwrap_or(path);
+    let name = [&[0], path.as_os_str().as_bytes()].concat();
+    SockAddr::unix(OsStr::from_bytes(&name)).ok()
+}
+
+/// The owner of a marker socket.
+enum MarkerOwner {
+    /// A root process, with its PID if visible.
+    Root(Option<u32>),
+    /// An unprivileged process, which cannot be an agent.
+    Unprivileged,
+    /// The socket has been closed.
+    Closed,
+}
+
+fn marker_owner(address: &SockAddr) -> MarkerOwner {
+    let client = Socket::new(Domain::UNIX, Type::STREAM, None);
+    // Do not block on a full backlog.
+    let asked = client.and_then(|client| {
+        client.set_nonblocking(true)?;
+        client.connect(address)?;
+        Ok(client)
+    });
+    match asked.map(|client| getsockopt(&client, PeerCredentials)) {
+        Ok(Ok(peer)) if peer.uid() != 0 => MarkerOwner::Unprivileged,
+        // 0 is a process of another PID namespace.
+        Ok(Ok(peer)) => MarkerOwner::Root(Some(peer.pid().unsigned_abs()).filter(|pid| *pid != 0)),
+        Ok(Err(_)) => MarkerOwner::Root(None),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => MarkerOwner::Root(None),
+        Err(_) => MarkerOwner::Closed,
+    }
+}
+
+/// Further lock files stay empty, because each name takes a page of memory.
+const MAX_NAMED_LOCKS: usize = 256;
+
+/// Locks on the instance's VIPs, held until dropped.
+#[derive(Debug)]
+pub struct VipLocks {
+    dir: PathBuf,
+    instance: String,
+    held: BTreeMap<IpAddr, Lock>,
+}
+
+impl VipLocks {
+    /// Locks all of the VIPs, or none on error.
+    pub fn acquire(
+        dir: &Path,
+        instance: &str,
+        vips: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<Self, LockError> {
+        let mut locks =
+            Self { dir: dir.to_owned(), instance: instance.to_owned(), held: BTreeMap::new() };
+        locks.change(vips)?;
+        Ok(locks)
+    }
+
+    /// Locks the new VIPs, then unlocks those no longer listed. Changes nothing on error.
+    pub fn change(&mut self, vips: impl IntoIterator<Item = IpAddr>) -> Result<(), LockError> {
+        let wanted: BTreeSet<IpAddr> = vips.into_iter().collect();
+        let mut new = BTreeMap::new();
+        for vip in wanted.iter().filter(|vip| !self.held.contains_key(vip)) {
+            new.insert(*vip, self.lock(*vip, new.len())?);
+        }
+        self.held.append(&mut new);
+        self.held.retain(|vip, _| wanted.contains(vip));
+        pack(&mut self.held);
+        Ok(())
+    }
+
+    /// Locks one more VIP. The next [change](Self::change) unlocks it unless it is listed there.
+    pub fn take(&mut self, vip: IpAddr) -> Result<(), LockError> {
+        if !self.held.contains_key(&vip) {
+            self.held.insert(vip, self.lock(vip, 0)?);
+        }
+        Ok(())
+    }
+
+    pub fn release(&mut self, vip: &IpAddr) {
+        self.held.remove(vip);
+    }
+
+    /// `pending` locks are taken, but not yet in `held`.
+    fn lock(&self, vip: IpAddr, pending: usize) -> Result<Lock, LockError> {
+        let path = self.dir.join(format!("vip-{vip}.lock"));
+        let name = (self.held.len() + pending < MAX_NAMED_LOCKS).then_some(&*self.instance);
+        Lock::acquire(path, name)?.map_err(|holder| LockError::VipTaken { vip, holder })
+    }
+
+    /// The VIPs that are held.
+    pub fn vips(&self) -> impl Iterator<Item = IpAddr> {
+        self.held.keys().copied()
+    }
+}
+
+/// A locked file. The path is read from `/proc` on drop, to save memory with thousands of Services.
+#[derive(Debug)]
+struct Lock(File);
+
+impl Lock {
+    /// The inner error identifies the current holder.
+    fn acquire(path: PathBuf, instance: Option<&str>) -> Result<Result<Self, Holder>, LockError> {
+        match Self::try_acquire(&path, instance) {
+            Ok(Ok(file)) => Ok(Ok(Self(file))),
+            Ok(Err(holder)) => Ok(Err(holder)),
+            Err(cause) => Err(LockError::Io { path, cause }),
+        }
+    }
+
+    fn try_acquire(path: &Path, instance: Option<&str>) -> io::Result<Result<File, Holder>> {
+        loop {
+            let mut file = match (run_dir::open(path), path.parent()) {
+                (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
+                    run_dir::make(dir)?;
+                    run_dir::open(path)?
+                }
+                (file, _) => file?,
+            };
+            match file.try_lock() {
+                Ok(()) => {}
+                // An unprivileged process locked the file while it was world-readable. Only root may block startup.
+                Err(TryLockError::WouldBlock)
+                    if run_dir::is_held_by_others(&file) && is_at(&file, path) =>
+                {
+                    fs::remove_file(path)?;
+                    continue;
+                }
+                Err(TryLockError::WouldBlock) => return Ok(Err(holder(&mut file))),
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+            // Its last holder may have removed it between open and lock.
+            if is_at(&file, path) {
+                file.set_len(0)?;
+                if let Some(instance) = instance {
+                    file.write_all(format!("{instance} {}\n", std::process::id()).as_bytes())?;
+                }
+                return Ok(Ok(file));
+            }
+        }
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let path = fs::read_link(format!("/proc/self/fd/{}", self.0.as_raw_fd()));
+        if let Ok(path) = path.as_ref()
+            && is_at(&self.0, path)
+        {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+fn is_at(file: &File, path: &Path) -> bool {
+    match (file.metadata(), fs::metadata(path)) {
+        (Ok(ours), Ok(there)) => (ours.dev(), ours.ino()) == (there.dev(), there.ino()),
+        _ => false,
+    }
+}
+
+fn holder(file: &mut File) -> Holder {
+    let mut bytes = Vec::new();
+    // Limit the read, because the file could contain anything.
+    let _ = file.take(256).read_to_end(&mut bytes);
+    holder_of(&bytes)
+}
+
+/// Parses a lock file.
+pub(crate) fn holder_of(bytes: &[u8]) -> Holder {
+    let text = String::from_utf8_lossy(bytes);
+    let mut words = text.split_whitespace();
+    Holder {
+        instance: words.next().unwrap_or_default().to_owned(),
+        pid: words.next().and_then(|pid| pid.parse().ok()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::os::unix::process::CommandExt as _;
+    use std::process::Command;
+
+    use super::*;
+    use crate::testing::TempDir;
+
+    fn ips<const N: usize>(ips: [&str; N]) -> [IpAddr; N] {
+        ips.map(|ip| ip.parse().unwrap())
+    }
+
+    #[test]
+    fn a_name_is_taken_once() {
+        let dir = TempDir::new();
+        let first = InstanceLock::acquire(dir.path(), "a").unwrap();
+        let _other = InstanceLock::acquire(dir.path(), "b").unwrap();
+        let error = InstanceLock::acquire(dir.path(), "a").unwrap_err().to_string();
+        let pid = std::process::id();
+        assert!(error.contains(&format!("instance \"a\", pid {pid}")), "{error}");
+        drop(first);
+        InstanceLock::acquire(dir.path(), "a").unwrap();
+    }
+
+    #[test]
+    fn a_name_is_taken_too_where_its_file_is_another_one() {
+        let dir = TempDir::new();
+        let _first = InstanceLock::acquire(dir.path(), "a").unwrap();
+        // Simulate a container, where the same path is a different file.
+        fs::remove_file(dir.path().join("a.lock")).unwrap();
+        for _ in 0..2 * BACKLOG {
+            let error = InstanceLock::acquire(dir.path(), "a").unwrap_err();
+            assert!(matches!(error, LockError::InstanceTaken { .. }), "{error}");
+        }
+        InstanceLock::acquire(dir.path(), "b").unwrap();
+    }
+
+    #[test]
+    fn a_vip_of_another_instance_is_refused_and_nothing_is_kept() {
+        let dir = TempDir::new();
+        let [first, second, third] = ips(["10.0.0.1", "fd00::1", "10.0.0.3"]);
+        let _theirs = VipLocks::acquire(dir.path(), "services", [second]).unwrap();
+        let error = VipLocks::acquire(dir.path(), "default", [first, second]).unwrap_err();
+        let error = error.to_string();
+        assert!(error.starts_with("VIP fd00::1 belongs to another instance"), "{error}");
+        assert!(error.contains("\"services\""), "{error}");
+
+        let mut ours = VipLocks::acquire(dir.path(), "default", [first]).unwrap();
+        assert!(ours.change([third, second]).is_err());
+        assert_eq!(ours.vips().collect::<Vec<_>>(), [first]);
+        VipLocks::acquire(dir.path(), "x", [third]).unwrap();
+    }
+
+    #[test]
+    fn a_change_lets_go_of_what_is_no_longer_named() {
+        let dir = TempDir::new();
+        let [first, second] = ips(["10.0.0.1", "10.0.0.2"]);
+        let mut ours = VipLocks::acquire(dir.path(), "a", [first]).unwrap();
+        ours.change([second]).unwrap();
+        let _theirs = VipLocks::acquire(dir.path(), "b", [first]).unwrap();
+        assert!(VipLocks::acquire(dir.path(), "b", [second]).is_err());
+        drop(ours);
+        VipLocks::acquire(dir.path(), "b", [second]).unwrap();
+    }
+
+    #[test]
+    fn nothing_is_left_behind() {
+        let dir = TempDir::new();
+        let vips = VipLocks::acquire(dir.path(), "a", ips(["10.0.0.1", "fd00::1"])).unwrap();
+        let name = InstanceLock::acquire(dir.path(), "a").unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
+        drop((vips, name));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_file_left_by_a_dead_agent_is_no_obstacle() {
+        let dir = TempDir::new();
+        fs::write(dir.path().join("a.lock"), "a 4000000000 and a long line of old words\n")
+            .unwrap();
+        let _lock = InstanceLock::acquire(dir.path(), "a").unwrap();
+        let text = fs::read_to_string(dir.path().join("a.lock")).unwrap();
+        assert_eq!(text, format!("a {}\n", std::process::id()));
+    }
+
+    #[test]
+    fn another_users_lock_on_a_file_of_before_is_no_obstacle() {
+        let dir = TempDir::new();
+        let path = dir.path().join("a.lock");
+        fs::write(&path, "a 4000000000\n").unwrap();
+        if fs::metadata(&path).unwrap().uid() != 0 {
+            return;
+        }
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        let mut stranger = Command::new("flock");
+        stranger.arg("--no-fork").arg(&path).args(["sleep", "60"]).uid(65534).gid(65534);
+        let mut stranger = stranger.spawn().unwrap();
+        while File::open(&path).unwrap().try_lock().is_ok() {
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
+        let lock = InstanceLock::acquire(dir.path(), "a");
+        stranger.kill().unwrap();
+        stranger.wait().unwrap();
+        let lock = lock.unwrap();
+        // The replacement lock still excludes other agents.
+        assert!(InstanceLock::acquire(dir.path(), "a").is_err());
+        drop(lock);
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_made_is_named() {
+        let error = InstanceLock::acquire(Path::new("/dev/null/x"), "a").unwrap_err().to_string();
+        assert!(error.starts_with("failed to lock /dev/null/x/a.lock: "), "{error}");
+    }
+
+    #[test]
+    fn many_vips_are_locked_without_file_contents() {
+        let dir = TempDir::new();
+        let vip = |number: usize| IpAddr::from((number as u32).to_be_bytes());
+        let _locks = VipLocks::acquire(dir.path(), "a", (0..=MAX_NAMED_LOCKS).map(vip)).unwrap();
+        let holder = |number| match VipLocks::acquire(dir.path(), "b", [vip(number)]) {
+            Err(LockError::VipTaken { holder, .. }) => holder.instance,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([holder(0), holder(MAX_NAMED_LOCKS)], ["a", ""]);
+    }
+}

@@ -1,0 +1,68 @@
+//! Control socket, status output, Prometheus metrics and health endpoints.
+//!
+//! An instance publishes its [`Status`] on a socket, and locks its name and its VIPs against other
+//! instances on the same host.
+
+mod activity;
+pub(crate) mod api;
+pub(crate) mod columns;
+mod connections;
+pub(crate) mod diagnosis;
+mod dump;
+mod egress;
+mod finding;
+mod handshakes;
+pub(crate) mod history;
+mod http;
+mod kubernetes;
+mod lock;
+pub mod metrics;
+mod model;
+mod network;
+mod proxies;
+mod request;
+mod routing;
+mod services;
+mod socket;
+mod stale_files;
+pub(crate) mod steps;
+mod stream;
+mod table;
+mod ui;
+mod vrrp;
+mod wireguard;
+
+pub use activity::{FailoverStatus, TableStatus};
+pub use columns::Style;
+pub use dump::dump;
+pub use egress::EgressStatus;
+pub use finding::{Finding, Severity, Topic};
+pub use handshakes::{ConnectionStatus, HandshakeStatus};
+pub use http::{AgentHealth, HttpQuery, HttpServer};
+pub use kubernetes::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
+#[cfg(feature = "testing")]
+pub(crate) use lock::holder_of;
+pub use lock::{InstanceLock, LockError, VipLocks};
+pub use model::{
+    BackendPath, BackendState, BackendStatus, ClientsPath, ClientsStatus, ConfigStatus,
+    ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,
+    FrontendStatus, HealthStatus, LeaseStatus, PeerPath, PeerStatus, ProcessStatus,
+    QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
+    ReplyDeviceStatus, Status, UplinkStatus, VipStatus, XdpMode,
+};
+pub use network::{DhcpStatus, UpnpStatus};
+pub use proxies::{ProxyBackendStatus, ProxyStatus};
+pub use request::{Answer, Reply, Request};
+pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
+pub use services::{ServiceProblem, ServiceStatus};
+pub(crate) use socket::fetch_steps;
+pub use socket::{
+    AgentSocket, RequestError, SocketError, copy_json, fetch, fetch_findings, fetch_service,
+    instances, order, silence,
+};
+pub use stale_files::{left_instances, remove_left};
+pub use stream::{LongStatus, Parts};
+pub use table::render;
+pub use ui::Overview;
+pub use vrrp::{TrackerStatus, VrrpStatus};
+pub use wireguard::TunnelStatus;

@@ -1,0 +1,519 @@
+//! Server and client of the agent's Unix control socket. Each connection carries a one-line JSON request and a JSON
+//! response.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kube_vip_quorum::node::{AdminCommand, AdminError};
+use serde::Serialize;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::model::Status;
+use super::request::{Answer, Reply, Request};
+use super::steps::{Step, StepsRequest, StepsResponse};
+use crate::linux::run_dir;
+
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// An admin command may have to wait for an election and a membership change.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
+/// `doctor` must end within 10 s.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(9);
+/// Enough for a status with 100,000 backends.
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+const MAX_REQUEST_BYTES: u64 = 64 << 10;
+const REQUEST_QUEUE_LEN: usize = 16;
+
+/// The socket could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum SocketError {
+    /// Another process is listening on the socket.
+    #[error(
+        "another agent (pid {pid}) answers at {}: stop it, \
+         or give this one another name (`instance: NAME` in the configuration)",
+        path.display()
+    )]
+    Taken {
+        path: PathBuf,
+        /// 0 if unknown.
+        pid: i32,
+    },
+    #[error("failed to listen on {}: {cause}", path.display())]
+    Io { path: PathBuf, cause: io::Error },
+}
+
+/// The listening control socket. Its file is removed on drop.
+#[derive(Debug)]
+pub struct AgentSocket {
+    listener: UnixListener,
+    path: PathBuf,
+    identity: (u64, u64),
+}
+
+impl AgentSocket {
+    /// Listens, for root only. A socket left by a dead agent is replaced.
+    pub async fn bind(dir: &Path, instance: &str) -> Result<Self, SocketError> {
+        let path = path(dir, instance);
+        if let Ok(live) = UnixStream::connect(&path).await {
+            let pid = live.peer_cred().ok().and_then(|cred| cred.pid()).unwrap_or(0);
+            return Err(SocketError::Taken { path, pid });
+        }
+        match Self::listen(dir, &path) {
+            Ok((listener, identity)) => Ok(Self { listener, path, identity }),
+            Err(cause) => Err(SocketError::Io { path, cause }),
+        }
+    }
+
+    fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
+        run_dir::make(dir)?;
+        // Bind under a temporary name and rename, so that clients cannot connect before the mode is set.
+        let unnamed = dir.join(format!(".{}.sock", std::process::id()));
+        remove_if_there(&unnamed)?;
+        let listener = UnixListener::bind(&unnamed)?;
+        fs::set_permissions(&unnamed, fs::Permissions::from_mode(0o600))?;
+        let identity = identity(&unnamed)?;
+        fs::rename(&unnamed, path)?;
+        Ok((listener, identity))
+    }
+
+    /// Serves requests forever. Calls to `reply` are sequential; deferred replies run concurrently.
+    pub async fn serve<F>(&self, reply: impl FnMut(Request) -> F)
+    where
+        F: Future<Output = Reply>,
+    {
+        let refuse =
+            |_| async { StepsResponse::Refused("this agent balances nothing yet".to_owned()) };
+        self.serve_with_steps(reply, refuse).await;
+    }
+
+    /// Like [`Self::serve`]; `steps` follows the connections of the named Service.
+    pub(crate) async fn serve_with_steps<F, S>(
+        &self,
+        mut reply: impl FnMut(Request) -> F,
+        steps: impl Fn(String) -> S,
+    ) where
+        F: Future<Output = Reply>,
+        S: Future<Output = StepsResponse> + Send + 'static,
+    {
+        let (asked, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept() => match accepted {
+                    Ok((stream, _)) => {
+                        let asked = asked.clone();
+                        connections.spawn(async move { read_request(stream, asked).await });
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to accept on the control socket");
+                        tokio::time::sleep(Duration::from_secs(1)).await;
+                    }
+                },
+                Some((query, stream)) = requests.recv() => match query {
+                    Query::Request(request) => {
+                        connections.spawn(send_reply(stream, reply(request).await));
+                    }
+                    Query::Steps(request) => {
+                        let steps = steps(request.steps);
+                        connections.spawn(async move { send(stream, steps.await).await });
+                    }
+                },
+            }
+            while connections.try_join_next().is_some() {}
+        }
+    }
+}
+
+enum Query {
+    Request(Request),
+    Steps(StepsRequest),
+}
+
+impl Query {
+    fn parse(line: &str) -> serde_json::Result<Self> {
+        let steps = serde_json::from_str(line).map(Self::Steps);
+        steps.or_else(|_| serde_json::from_str(line).map(Self::Request))
+    }
+}
+
+/// Reads and queues a client's request.
+async fn read_request(stream: UnixStream, asked: mpsc::Sender<(Query, UnixStream)>) {
+    let mut reader = BufReader::new(stream.take(MAX_REQUEST_BYTES));
+    let mut line = String::new();
+    let read = tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await;
+    let stream = reader.into_inner().into_inner();
+    match read {
+        Ok(Ok(_)) => match Query::parse(&line) {
+            Ok(request) => drop(asked.send((request, stream)).await),
+            Err(error) => {
+                let version = env!("CARGO_PKG_VERSION");
+                let why = format!("invalid request for agent version {version}: {error}");
+                send(stream, Answer::Refused(why)).await;
+            }
+        },
+        Ok(Err(error)) => tracing::debug!(%error, "failed to read a control request"),
+        Err(_) => tracing::debug!("timed out after {IO_TIMEOUT:?} waiting for a control request"),
+    }
+}
+
+async fn send_reply(mut stream: UnixStream, reply: Reply) {
+    match reply {
+        Reply::Now(answer) => send(stream, answer).await,
+        Reply::Later(answer) => send(stream, answer.await).await,
+        Reply::Long(status) => {
+            if let Err(error) = status.write(&mut stream).await {
+                tracing::debug!(%error, "failed to send a control response");
+            }
+        }
+    }
+}
+
+/// Sends a response, giving up if the client does not read it in time.
+async fn send(mut stream: UnixStream, answer: impl Serialize) {
+    let sent = async {
+        stream.write_all(&serde_json::to_vec(&answer)?).await?;
+        stream.shutdown().await
+    };
+    if let Ok(Err(error)) = tokio::time::timeout(IO_TIMEOUT, sent).await {
+        tracing::debug!(%error, "failed to send a control response");
+    }
+}
+
+impl Drop for AgentSocket {
+    fn drop(&mut self) {
+        if identity(&self.path).is_ok_and(|there| there == self.identity) {
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+pub(super) fn path(dir: &Path, instance: &str) -> PathBuf {
+    dir.join(format!("{instance}.sock"))
+}
+
+fn identity(path: &Path) -> io::Result<(u64, u64)> {
+    fs::symlink_metadata(path).map(|meta| (meta.dev(), meta.ino()))
+}
+
+fn remove_if_there(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// A failed control socket request.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error(
+        "no kube-vip agent answers at {}: is it running? (kube-vip start -c FILE){}",
+        path.display(), hint(others)
+    )]
+    NoAgent {
+        path: PathBuf,
+        /// Other instances that have a socket.
+        others: Vec<String>,
+    },
+    /// The caller is not root.
+    #[error("permission denied for {}: try again with sudo", .0.display())]
+    Forbidden(PathBuf),
+    /// The response timed out or was invalid.
+    #[error("request to the agent at {} failed: {why}", path.display())]
+    Broken { path: PathBuf, why: String },
+    /// The agent rejected the request.
+    #[error("{0}")]
+    Refused(String),
+    /// The admin command failed.
+    #[error(transparent)]
+    Order(#[from] AdminError),
+}
+
+fn hint(others: &[String]) -> String {
+    match others {
+        [] => String::new(),
+        others => format!("; other instances here: {} (--instance NAME)", others.join(", ")),
+    }
+}
+
+/// Fetches the status of a local instance.
+pub fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
+    fetch_service(dir, instance, None)
+}
+
+/// Fetches the status, limited to `service` if given. An unknown Service is an error.
+pub fn fetch_service(
+    dir: &Path,
+    instance: &str,
+    service: Option<&str>,
+) -> Result<Status, RequestError> {
+    match ask(dir, instance, &status_request(service), IO_TIMEOUT)? {
+        Answer::Status(status) => Ok(*status),
+        answer => Err(unexpected_response(dir, instance, answer)),
+    }
+}
+
+/// Like [`fetch_service`], but streams the JSON to `out`.
+pub fn copy_json(
+    dir: &Path,
+    instance: &str,
+    service: Option<&str>,
+    out: impl Write,
+) -> Result<(), RequestError> {
+    let read = |answer| super::stream::copy(answer, out);
+    round_trip(dir, instance, &status_request(service), IO_TIMEOUT, read)?
+        .map_err(RequestError::Refused)
+}
+
+fn status_request(service: Option<&str>) -> Request {
+    service.map_or(Request::Status, |name| Request::Service(name.to_owned()))
+}
+
+/// Returns the time since the instance's last main loop heartbeat; `None` if no agent is listening.
+pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestError> {
+    match ask(dir, instance, &Request::Silence, IO_TIMEOUT) {
+        Ok(Answer::Silence(time)) => Ok(Some(time)),
+        Err(RequestError::NoAgent { .. }) => Ok(None),
+        Ok(answer) => Err(unexpected_response(dir, instance, answer)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Sends an admin command to the quorum leader through a local instance.
+pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), RequestError> {
+    match ask(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
+        Answer::Ordered(result) => Ok(result?),
+        answer => Err(unexpected_response(dir, instance, answer)),
+    }
+}
+
+/// Lets an instance examine its host, network and cluster.
+pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>, RequestError> {
+    match ask(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
+        Answer::Findings(findings) => Ok(findings),
+        answer => Err(unexpected_response(dir, instance, answer)),
+    }
+}
+
+/// Lets an instance follow the connections of a Service or load balancer.
+pub(crate) fn fetch_steps(
+    dir: &Path,
+    instance: &str,
+    name: &str,
+) -> Result<Vec<Step>, RequestError> {
+    let request = StepsRequest { steps: name.to_owned() };
+    match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, serde_json::from_reader)? {
+        StepsResponse::Steps(steps) => Ok(steps),
+        StepsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
+    }
+}
+
+fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
+    match answer {
+        Answer::Refused(why) => RequestError::Refused(why),
+        Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) | Answer::Findings(_) => {
+            let why = "unexpected response type".to_owned();
+            RequestError::Broken { path: path(dir, instance), why }
+        }
+    }
+}
+
+fn ask(
+    dir: &Path,
+    instance: &str,
+    request: &Request,
+    timeout: Duration,
+) -> Result<Answer, RequestError> {
+    round_trip(dir, instance, request, timeout, |mut answer| {
+        let mut json = Vec::new();
+        answer.read_to_end(&mut json).map_err(serde_json::Error::io)?;
+        serde_json::from_slice(&json)
+    })
+}
+
+type AnswerBytes = io::BufReader<io::Take<std::os::unix::net::UnixStream>>;
+
+/// Sends a request and parses the response with `read`.
+fn round_trip<T>(
+    dir: &Path,
+    instance: &str,
+    request: &impl Serialize,
+    timeout: Duration,
+    read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
+) -> Result<T, RequestError> {
+    let path = path(dir, instance);
+    let mut stream = match std::os::unix::net::UnixStream::connect(&path) {
+        Ok(stream) => stream,
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return Err(RequestError::Forbidden(path));
+        }
+        Err(_) => return Err(RequestError::NoAgent { path, others: others(dir, instance) }),
+    };
+    let mut send = || {
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
+        let mut line = serde_json::to_vec(request)?;
+        line.push(b'\n');
+        stream.write_all(&line)
+    };
+    let sent = send().map_err(serde_json::Error::io);
+    let why = match sent.and_then(|()| read(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES)))) {
+        Ok(answer) => return Ok(answer),
+        Err(error) if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) => {
+            format!("timed out after {} seconds", timeout.as_secs())
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(RequestError::Broken { path, why })
+}
+
+/// The instances that run on this host, by name.
+pub fn instances(dir: &Path) -> Vec<String> {
+    let mut all = others(dir, "");
+    all.retain(|name| std::os::unix::net::UnixStream::connect(path(dir, name)).is_ok());
+    all
+}
+
+fn others(dir: &Path, instance: &str) -> Vec<String> {
+    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
+    let mut names: Vec<String> = entries
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+        .filter_map(|name| Some(name.strip_suffix(".sock")?.to_owned()))
+        .filter(|name| name != instance && !name.starts_with('.'))
+        .collect();
+    names.sort();
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::model::tests::example;
+    use super::*;
+    use crate::testing::TempDir;
+
+    async fn fetch_async(dir: &Path, instance: &'static str) -> Result<Status, RequestError> {
+        let dir = dir.to_owned();
+        tokio::task::spawn_blocking(move || fetch(&dir, instance)).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn whoever_connects_is_told() {
+        let dir = TempDir::new();
+        let socket = AgentSocket::bind(&dir.path().join("run"), "a").await.unwrap();
+        let dir = dir.path().join("run");
+        let mode = fs::metadata(dir.join("a.sock")).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        let client = async {
+            for _ in 0..3 {
+                assert_eq!(fetch_async(&dir, "a").await.unwrap(), example());
+            }
+        };
+        tokio::select! {
+            () = socket.serve(async |_| Reply::Now(Answer::Status(Box::new(example())))) => unreachable!("it serves for ever"),
+            () = client => {}
+        }
+        drop(socket);
+        assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_dead_agents_socket_is_replaced_and_a_live_ones_is_not() {
+        let dir = TempDir::new();
+        drop(std::os::unix::net::UnixListener::bind(dir.path().join("a.sock")).unwrap());
+        let live = AgentSocket::bind(dir.path(), "a").await.unwrap();
+        let error = AgentSocket::bind(dir.path(), "a").await.unwrap_err().to_string();
+        let pid = std::process::id();
+        assert!(error.starts_with(&format!("another agent (pid {pid}) answers at")), "{error}");
+        drop(live);
+        AgentSocket::bind(dir.path(), "a").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_absent_agent_is_told_with_the_way_out() {
+        let dir = TempDir::new();
+        let here = dir.path().display().to_string();
+        let error = fetch_async(dir.path(), "default").await.unwrap_err().to_string();
+        let expected = format!(
+            "no kube-vip agent answers at {here}/default.sock: \
+             is it running? (kube-vip start -c FILE)"
+        );
+        assert_eq!(error, expected);
+
+        let _other = AgentSocket::bind(dir.path(), "services").await.unwrap();
+        let error = fetch_async(dir.path(), "default").await.unwrap_err().to_string();
+        assert_eq!(error, expected + "; other instances here: services (--instance NAME)");
+        drop(std::os::unix::net::UnixListener::bind(dir.path().join("dead.sock")).unwrap());
+        assert_eq!(instances(dir.path()), ["services"]);
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_breaks_off_is_told() {
+        let dir = TempDir::new();
+        let listener = UnixListener::bind(dir.path().join("a.sock")).unwrap();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut request = [0; 64];
+            assert!(stream.read(&mut request).await.unwrap() > 0);
+            stream.write_all(b"{\"status\":").await.unwrap();
+        });
+        let error = fetch_async(dir.path(), "a").await.unwrap_err().to_string();
+        assert!(error.contains("failed: EOF"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn an_order_holds_up_nobody_and_is_answered() {
+        let dir = TempDir::new();
+        let socket = AgentSocket::bind(dir.path(), "a").await.unwrap();
+        let order = |dir: PathBuf| {
+            let order = AdminCommand::Admit { host: "n4".to_owned() };
+            tokio::task::spawn_blocking(move || super::order(&dir, "a", order))
+        };
+        let (carry_out, carried_out) = tokio::sync::watch::channel(false);
+        let client = async {
+            let ordered = order(dir.path().to_owned());
+            fetch_async(dir.path(), "a").await.unwrap();
+            assert!(!ordered.is_finished());
+            carry_out.send_replace(true);
+            let error = ordered.await.unwrap().unwrap_err().to_string();
+            assert_eq!(error, AdminError::NoLeader("there is none".to_owned()).to_string());
+        };
+        let reply = async |request| match request {
+            Request::Status => Reply::Now(Answer::Status(Box::new(example()))),
+            Request::Silence | Request::Service(_) | Request::Diagnose => {
+                unreachable!("nobody asks")
+            }
+            Request::Order(_) => {
+                let mut carried_out = carried_out.clone();
+                Reply::Later(Box::pin(async move {
+                    let _ = carried_out.wait_for(|it| *it).await;
+                    Answer::Ordered(Err(AdminError::NoLeader("there is none".to_owned())))
+                }))
+            }
+        };
+        tokio::select! {
+            () = socket.serve(reply) => unreachable!("it serves for ever"),
+            () = client => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_of_another_time_is_refused() {
+        let dir = TempDir::new();
+        let socket = AgentSocket::bind(dir.path(), "a").await.unwrap();
+        let client = async {
+            let mut stream = UnixStream::connect(dir.path().join("a.sock")).await.unwrap();
+            stream.write_all(b"{\"dance\": true}\n").await.unwrap();
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).await.unwrap();
+            assert!(answer.contains(": unknown variant `dance`"), "{answer}");
+        };
+        tokio::select! {
+            () = socket.serve(async |_| unreachable!("it was no request")) => {}
+            () = client => {}
+        }
+    }
+}

@@ -1,0 +1,506 @@
+//! Renders the status as text tables.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::net::SocketAddr;
+
+use super::columns::{Cell, Style, Table, not_ready, ready};
+use super::kubernetes::KubernetesStatus;
+use super::model::{
+    BackendPath, BackendState, BackendStatus, ClientsPath, ClientsStatus, ConflictStatus,
+    DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, HealthStatus, PeerPath,
+    QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus, Status,
+    XdpMode,
+};
+use super::network;
+use super::proxies::ProxyStatus;
+use super::routing::{self, RouteStatus};
+use super::services::ServiceStatus;
+use super::wireguard;
+use crate::text::words::printable;
+
+/// Renders the status as tables.
+pub fn render(status: &Status, style: Style) -> String {
+    let mut out = String::new();
+    head(&mut out, status, style);
+    status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
+    super::vrrp::render(&mut out, &status.vrrp, style);
+    vips(&mut out, status, style);
+    wireguard::render(&mut out, &status.wireguard, style);
+    peers(&mut out, status, style);
+    services(&mut out, status, style);
+    super::egress::render(&mut out, &status.egress, style);
+    network::render(&mut out, &status.dhcp, &status.upnp, style);
+    frontends(&mut out, status, style);
+    super::handshakes::render(&mut out, &status.frontends, style);
+    proxies(&mut out, &status.proxies, style);
+    for warning in &status.warnings {
+        let _ = writeln!(out, "{}: {}", not_ready("warning").paint(style), printable(warning));
+    }
+    if style.wide {
+        counters(&mut out, status, style);
+        for notice in &status.notices {
+            let _ = writeln!(out, "note: {}", printable(notice));
+        }
+    } else if !status.notices.is_empty() {
+        let count = status.notices.len();
+        let s = if count == 1 { "" } else { "s" };
+        let _ = writeln!(out, "{count} note{s}: kube-vip status -o wide");
+    }
+    out.truncate(out.trim_end().len());
+    out.push('\n');
+    out
+}
+
+fn head(out: &mut String, status: &Status, style: Style) {
+    let Status { instance, version, host, pid, .. } = status;
+    let state = if status.ready { ready("ready") } else { not_ready("not ready") };
+    let state = state.paint(style);
+    let _ = writeln!(out, "{host}: {state} (instance {instance}, pid {pid}, version {version})");
+    let mut said_before = None;
+    if let Some(data_plane) = &status.data_plane {
+        balancer(out, data_plane);
+        said_before = data_plane.reason.as_deref();
+    }
+    // Do not repeat the data plane's reason on every line.
+    let reason =
+        |reason: &'_ Option<String>| reason.clone().filter(|it| Some(&**it) != said_before);
+    for uplink in &status.uplinks {
+        let xdp = match uplink.xdp {
+            XdpMode::Native => "native XDP",
+            XdpMode::Generic => "generic XDP",
+            XdpMode::Tc => "TC ingress",
+            XdpMode::None => "no XDP",
+        };
+        let summary = format!("{xdp}, {}", egress(uplink.egress));
+        interface(out, &uplink.name, &summary, reason(&uplink.reason).as_deref());
+    }
+    if let Some(FenceStatus { strength, reason }) = &status.fence {
+        interface(out, "fence", fence(*strength), reason.as_deref());
+    }
+    for device in &status.reply_devices {
+        let summary = format!("replies only, {}", egress(device.egress));
+        interface(out, &device.name, &summary, reason(&device.reason).as_deref());
+    }
+    clients(
+        out,
+        &ClientsStatus { reason: reason(&status.clients.reason), ..status.clients.clone() },
+    );
+    if let Some(KubernetesStatus { server, lease, outage, .. }) = &status.kubernetes {
+        let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
+        let server = server.as_deref().unwrap_or("API server address unknown");
+        let _ = writeln!(out, "Kubernetes: {server}{lease}");
+        let plan = || Some(format!("without the API server, {}", outage.effect()?));
+        if let Some(line) = outage.summary().or_else(plan) {
+            let reason = outage.reason.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+            let _ = writeln!(out, "{line}{reason}");
+        }
+    }
+    if let Some(agreed) = &status.quorum {
+        out.push_str(&quorum(agreed, style));
+    }
+    if let Some(progress) = &status.replication {
+        replication(out, progress, style);
+    }
+    if let Some(reason) = &status.config.refused {
+        let refused = not_ready("refused").paint(style);
+        let _ = writeln!(out, "configuration {} {refused}: {reason}", status.config.path);
+    }
+    out.push('\n');
+}
+
+/// Describes the data plane, unless it is eBPF.
+fn balancer(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
+    let summary = match kind {
+        DataPlaneKind::Programs => return,
+        DataPlaneKind::Nftables => "nftables NAT",
+        DataPlaneKind::None => "no load balancing",
+    };
+    interface(out, "data plane", summary, reason.as_deref());
+    if let Some(remedy) = remedy {
+        let _ = writeln!(out, "data plane: to enable eBPF, {remedy}");
+    }
+}
+
+/// Describes the fencing mechanism and when it takes effect.
+fn fence(strength: FenceStrength) -> &'static str {
+    match strength {
+        FenceStrength::Programs => "eBPF, at lease expiry",
+        FenceStrength::Nftables => "nftables, at lease expiry",
+        FenceStrength::Lifetime => "address lifetime, seconds after lease expiry",
+        FenceStrength::None => "none",
+    }
+}
+
+fn interface(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
+    let _ = write!(out, "{name}: {summary}");
+    if let Some(reason) = reason {
+        let _ = write!(out, " ({reason})");
+    }
+    out.push('\n');
+}
+
+fn clients(out: &mut String, clients: &ClientsStatus) {
+    let way = match (clients.way, clients.processes.as_str()) {
+        (ClientsPath::Led, "all") => "redirected to backends, in all network namespaces",
+        (ClientsPath::Led, _) => "redirected to backends",
+        (ClientsPath::Owner, _) => "through the owner",
+    };
+    let _ = write!(out, "clients on this host: {way}");
+    if let Some(reason) = &clients.reason {
+        let _ = write!(out, " ({reason})");
+    }
+    out.push('\n');
+}
+
+/// Renders a line with the leader and members, then a line for each problem.
+fn quorum(quorum: &QuorumStatus, style: Style) -> String {
+    let QuorumStatus { role, leader, hosts, changing, differing, strangers, trouble, .. } = quorum;
+    let summary = match role {
+        QuorumRole::Leader => "this host is the leader".to_owned(),
+        QuorumRole::Outside => not_ready("this host is not a member yet").paint(style),
+        QuorumRole::Learner | QuorumRole::Voter => match leader {
+            Some(leader) => format!("leader {leader}"),
+            None => not_ready("no leader").paint(style),
+        },
+    };
+    let mut text = format!("quorum: {summary}");
+    let named = |is_meant: &dyn Fn(&&QuorumHostStatus) -> bool| -> Vec<&str> {
+        hosts.iter().filter(is_meant).map(|host| host.id.as_str()).collect()
+    };
+    let voters = named(&|host| matches!(host.role, QuorumRole::Voter | QuorumRole::Leader));
+    let learners = named(&|host| host.role == QuorumRole::Learner);
+    let drained = named(&|host| host.drained);
+    for (hosts, what) in [
+        (voters, "voters"),
+        (learners, "learners"),
+        (named(&|host| host.witness), "witness"),
+        (drained, "drained"),
+    ] {
+        if !hosts.is_empty() {
+            let _ = write!(text, "; {what} {}", hosts.join(" "));
+        }
+    }
+    if *changing {
+        text.push_str("; membership change in progress");
+    }
+    text.push('\n');
+    if !differing.is_empty() {
+        let all: Vec<_> = differing.iter().map(ToString::to_string).collect();
+        let _ = writeln!(text, "quorum: VIPs not configured on all hosts: {}", all.join(", "));
+    }
+    if !strangers.is_empty() {
+        let all = strangers.join(", ");
+        let _ = writeln!(text, "quorum: {all}: membership differs from this host's configuration");
+    }
+    if let Some(trouble) = trouble {
+        let _ = writeln!(text, "quorum: {}", not_ready(trouble).paint(style));
+    }
+    text
+}
+
+/// Renders the flow replication lag for each peer.
+fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
+    if let Some(trouble) = &progress.trouble {
+        let state = not_ready("unavailable").paint(style);
+        let _ = writeln!(out, "flow replication: {state}: {trouble}");
+        return;
+    }
+    if progress.hosts.is_empty() {
+        return;
+    }
+    let of = |host: &ReplicationHostStatus| {
+        let ReplicationHostStatus { id, reached, behind, lag_ms, .. } = host;
+        match (reached, behind) {
+            (false, _) => not_ready(&format!("{id} unreachable")).paint(style),
+            (true, 0) => format!("{id} within {lag_ms} ms"),
+            (true, behind) => format!("{id} {behind} behind, {lag_ms} ms"),
+        }
+    };
+    let hosts: Vec<_> = progress.hosts.iter().map(of).collect();
+    let _ = writeln!(out, "flow replication: {}", hosts.join(", "));
+}
+
+fn egress(mode: EgressMode) -> &'static str {
+    match mode {
+        EgressMode::Tcx => "tcx",
+        EgressMode::Clsact => "clsact",
+        EgressMode::None => "no egress program",
+    }
+}
+
+fn vips(out: &mut String, status: &Status, style: Style) {
+    let mut table = Table::new(&["VIP", "OWNER", "HERE", "INTERFACE", "LEASE"]);
+    for vip in &status.vips {
+        let lease = match &vip.lease {
+            None => "-".to_owned(),
+            Some(lease) => match lease.remaining_ms {
+                None => format!("epoch {}, no expiry", lease.epoch),
+                Some(left) => {
+                    format!("epoch {}, {}.{} s left", lease.epoch, left / 1000, left % 1000 / 100)
+                }
+            },
+        };
+        let here = match (vip.owned, vip.held) {
+            (true, true) => ready("owned"),
+            (true, false) if vip.unassigned => ready("owned"),
+            (true, false) => not_ready("owned, not held"),
+            (false, true) => not_ready("held, not owned"),
+            (false, false) => Cell::plain("-"),
+        };
+        let is_everyones = vip.route.as_ref().is_some_and(|route| route.everyone);
+        table.row([
+            Cell::plain(vip.address.to_string()),
+            Cell::plain(vip.owner.as_deref().unwrap_or(if is_everyones {
+                "any node"
+            } else {
+                "unknown"
+            })),
+            vip.route.as_ref().map_or(here, RouteStatus::cell),
+            Cell::plain(vip.interface.as_str()),
+            Cell::plain(lease),
+        ]);
+    }
+    table.print(out, style);
+    let conflicts = status.vips.iter().flat_map(|vip| vip.conflicts.iter().map(move |c| (vip, c)));
+    let mut conflicts = conflicts.peekable();
+    let any = conflicts.peek().is_some();
+    for (vip, conflict) in conflicts {
+        let ConflictStatus { mac, peer, interface, by, heard_seconds, .. } = conflict;
+        let who = peer.as_ref().map(|peer| format!(" ({peer})")).unwrap_or_default();
+        let summary = not_ready("conflict").paint(style);
+        let _ = writeln!(
+            out,
+            "{summary}: {mac}{who} on {interface} claims {} by {by}, last {heard_seconds} s ago",
+            vip.address
+        );
+    }
+    if any {
+        out.push('\n');
+    }
+}
+
+fn peers(out: &mut String, status: &Status, style: Style) {
+    let mut table = Table::new(&["PEER", "ADDRESS", "PATH", "MTU", "VERSION", "ANSWERED", ""]);
+    for peer in &status.peers {
+        let way = match peer.way {
+            PeerPath::Link => "link",
+            PeerPath::Tunnel => "tunnel",
+            PeerPath::None => "-",
+        };
+        let answered = match peer.answered_ms {
+            Some(ms) => format!("{}.{} s ago", ms / 1000, ms % 1000 / 100),
+            None => "-".to_owned(),
+        };
+        let reason = peer.reason.as_deref().or(peer.degraded.as_deref());
+        table.row([
+            Cell::plain(peer.id.as_str()),
+            Cell::plain(peer.address.to_string()),
+            Cell::plain(way),
+            Cell::right(&peer.mtu.map_or_else(|| "-".to_owned(), |mtu| mtu.to_string())),
+            Cell::plain(peer.version.as_deref().unwrap_or("-")),
+            Cell::plain(answered),
+            reason.map_or_else(|| Cell::plain(""), not_ready),
+        ]);
+    }
+    table.print(out, style);
+}
+
+/// Renders a row per Service. Further addresses and problems go on continuation rows.
+fn services(out: &mut String, status: &Status, style: Style) {
+    let count = counter(status);
+    let columns = ["SERVICE", "ADDRESS", "OWNER", "PORTS", "POLICY", "PODS", "PACKETS", ""];
+    let mut table = Table::new(&columns);
+    let shared = status.vips.iter().filter(|vip| vip.route.as_ref().is_some_and(|it| it.everyone));
+    let shared: BTreeSet<_> = shared.map(|vip| vip.address).collect();
+    for service in &status.services {
+        let ServiceStatus { namespace, name, addresses, owner, ports, policy, .. } = service;
+        let is_shared = addresses.first().is_some_and(|address| shared.contains(address));
+        let ownerless = if is_shared { "any node" } else { "-" };
+        let pods = service.pods.iter().map(|(node, count)| format!("{count} on {node}"));
+        let mut troubles = service.troubles.iter().map(|trouble| not_ready(&trouble.text));
+        let mut addresses = addresses.iter().map(|address| Cell::plain(address.to_string()));
+        let or_none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+        table.row([
+            Cell::plain(format!("{namespace}/{name}")),
+            addresses.next().unwrap_or_else(|| Cell::plain("-")),
+            Cell::plain(owner.as_deref().unwrap_or(ownerless)),
+            Cell::plain(or_none(ports.join(" "))),
+            Cell::plain(or_none(policy.clone())),
+            Cell::plain(or_none(pods.collect::<Vec<_>>().join(", "))),
+            count(service.packets),
+            troubles.next().unwrap_or_else(|| Cell::plain("")),
+        ]);
+        loop {
+            let (address, trouble) = (addresses.next(), troubles.next());
+            if address.is_none() && trouble.is_none() {
+                break;
+            }
+            let blank = || Cell::plain("");
+            let address = address.unwrap_or_else(blank);
+            let trouble = trouble.unwrap_or_else(blank);
+            table.row([blank(), address, blank(), blank(), blank(), blank(), blank(), trouble]);
+        }
+    }
+    table.print(out, style);
+}
+
+fn frontends(out: &mut String, status: &Status, style: Style) {
+    let count = counter(status);
+    let mut columns =
+        vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
+    if style.wide {
+        columns.extend(["BYTES", "REPLIES", "REPLY BYTES", "WEIGHT"]);
+    }
+    columns.push("");
+    let mut table = Table::new(&columns);
+    for frontend in &status.frontends {
+        let blank = || Cell::plain("");
+        let address = SocketAddr::new(frontend.address, frontend.port);
+        let mut row = vec![
+            Cell::plain(frontend.name.as_str()),
+            Cell::plain(format!("{address}/{}", frontend.protocol)),
+            blank(),
+            blank(),
+            blank(),
+            blank(),
+            blank(),
+            count(frontend.packets),
+        ];
+        if style.wide {
+            row.push(count(frontend.bytes));
+        }
+        table.row(row);
+        for backend in &frontend.backends {
+            table.row(backend_row(backend, style, count));
+        }
+        if frontend.backends.is_empty() {
+            table.row([blank(), Cell::plain("  no backends")]);
+        }
+    }
+    table.print(out, style);
+}
+
+/// Returns the formatter for packet counts, which only the eBPF data plane has.
+fn counter(status: &Status) -> fn(u64) -> Cell {
+    match &status.data_plane {
+        Some(it) if it.kind != DataPlaneKind::Programs => |_| Cell::right(&"-"),
+        _ => |packets| Cell::right(&packets),
+    }
+}
+
+fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) -> Vec<Cell> {
+    let way = match backend.way {
+        BackendPath::Here => "here",
+        BackendPath::Peer => "peer",
+        BackendPath::Tunnel => "tunnel",
+        BackendPath::Nat => "nat",
+        BackendPath::None => "-",
+    };
+    let state = match backend.state {
+        BackendState::Ready => ready("ready"),
+        BackendState::NotReady => not_ready("not ready"),
+    };
+    let mut row = vec![
+        Cell::plain(""),
+        Cell::plain(format!("  {}", SocketAddr::new(backend.address, backend.port))),
+        Cell::plain(backend.node.as_deref().unwrap_or("-")),
+        Cell::plain(way),
+        state,
+        agreed(backend),
+        Cell::right(&format!("{:.1}%", backend.share * 100.0)),
+        count(backend.packets),
+    ];
+    if style.wide {
+        row.extend([
+            count(backend.bytes),
+            count(backend.reply_packets),
+            count(backend.reply_bytes),
+            Cell::right(&backend.weight),
+        ]);
+    }
+    let problem = backend.connections.problem.as_ref().map(|finding| &*finding.evidence);
+    let shared = backend.connections.shared.then_some("counts shared with other frontends");
+    row.push(Cell::plain(backend.reason.as_deref().or(problem).or(shared).unwrap_or("")));
+    row
+}
+
+fn proxies(out: &mut String, proxies: &[ProxyStatus], style: Style) {
+    let columns =
+        ["PROXY", "ADDRESS", "STATE", "HEALTH", "SHARE", "OPEN", "REQUESTS", "FAILED", ""];
+    let mut table = Table::new(&columns);
+    let blank = || Cell::plain("");
+    for proxy in proxies {
+        let address = SocketAddr::new(proxy.address, proxy.port);
+        let state = if proxy.listening { ready("listening") } else { Cell::plain("elsewhere") };
+        table.row([
+            Cell::plain(proxy.name.as_str()),
+            Cell::plain(format!("{address}/http")),
+            state,
+            blank(),
+            blank(),
+            Cell::right(&proxy.connections),
+            Cell::right(&proxy.requests),
+            Cell::right(&proxy.failed),
+        ]);
+        for backend in &proxy.backends {
+            let state = match backend.state {
+                BackendState::Ready => ready("ready"),
+                BackendState::NotReady => not_ready("not ready"),
+            };
+            table.row([
+                blank(),
+                Cell::plain(format!("  {}", backend.url)),
+                state,
+                health(backend.health.as_ref()),
+                Cell::right(&format!("{:.1}%", backend.share * 100.0)),
+                blank(),
+                blank(),
+                blank(),
+                Cell::plain(backend.reason.as_deref().unwrap_or("")),
+            ]);
+        }
+        if proxy.backends.is_empty() {
+            table.row([blank(), Cell::plain("  no backends")]);
+        }
+    }
+    table.print(out, style);
+}
+
+/// Renders the shared health verdict, and the local result if it differs.
+fn agreed(backend: &BackendStatus) -> Cell {
+    match (backend.agreed, backend.health.as_ref()) {
+        (Some(agreed), Some(seen)) if seen.up != agreed => {
+            let here = seen_for(seen);
+            if agreed {
+                Cell::plain(format!("up, here {here}"))
+            } else {
+                not_ready(&format!("down, here {here}"))
+            }
+        }
+        (_, seen) => health(seen),
+    }
+}
+
+fn health(health: Option<&HealthStatus>) -> Cell {
+    let Some(health) = health else { return Cell::plain("-") };
+    if health.up { Cell::plain(seen_for(health)) } else { not_ready(&seen_for(health)) }
+}
+
+fn seen_for(HealthStatus { up, for_seconds, .. }: &HealthStatus) -> String {
+    let units = [(86_400, "d"), (3600, "h"), (60, "m")];
+    let unit = units.into_iter().find(|(size, _)| for_seconds >= size).unwrap_or((1, "s"));
+    let what = if *up { "up" } else { "down" };
+    format!("{what} {}{}", for_seconds / unit.0, unit.1)
+}
+
+fn counters(out: &mut String, status: &Status, style: Style) {
+    let mut table = Table::new(&["COUNTER", "PACKETS"]);
+    for (name, count) in status.counters.iter().filter(|(_, count)| **count > 0) {
+        table.row([Cell::plain(name.as_str()), Cell::right(count)]);
+    }
+    table.print(out, style);
+}
+
+#[cfg(test)]
+mod tests;

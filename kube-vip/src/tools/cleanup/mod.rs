@@ -1,0 +1,124 @@
+//! Removes the kernel state and files left by agents that are no longer running.
+
+mod running;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::Context as _;
+use serde::Serialize;
+
+use crate::drivers::addresses::Addresses;
+use crate::drivers::announce::table;
+use crate::drivers::dataplane;
+use crate::features::egress::Egress;
+use crate::features::mirror::MirrorFilters;
+use crate::features::sublinks::Sublinks;
+use crate::features::wireguard::Tunnels;
+use crate::linux::netlink::delete_clsact;
+use crate::linux::state_file;
+use crate::plan::HeldAddress;
+use crate::sources::links;
+use crate::status::{self, InstanceLock, LockError};
+
+pub use self::running::Running;
+
+/// The cleanup result for one instance.
+#[derive(Debug, Default, Serialize)]
+pub struct Cleaned {
+    pub instance: String,
+    /// A description of each removed resource.
+    pub removed: Vec<String>,
+    /// Resources that could not be removed, each with its error.
+    pub failed: Vec<String>,
+}
+
+/// Lists the instances that have state on this host, including those of older versions.
+pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
+    names.extend(status::left_instances(run_dir).context("failed to list sockets and locks")?);
+    names.extend(state_file::instances(run_dir));
+    Ok(names)
+}
+
+/// Removes an instance's eBPF programs, maps, pins, routes, addresses, sockets and saved state.
+///
+/// # Errors
+/// The agent is running; nothing is removed then. Removal errors are returned in [`Cleaned::failed`].
+pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
+    let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
+        LockError::InstanceTaken { holder, .. } => {
+            // Older agents wrote their container's PID into the lock file, not the host's.
+            let living = dataplane::living(instance).and_then(|living| living.pid);
+            Running::new(instance, living.or(holder.pid)).into()
+        }
+        other => anyhow::Error::from(other),
+    })?;
+    // An older or sandboxed agent may hold no lock that is visible here.
+    if let Some(living) = dataplane::living(instance) {
+        return Err(Running::new(instance, living.pid).into());
+    }
+    let mut cleaned = Cleaned { instance: instance.to_owned(), ..Cleaned::default() };
+    // Remove routes first, so that traffic stops arriving.
+    match table::remove_left(run_dir, instance).await {
+        Ok(removed) => cleaned.removed.extend(removed),
+        Err(error) => cleaned.failed.push(error.to_string()),
+    }
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
+    let left = dataplane::remove_left(instance, links.keys());
+    cleaned.removed.extend(left.removed);
+    cleaned.failed.extend(left.failed);
+    for ifindex in left.qdiscs {
+        let name = links.iter().find(|(_, link)| link.index == ifindex);
+        let what = format!("clsact qdisc of {}", name.map_or("an interface", |(name, _)| name));
+        match delete_clsact(ifindex).await {
+            Ok(()) => cleaned.removed.push(what),
+            Err(error) => cleaned.failed.push(format!("{what}: {error}")),
+        }
+    }
+    let addresses = Addresses::new(instance).clear().await;
+    let describe = |held: HeldAddress| format!("address {} of {}", held.address, held.interface);
+    cleaned.removed.extend(addresses.removed.into_iter().map(describe));
+    cleaned
+        .failed
+        .extend(addresses.errors.into_iter().map(|e| format!("{:#}", anyhow::Error::from(e))));
+    for (what, result) in [
+        ("macvlan and VLAN links", Sublinks::new(instance).clear().await),
+        ("egress rules", Egress::new(instance).clear()),
+        (
+            "mirror filters",
+            MirrorFilters::new(instance).remove(links.values().map(|it| it.index).collect()).await,
+        ),
+    ] {
+        match result {
+            Ok(found) => cleaned.removed.extend(found.then(|| what.to_owned())),
+            Err(error) => cleaned.failed.push(format!("{what}: {error:#}")),
+        }
+    }
+    let tunnels = Tunnels::new(instance).clear(&links).await;
+    match tunnels.and_then(|found| Ok(dataplane::remove_tunnel_fence(instance)? || found)) {
+        Ok(found) => cleaned.removed.extend(found.then(|| "WireGuard tunnels".to_owned())),
+        Err(error) => cleaned.failed.push(format!("WireGuard tunnels: {error:#}")),
+    }
+    // Remove the rules only after the addresses that they fence.
+    match dataplane::remove_rules(instance) {
+        Ok(false) => {}
+        Ok(true) => cleaned.removed.push("nftables rules".to_owned()),
+        Err(error) => cleaned.failed.push(format!("nftables rules: {error}")),
+    }
+    cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
+    let left =
+        status::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
+    let saved = state_file::remove_all(run_dir, instance).into_iter();
+    let saved = saved.map(|(path, result)| (path, result.map_err(|error| error.to_string())));
+    for (path, result) in left.into_iter().chain(saved) {
+        match result {
+            Ok(()) => cleaned.removed.push(path.display().to_string()),
+            Err(error) => cleaned.failed.push(format!("{}: {error}", path.display())),
+        }
+    }
+    drop(lock);
+    // Other instances may be using it.
+    let _ = std::fs::remove_dir(run_dir);
+    Ok(cleaned)
+}

@@ -1,0 +1,335 @@
+//! Follows a connection from the address to each backend and back, without waiting for a client.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio::task::spawn_blocking;
+
+use super::network::{MAX_TARGETS, duplicates};
+use super::{Running, Subject};
+use crate::connections::{
+    Backend, Fault, Inputs, Packets, Port, Route, Verdict, Verdicts, probe_remotely,
+};
+use crate::plan::Frontend;
+use crate::sources::duplicates::{self, Segment};
+use crate::status::steps::{Outcome, Step};
+use crate::status::{Finding, Severity, Status, Topic, VipStatus, diagnosis};
+use crate::view::Mac;
+
+/// The steps on a backend's host, in the order in which they are probed.
+const HOST_STEPS: [&str; 5] = ["forwarding", "route", "listener", "firewall", "reply path"];
+const LISTENER: usize = 2;
+const FIREWALL: usize = 3;
+const REPLY: usize = 4;
+
+const MAX_LISTED: usize = 3;
+
+/// The results of all probes for some frontends.
+pub(crate) struct Examination {
+    inputs: Arc<Inputs>,
+    verdicts: Arc<Verdicts>,
+    ports: Vec<Port>,
+    /// The backends that this host has probed in place of their own.
+    remote: BTreeMap<(Port, SocketAddr), Option<Finding>>,
+    /// Who has answered for each address of another host that this one could ask for.
+    answers: BTreeMap<IpAddr, Option<Mac>>,
+}
+
+/// Examines a sample of all frontends, and returns what fails.
+pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Result<Vec<Finding>> {
+    let inputs = running.connections.inputs();
+    let mut names = BTreeSet::new();
+    let (mut ports, further): (Vec<_>, Vec<_>) =
+        inputs.all_ports().partition(|port| names.insert(inputs.name(*port)));
+    ports.extend(further);
+    let mut found = Vec::from_iter((ports.len() > MAX_TARGETS).then(|| {
+        let evidence = format!("probed {MAX_TARGETS} of {} ports", ports.len());
+        Topic::Backend.note(evidence, "`kube-vip doctor NAMESPACE/NAME` probes any other")
+    }));
+    let examination = Examination::run(subject, running, ports).await?;
+    let silent = examination.answers.iter().filter(|(_, mac)| mac.is_none());
+    found.extend(silent.map(|(address, _)| no_answer(subject, *address)));
+    for port in &examination.ports {
+        found.extend(no_backend(&inputs, *port));
+        let backends = examination.verdicts.of(*port);
+        found.extend(backends.filter_map(|(backend, _)| examination.finding(*port, backend)));
+    }
+    found.extend(examination.remote.into_values().flatten());
+    Ok(found)
+}
+
+impl Examination {
+    async fn run(
+        subject: &Subject,
+        running: &Running,
+        mut ports: Vec<Port>,
+    ) -> anyhow::Result<Self> {
+        ports.truncate(MAX_TARGETS);
+        let (inputs, mut peers) = (running.connections.inputs(), BTreeSet::new());
+        let mut remote = Vec::new();
+        for port in &ports {
+            for backend in inputs.backends(*port).into_values() {
+                let prober = inputs.prober(*port, &backend);
+                if running.peers.contains(prober) {
+                    peers.insert(prober.to_owned());
+                } else if prober != inputs.host() && backend.route != Route::Proxy {
+                    remote.push((*port, backend));
+                }
+            }
+        }
+        let elsewhere = ports
+            .iter()
+            .map(|port| port.address().ip())
+            .filter(|vip| running.owned_elsewhere.contains(vip));
+        let segment =
+            |vip| Segment::of(vip, subject.links.get(subject.config.interface_of(&vip)?)?);
+        let asked: BTreeMap<_, _> =
+            elsewhere.filter_map(|vip| Some((vip, segment(vip)?))).collect();
+        let (addresses, remote) =
+            (Vec::from_iter(asked.keys().copied()), &remote[..remote.len().min(MAX_TARGETS)]);
+        let probes: Vec<_> =
+            remote.iter().map(|(port, it)| probe_remotely(&inputs, *port, *it)).collect();
+        let (verdicts, results, answers) = tokio::join!(
+            running.connections.examine(ports.clone(), peers),
+            join_all(probes),
+            spawn_blocking(move || duplicates::probe_all(&asked)),
+        );
+        let answers = answers??;
+        let answers = addresses.into_iter().map(|vip| (vip, answers.get(&vip).copied())).collect();
+        let remote =
+            remote.iter().map(|(port, backend)| (*port, backend.address)).zip(results).collect();
+        Ok(Self { inputs, verdicts, ports, remote, answers })
+    }
+
+    /// Probes the addresses and ports of one Service or load balancer. Also returns other hosts that answer for them.
+    pub(crate) async fn of(
+        subject: &Subject,
+        running: &Running,
+        ports: Vec<Port>,
+    ) -> anyhow::Result<(Self, Vec<Finding>)> {
+        tokio::try_join!(Self::run(subject, running, ports), duplicates(subject))
+    }
+
+    fn finding(&self, port: Port, backend: SocketAddr) -> Option<Finding> {
+        // Many networks have no router.
+        let is_routerless = self.verdicts.verdict(port, backend)
+            == Some(&Verdict::OnLinkOnly(Fault::NoDefaultRoute));
+        let finding = self.verdicts.finding(&self.inputs, port, backend);
+        finding.filter(|finding| !is_routerless || finding.severity != Severity::Note)
+    }
+
+    /// The steps for what `status` lists. An address or backend is followed until it fails.
+    pub(crate) fn steps(
+        &self,
+        subject: &Subject,
+        running: &Running,
+        status: &Status,
+        duplicates: &[Finding],
+    ) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for service in &status.services {
+            let name = format!("{}/{}", service.namespace, service.name);
+            let passed =
+                (!service.addresses.is_empty()).then(|| Outcome::Passed(list(&service.addresses)));
+            let problems = diagnosis::service(service).map(Outcome::Finding);
+            steps.extend(passed.into_iter().chain(problems).map(|it| step(&name, "address", it)));
+        }
+        let addresses = self.ports.iter().map(|port| port.address().ip());
+        for address in
+            BTreeSet::from_iter(addresses.chain(status.vips.iter().map(|vip| vip.address)))
+        {
+            if let Some(vip) = status.vips.iter().find(|vip| vip.address == address) {
+                steps.extend(self.address_steps(subject, status, vip, duplicates));
+                if steps.last().is_some_and(Step::fails) {
+                    continue;
+                }
+            }
+            for port in self.ports.iter().filter(|port| port.address().ip() == address) {
+                steps.extend(self.port_steps(running, status, *port));
+            }
+        }
+        steps
+    }
+
+    fn address_steps(
+        &self,
+        subject: &Subject,
+        status: &Status,
+        vip: &VipStatus,
+        duplicates: &[Finding],
+    ) -> Vec<Step> {
+        let address = vip.address;
+        let owner = match (diagnosis::no_owner(status, vip), &vip.owner, &vip.route) {
+            (Some(finding), ..) => return vec![step(&address, "owner", Outcome::Finding(finding))],
+            (None, _, Some(route)) if route.everyone => Outcome::Passed("any node".to_owned()),
+            (None, Some(owner), _) => Outcome::Passed(owner.clone()),
+            (None, None, _) => Outcome::Skipped("this election does not tell who it is".to_owned()),
+        };
+        let suffix = format!(" {address}");
+        let duplicates =
+            duplicates.iter().filter(|finding| finding.evidence.ends_with(&suffix)).cloned();
+        let problems = duplicates
+            .chain(diagnosis::conflicts(status, vip))
+            .chain(super::host::outside_network(subject, address));
+        let problem = problems.filter(|finding| finding.severity != Severity::Note).min();
+        let announcement = match (problem, &vip.route, self.answers.get(&address)) {
+            (Some(finding), ..) => Outcome::Finding(finding),
+            (None, Some(route), _) => match diagnosis::routers(status).min() {
+                Some(finding) => Outcome::Finding(finding),
+                None if route.announced => {
+                    Outcome::Passed("this host announces a route".to_owned())
+                }
+                None => Outcome::Skipped("this host announces no route".to_owned()),
+            },
+            (None, None, Some(Some(mac))) => {
+                Outcome::Passed(format!("{mac} answers on {}", vip.interface))
+            }
+            (None, None, Some(None)) => Outcome::Finding(no_answer(subject, address)),
+            (None, None, None) if vip.owned => {
+                Outcome::Passed(format!("no other host answers on {}", vip.interface))
+            }
+            (None, None, None) => Outcome::Skipped("run this on the owner".to_owned()),
+        };
+        let name = match address {
+            _ if vip.route.is_some() => "routing",
+            IpAddr::V4(_) => "ARP",
+            IpAddr::V6(_) => "NDP",
+        };
+        vec![step(&address, "owner", owner), step(&address, name, announcement)]
+    }
+
+    fn port_steps(&self, running: &Running, status: &Status, port: Port) -> Vec<Step> {
+        let mut outcomes: [Vec<Outcome>; 5] = Default::default();
+        let mut passed: [Vec<String>; 5] = Default::default();
+        let (mut unprobed, mut untraced) = (Vec::new(), Vec::new());
+        for backend in self.inputs.backends(port).into_values() {
+            let mut label = self.label(port, &backend);
+            let Some(verdict) = self.verdicts.verdict(port, backend.address) else {
+                match self.remote.get(&(port, backend.address)) {
+                    Some(Some(finding)) => {
+                        outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
+                    }
+                    Some(None) => {
+                        passed[LISTENER].push(label.clone());
+                        untraced.push(label);
+                    }
+                    None => unprobed.push(label),
+                }
+                continue;
+            };
+            let reached = progress(port, &backend, verdict);
+            let first = if backend.route == Route::Proxy { FIREWALL } else { 0 };
+            for (step, passed) in passed.iter_mut().enumerate().take(reached).skip(first) {
+                if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
+                    label += " (to the link only)";
+                }
+                passed.push(label.clone());
+            }
+            match self.finding(port, backend.address) {
+                Some(finding) => outcomes[reached.min(REPLY)].push(Outcome::Finding(finding)),
+                None if reached < HOST_STEPS.len() && !(port.is_udp() && reached == REPLY) => {
+                    untraced.push(label);
+                }
+                None => {}
+            }
+        }
+        let (address, number, protocol) = port.key();
+        let frontend = status.frontends.iter().filter(|it| {
+            (it.address, it.port, &*it.protocol) == (address, number, protocol.name())
+        });
+        let unhealthy =
+            frontend.flat_map(diagnosis::unhealthy).chain(no_backend(&self.inputs, port));
+        outcomes[LISTENER].extend(unhealthy.map(Outcome::Finding));
+        outcomes[REPLY]
+            .extend(running.blocked_replies.get(&address).cloned().map(Outcome::Finding));
+        let skipped = |reason, all: &[String]| {
+            (!all.is_empty()).then(|| Outcome::Skipped(format!("{reason} {}", list(all))))
+        };
+        outcomes[LISTENER].extend(skipped("no agent has probed", &unprobed));
+        outcomes[REPLY].extend(skipped("not traced for", &untraced));
+
+        let all = HOST_STEPS.into_iter().zip(passed).zip(outcomes);
+        let steps = all.flat_map(|((name, passed), mut outcomes)| {
+            outcomes.dedup();
+            let passed = (!passed.is_empty()).then(|| Outcome::Passed(list(&passed)));
+            passed.into_iter().chain(outcomes).map(move |outcome| step(&port, name, outcome))
+        });
+        steps.collect()
+    }
+
+    fn label(&self, port: Port, backend: &Backend) -> String {
+        match (backend.route, backend.node) {
+            (Route::Proxy, _) => {
+                format!("the NAT rules on {}", self.inputs.prober(port, backend))
+            }
+            (_, Some(node)) => format!("{} on {node}", backend.address),
+            (_, None) => backend.address.to_string(),
+        }
+    }
+}
+
+/// How many of [`HOST_STEPS`] a backend has passed.
+fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
+    match verdict {
+        Verdict::Listens | Verdict::MayBlockProxy(_) => FIREWALL,
+        Verdict::Works if port.is_udp() || backend.route == Route::Proxy => REPLY,
+        Verdict::Works => HOST_STEPS.len(),
+        Verdict::OnLinkOnly(_) if port.is_udp() => REPLY,
+        Verdict::OnLinkOnly(_) => HOST_STEPS.len(),
+        Verdict::Restricted(fault) | Verdict::NeedsProxy(fault) | Verdict::Fails(fault) => {
+            match fault {
+                Fault::NotForwarding(_) | Fault::NoProxy => 0,
+                Fault::NoRoute | Fault::NoRouteTo(_) => 1,
+                Fault::Refused | Fault::Silent => LISTENER,
+                Fault::Firewall(rule) if rule.packets == Packets::Replies => REPLY,
+                Fault::NoDefaultRoute
+                | Fault::ReversePath(_)
+                | Fault::Untranslated(_)
+                | Fault::IgnoresVip => REPLY,
+                _ => FIREWALL,
+            }
+        }
+    }
+}
+
+fn no_answer(subject: &Subject, address: IpAddr) -> Finding {
+    let interface = subject.config.interface_of(&address).map_or("", String::as_str);
+    if !subject.config.election.fails_over() {
+        let fix = "start the agent on the host whose file has startAsLeader";
+        return Topic::Owner.error(format!("no host answers for {address} on {interface}"), fix);
+    }
+    Topic::Owner.warning(
+        format!("the owner of {address} does not answer for it on {interface}"),
+        "put both hosts' interfaces on one link, and let the switch pass ARP and neighbour discovery for the VIP",
+    )
+}
+
+fn no_backend(inputs: &Inputs, port: Port) -> Option<Finding> {
+    let is_served = |it: &Frontend| it.served_by().values().any(|backend| backend.weight > 0);
+    let frontend = inputs.frontends.get(&port.key()).filter(|frontend| !is_served(frontend))?;
+    let evidence = format!("{port} of {} has no ready backend", frontend.name);
+    Some(match inputs.service(port) {
+        Some(_) => Topic::Backend.error(
+            evidence,
+            "run a Pod of this IP family; a named targetPort needs a container port with that name and protocol",
+        ),
+        None if inputs.frontends.values().any(|it| it.name == frontend.name && is_served(it)) => {
+            Topic::Backend.note(evidence, "add one of this IP family, if clients use it")
+        }
+        None => Topic::Backend.error(evidence, "add one that is not drained"),
+    })
+}
+
+fn step(subject: &impl ToString, name: &str, outcome: Outcome) -> Step {
+    Step { subject: subject.to_string(), step: name.to_owned(), outcome }
+}
+
+fn list(items: &[impl ToString]) -> String {
+    let listed: Vec<_> = items.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    match items.len() - listed.len() {
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
+    }
+}

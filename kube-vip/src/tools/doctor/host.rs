@@ -1,0 +1,178 @@
+//! Checks links, mounts, sysctls and other programs' hooks.
+
+use std::net::IpAddr;
+
+use super::Subject;
+use crate::config::{LocalClients, is_link_local, is_network};
+use crate::drivers::dataplane::can_pin;
+use crate::drivers::dataplane::ebpf::cgroup::root;
+use crate::drivers::dataplane::ebpf::pins::{Pins, TCX_INGRESS};
+use crate::drivers::dataplane::ebpf::sys::tcx_programs;
+use crate::linux::capabilities::missing_for_programs;
+use crate::linux::reverse_path;
+use crate::linux::{netlink, offloads, tc_filters};
+use crate::status::{Finding, Topic, XdpMode};
+use crate::view::Link;
+
+/// The device to which kube-proxy in IPVS mode adds the addresses of all Services.
+const IPVS_DEVICE: &str = "kube-ipvs0";
+
+pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
+    let (config, mut found) = (&subject.config, Vec::new());
+    for name in config.interfaces() {
+        found.extend(match subject.links.get(name) {
+            None => Some(
+                Topic::Link
+                    .error(format!("there is no interface {name}"), "name one of `ip -brief link`"),
+            ),
+            Some(link) if !link.up => {
+                Some(Topic::Link.error(format!("{name} is down"), format!("ip link set {name} up")))
+            }
+            Some(link) if !link.carrier => Some(Topic::Link.error(
+                format!("{name} has no carrier"),
+                format!("check the cable and the switch port: ethtool {name}"),
+            )),
+            Some(_) => None,
+        });
+    }
+    for name in reverse_path::strict(config.interfaces()) {
+        found.push(Topic::ReversePath.warning(
+            format!(
+                "{name} has a strict rp_filter, which drops clients whose route uses another device"
+            ),
+            format!("sysctl -w net/ipv4/conf/{name}/rp_filter=2"),
+        ));
+    }
+    if missing_for_programs().is_none() {
+        if !can_pin() {
+            found.push(Topic::Mounts.warning(
+                "/sys/fs/bpf is not a bpffs, so a restart ends connections, and `explain` and `capture` do not work",
+                "mount -t bpf -o mode=0700 bpf /sys/fs/bpf; a container needs it as a hostPath",
+            ));
+        }
+        if config.local_clients != LocalClients::None
+            && let Err(error) = root::find(config.cgroup_root.as_deref())
+        {
+            found.push(Topic::Mounts.note(
+                format!("local clients go through the owner: {error}"),
+                "mount the host's /sys/fs/cgroup at /host/cgroup",
+            ));
+        }
+    }
+    found.extend(strict_arp(subject));
+    found.extend(config.vips.addresses().filter_map(|vip| outside_network(subject, *vip)));
+    if missing_for_programs().is_none() {
+        found.extend(merged_datagrams(subject));
+        found.extend(filtered_tags(subject));
+    }
+    found
+}
+
+/// No client asks the link for an address outside its networks, unless the router has a route for it.
+pub(super) fn outside_network(
+    Subject { config, links, .. }: &Subject,
+    address: IpAddr,
+) -> Option<Finding> {
+    config.vips.get(&address).filter(|vip| !vip.is_routed() && vip.macvlan.is_none())?;
+    let name = config.interface_of(&address)?;
+    let networks = links.get(name)?.addresses.iter().filter(|it| {
+        is_network(it) && it.addr().is_ipv4() == address.is_ipv4() && !is_link_local(it.addr())
+    });
+    if networks.clone().any(|network| network.contains(&address)) {
+        return None;
+    }
+    let listed: Vec<_> = networks.map(|network| network.trunc().to_string()).collect();
+    (!listed.is_empty()).then(|| {
+        Topic::Configuration.warning(
+            format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
+            "choose an address from those, or give the router a route for it to this link",
+        )
+    })
+}
+
+/// With fraglist GRO each datagram keeps its own headers, and the balancer sees only the first.
+fn merged_datagrams(subject: &Subject) -> Vec<Finding> {
+    let devices = subject.config.interfaces().flat_map(|name| offloads::with_lower_devices(name));
+    let merging = devices.filter(|name| offloads::is_on(name, "rx-gro-list").unwrap_or(false));
+    let finding = |name| {
+        Topic::Link.warning(
+            format!("{name} has rx-gro-list on, so bursts of UDP for another host lose datagrams"),
+            format!("ethtool -K {name} rx-gro-list off"),
+        )
+    };
+    merging.map(finding).collect()
+}
+
+/// The program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
+fn filtered_tags(subject: &Subject) -> Option<Finding> {
+    let (name, ..) = uplinks(subject).find(|(_, link, _)| link.kind == "bridge")?;
+    let value =
+        std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-filter-vlan-tagged").ok()?;
+    (value.trim() != "0").then(|| {
+        Topic::Firewall.warning(
+            format!(
+                "netfilter can translate packets on the bridge {name} before they are balanced"
+            ),
+            "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0",
+        )
+    })
+}
+
+fn strict_arp(subject: &Subject) -> Option<Finding> {
+    let (manager, _) = subject.kubernetes.as_ref()?;
+    let applies = manager.services.is_some()
+        && !manager.mode.is_routed()
+        && subject.links.contains_key(IPVS_DEVICE);
+    // `strictARP` sets this value. The agent's own setting for its uplink ends with the agent.
+    let arp_ignore = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").ok()?;
+    (applies && arp_ignore.trim() == "0").then(|| {
+        Topic::StrictArp.warning(
+            format!("{IPVS_DEVICE} exists and arp_ignore is 0, so nodes without an agent answer ARP for every VIP"),
+            "kubectl -n kube-system edit configmap kube-proxy; set ipvs.strictARP to true and restart kube-proxy",
+        )
+    })
+}
+
+/// The uplinks that exist, each with the hook that the agent uses.
+fn uplinks(subject: &Subject) -> impl Iterator<Item = (&String, &Link, XdpMode)> {
+    subject.config.interfaces().filter_map(|name| {
+        let own = subject.running.iter().flat_map(|it| &it.uplinks).find(|it| it.name == *name);
+        Some((name, subject.links.get(name)?, own.map_or(XdpMode::None, |it| it.xdp)))
+    })
+}
+
+pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+    let (occupied, mut found) = (netlink::links_with_xdp().await?, Vec::new());
+    for (name, link, hook) in uplinks(subject) {
+        let is_ours =
+            matches!(hook, XdpMode::Native | XdpMode::Generic) || Pins::has_xdp_link(link.index);
+        if occupied.contains(&link.index) && !is_ours {
+            found.push(Topic::ForeignProgram.warning(
+                format!("another XDP program on {name} sees packets before kube-vip"),
+                format!("if it drops them, stop its owner: bpftool net show dev {name}"),
+            ));
+        }
+    }
+    Ok(found)
+}
+
+pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+    let mut found = Vec::new();
+    for (name, link, hook) in uplinks(subject) {
+        let filters =
+            tc_filters::list(link.index, true)?.iter().filter(|it| !it.is_kube_vip).count();
+        // Without bpffs, the agent's own link is not pinned.
+        let ours = Pins::attached_programs(TCX_INGRESS, link.index)
+            .len()
+            .max((hook == XdpMode::Tc).into());
+        // Kernels before 6.6 have no TCX.
+        let links = tcx_programs(link.index, true).unwrap_or_default().len().saturating_sub(ours);
+        if filters + links > 0 {
+            found.push(Topic::ForeignProgram.note(
+                format!("other TC ingress programs on {name} ({}) see balanced packets with the backend's address", filters + links),
+                format!("normal with an eBPF network plugin; otherwise: bpftool net show dev {name}"),
+            ));
+        }
+    }
+    Ok(found)
+}

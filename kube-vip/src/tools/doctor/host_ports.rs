@@ -1,0 +1,83 @@
+//! Checks that clients reach this host's own servers at a VIP that is not balanced.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, SocketAddr};
+
+use super::Subject;
+use super::network::MAX_TARGETS;
+use crate::config::Protocol;
+use crate::connections::{Port, trace_servers};
+use crate::status::{Finding, Severity};
+
+pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+    let Some(running) = &subject.running else { return Ok(Vec::new()) };
+    let (config, inputs) = (&subject.config, running.connections.inputs());
+    let is_unbalanced = |vip: &&IpAddr| {
+        let first = inputs.frontends.starting_at(&(**vip, 0, Protocol::Tcp)).next();
+        config.vips.get(vip).is_some_and(|it| !it.of_service)
+            && first.is_none_or(|(key, _)| key.0 != **vip)
+    };
+    let listeners = listeners();
+    let ports_at = |vip: IpAddr| -> BTreeSet<u16> {
+        if let Some((server, _)) = &config.local_server {
+            return [server.port()].into();
+        }
+        let covers = |bound: IpAddr| {
+            bound == vip || bound.is_unspecified() && (vip.is_ipv4() || bound.is_ipv6())
+        };
+        let own = [
+            Some(config.local_peer.port),
+            config.prometheus_server.map(|it| it.port()),
+            config.health_check_port,
+        ];
+        let ports = listeners.iter().filter(|it| covers(it.ip())).map(SocketAddr::port);
+        ports.filter(|port| !own.contains(&Some(*port))).collect()
+    };
+    let vips = running.owned.iter().filter(is_unbalanced);
+    let ports =
+        vips.flat_map(|vip| ports_at(*vip).into_iter().map(|port| Port::Tcp((*vip, port).into())));
+    let ports: Vec<_> = ports.take(MAX_TARGETS).collect();
+    let results = trace_servers(&inputs, &subject.links, &ports)?;
+    let results: Vec<_> = ports.into_iter().map(Port::address).zip(results).collect();
+    let mut found = Vec::new();
+    for of_vip in results.chunk_by(|one, next| one.0.ip() == next.0.ip()) {
+        let is_unreachable = of_vip.iter().all(|(_, finding)| finding.is_some());
+        for (address, finding) in of_vip {
+            // A server that listens at every address may not be meant for the VIP's clients.
+            let is_meant = is_unreachable || listeners.contains(address);
+            let severity = if is_meant { Severity::Error } else { Severity::Note };
+            found.extend(
+                finding.clone().map(|it| Finding { severity: it.severity.max(severity), ..it }),
+            );
+        }
+    }
+    Ok(found)
+}
+
+/// The listening TCP sockets. The kernel lists them before all connections (`net/ipv4/tcp_ipv4.c`, `tcp_get_idx`).
+fn listeners() -> BTreeSet<SocketAddr> {
+    let files = ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().flat_map(File::open);
+    files
+        .flat_map(|file| {
+            BufReader::new(file).lines().skip(1).map_while(|line| listener(&line.ok()?))
+        })
+        .collect()
+}
+
+fn listener(line: &str) -> Option<SocketAddr> {
+    const LISTEN: &str = "0A";
+    let [_, local, _, LISTEN, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let (address, port) = local.split_once(':')?;
+    // The address is printed as words in the host's byte order.
+    let word = |at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let octets = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let address = match <[u8; 16]>::try_from(&octets[..]) {
+        Ok(v6) => IpAddr::from(v6).to_canonical(),
+        Err(_) => IpAddr::from(*octets.first_chunk::<4>()?),
+    };
+    Some((address, u16::from_str_radix(port, 16).ok()?).into())
+}

@@ -1,0 +1,101 @@
+//! The active checks of `kube-vip doctor`. They read the host and the cluster and send probes, but change nothing.
+//!
+//! A running agent performs them itself, so that they see its namespaces, capabilities and credentials.
+
+mod cluster;
+mod connection;
+mod host;
+mod host_ports;
+mod installation;
+mod mtu;
+mod network;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use kube_vip_kubernetes::client::Access;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+pub(crate) use self::connection::Examination;
+use crate::config::Config;
+use crate::connections::Monitor;
+use crate::settings::Manager;
+use crate::sources::links::Links;
+use crate::status::{Finding, Topic, UplinkStatus};
+
+/// All checks run concurrently, and the command must end within 10 s.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// What to examine.
+pub(crate) struct Subject {
+    pub(crate) config: Arc<Config>,
+    pub(crate) links: Links,
+    pub(crate) kubernetes: Option<(Manager, Access)>,
+    /// `None` before installation.
+    pub(crate) running: Option<Running>,
+}
+
+/// What only a running agent knows.
+pub(crate) struct Running {
+    pub(crate) owned: BTreeSet<IpAddr>,
+    pub(crate) uplinks: Vec<UplinkStatus>,
+    pub(crate) connections: Monitor,
+    /// The addresses for which a peer should answer on the link.
+    pub(crate) owned_elsewhere: BTreeSet<IpAddr>,
+    /// The peers whose agents are connected.
+    pub(crate) peers: BTreeSet<String>,
+    /// The addresses from which their owner cannot send.
+    pub(crate) blocked_replies: BTreeMap<IpAddr, Finding>,
+}
+
+/// Returns the findings, unranked.
+pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
+    let subject = &Arc::new(subject);
+    let blocking = |check: fn(&Subject) -> anyhow::Result<Vec<Finding>>| {
+        let subject = Arc::clone(subject);
+        async move { spawn_blocking(move || check(&subject)).await? }.boxed()
+    };
+    let mut checks = vec![
+        (Topic::ForeignProgram, host::foreign_xdp(subject).boxed()),
+        (Topic::ForeignProgram, blocking(host::foreign_tc)),
+        (Topic::DuplicateAddress, network::duplicates(subject).boxed()),
+        (Topic::PeerPort, network::peer_ports(subject).map(Ok).boxed()),
+        (Topic::Backend, network::backends(subject).map(Ok).boxed()),
+        (Topic::Mtu, mtu::check(subject).map(Ok).boxed()),
+    ];
+    if let Some(running) = &subject.running {
+        checks.push((Topic::Backend, connection::check(subject, running).boxed()));
+        checks.push((Topic::Firewall, blocking(host_ports::check)));
+    } else {
+        checks.push((
+            Topic::Kernel,
+            blocking(|it| Ok(installation::programs(it).into_iter().collect())),
+        ));
+        checks.push((Topic::Firewall, blocking(installation::firewall)));
+    }
+    if let Some((manager, access)) = &subject.kubernetes {
+        checks
+            .push((Topic::Api, cluster::check(manager, access, subject.running.is_some()).boxed()));
+        checks.push((Topic::Certificate, cluster::certificate(manager, &subject.config).boxed()));
+    }
+    let mut bounded = Vec::new();
+    for (topic, check) in checks {
+        bounded.push(async move {
+            let result = timeout(CHECK_TIMEOUT, check)
+                .await
+                .unwrap_or_else(|_| Err(anyhow::anyhow!("timed out")));
+            result.unwrap_or_else(|error| {
+                vec![topic.note(
+                    format!("not checked: {error:#}"),
+                    "fix the problems above, and run this again as root",
+                )]
+            })
+        });
+    }
+    join_all(bounded).await.into_iter().flatten().chain(host::settings(subject)).collect()
+}

@@ -1,0 +1,107 @@
+//! Detects paths that silently drop large packets (RFC 2923 §2.1), with echo requests of several sizes.
+//!
+//! Where the kernel has learned a smaller path MTU, it fragments the requests, so a working path is not reported.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type};
+use futures_util::future::join_all;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, timeout_at};
+
+use super::Subject;
+use super::network::{MAX_TARGETS, truncation};
+use crate::status::{Finding, Topic};
+
+/// Common MTUs of links and tunnels.
+const SIZES: [u16; 8] = [576, 1280, 1400, 1420, 1450, 1480, 1492, 1500];
+const ROUNDS: usize = 3;
+const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
+const ECHO_ID: u16 = u16::from_be_bytes(*b"kv");
+
+pub(super) async fn check(subject: &Subject) -> Vec<Finding> {
+    let (interface, peers) = (&subject.config.interface, &subject.config.remote_peers);
+    let Some(mtu) = subject.links.get(interface).and_then(|it| u16::try_from(it.mtu).ok()) else {
+        return Vec::new();
+    };
+    let addresses: Vec<IpAddr> =
+        peers.iter().filter_map(|it| it.addresses.first().copied()).take(MAX_TARGETS).collect();
+    let probe = |address| async move {
+        let largest = match largest_echo(address, mtu).await {
+            // A peer that answers no echo request is left to the other checks.
+            Ok(largest) => largest.filter(|it| *it < mtu)?,
+            Err(error) => {
+                let evidence = format!("the path MTU to {address} was not checked: {error}");
+                return Some(Topic::Mtu.note(evidence, "run as root, once the peer is reachable"));
+            }
+        };
+        Some(Topic::Mtu.error(
+            format!("{address} answers packets of {largest} bytes, but those of {mtu} vanish without an ICMP error"),
+            format!("raise the network's MTU to {mtu}, or on all hosts: ip link set {interface} mtu {largest}"),
+        ))
+    };
+    join_all(addresses.into_iter().map(probe))
+        .await
+        .into_iter()
+        .flatten()
+        .chain(truncation(Topic::Mtu, peers.len()))
+        .collect()
+}
+
+async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
+    let (target, v4) = (SocketAddr::new(address, 0), address.is_ipv4());
+    let protocol = if v4 { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
+    let socket = Socket::new(Domain::for_address(target), Type::RAW.nonblocking(), Some(protocol))?;
+    socket.connect(&target.into())?;
+    let socket = UdpSocket::from_std(socket.into())?;
+    let (mut largest, mut buffer) = (None, [0; 128]);
+    for _ in 0..ROUNDS {
+        for size in SIZES.into_iter().filter(|it| *it < mtu).chain([mtu]) {
+            socket.send(&request(v4, size)).await?;
+        }
+        let deadline = Instant::now() + ROUND_TIMEOUT;
+        while let Ok(length) = timeout_at(deadline, socket.recv(&mut buffer)).await {
+            largest = largest.max(answered_size(v4, &buffer[..length?]));
+            if largest == Some(mtu) {
+                return Ok(largest);
+            }
+        }
+    }
+    Ok(largest)
+}
+
+/// An echo request for an IP packet of `size` bytes. Its sequence number is the size.
+fn request(v4: bool, size: u16) -> Vec<u8> {
+    let echo = IcmpEchoHeader { id: ECHO_ID, seq: size };
+    // Zero padding does not change the checksum, and the kernel computes that of ICMPv6 (RFC 3542 §3.1).
+    let (mut message, ip_header) = match v4 {
+        true => (
+            Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes().to_vec(),
+            20,
+        ),
+        false => (Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec(), 40),
+    };
+    message.resize(usize::from(size).saturating_sub(ip_header), 0);
+    message
+}
+
+fn answered_size(v4: bool, packet: &[u8]) -> Option<u16> {
+    let echo = if v4 {
+        // Only IPv4 raw sockets deliver the IP header.
+        let message = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
+        let Icmpv4Type::EchoReply(echo) = Icmpv4Header::from_slice(message).ok()?.0.icmp_type
+        else {
+            return None;
+        };
+        echo
+    } else {
+        let Icmpv6Type::EchoReply(echo) = Icmpv6Header::from_slice(packet).ok()?.0.icmp_type else {
+            return None;
+        };
+        echo
+    };
+    (echo.id == ECHO_ID).then_some(echo.seq)
+}

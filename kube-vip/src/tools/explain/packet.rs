@@ -1,0 +1,192 @@
+//! Builds the simulated frame and parses the eBPF program's output.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::Serialize;
+
+use crate::drivers::dataplane::Flow;
+use crate::view::Mac;
+
+/// Protocol of the simulated packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// TCP segment (RFC 9293)
+    Tcp,
+    /// UDP datagram (RFC 768)
+    Udp,
+    /// SCTP packet (RFC 9260)
+    Sctp,
+    /// ICMP echo request (RFC 792, RFC 4443)
+    Icmp,
+}
+
+impl Protocol {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+            Self::Icmp => "icmp",
+        }
+    }
+}
+
+/// A simulated client packet. Ports are 0 for ICMP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Packet {
+    pub protocol: Protocol,
+    pub client: SocketAddr,
+    /// Must have the same IP version as `client`.
+    pub destination: SocketAddr,
+    /// The packet belongs to an established connection.
+    pub goes_on: bool,
+}
+
+const ETHERNET: usize = 14;
+const IPV4: [u8; 2] = [0x08, 0x00];
+const IPV6: [u8; 2] = [0x86, 0xdd];
+
+/// Placeholder source MAC address that no real host uses.
+pub(super) const SENDER: Mac = Mac([0x02, 0, 0, 0, 0, 0]);
+
+impl Packet {
+    pub fn flow(&self) -> Flow {
+        let protocol = match (self.protocol, self.client.is_ipv4()) {
+            (Protocol::Tcp, _) => 6,
+            (Protocol::Udp, _) => 17,
+            (Protocol::Sctp, _) => 132,
+            (Protocol::Icmp, true) => 1,
+            (Protocol::Icmp, false) => 58,
+        };
+        Flow { client: self.client, vip: self.destination, protocol }
+    }
+
+    /// The packet type, for display.
+    pub fn name(&self) -> &'static str {
+        match (self.protocol, self.goes_on) {
+            (Protocol::Tcp, false) => "a SYN",
+            (Protocol::Tcp, true) => "an ACK",
+            (Protocol::Udp, _) => "a datagram",
+            (Protocol::Sctp, false) => "an INIT",
+            (Protocol::Sctp, true) => "a DATA chunk",
+            (Protocol::Icmp, _) => "an echo request",
+        }
+    }
+
+    /// Builds an Ethernet frame addressed to `own`. Checksums are zero, because the eBPF programs only update them
+    /// incrementally.
+    pub fn frame(&self, own: Mac) -> Vec<u8> {
+        let transport = self.transport();
+        let length = transport.len() as u16;
+        let protocol = self.flow().protocol;
+        let mut frame = [own.0, SENDER.0].concat();
+        match (self.client.ip(), self.destination.ip()) {
+            (IpAddr::V4(client), IpAddr::V4(destination)) => {
+                frame.extend(IPV4);
+                frame.extend([0x45, 0]);
+                frame.extend((20 + length).to_be_bytes());
+                frame.extend([0, 0, 0, 0, 64, protocol, 0, 0]);
+                frame.extend(client.octets());
+                frame.extend(destination.octets());
+            }
+            (client, destination) => {
+                frame.extend(IPV6);
+                frame.extend([0x60, 0, 0, 0]);
+                frame.extend(length.to_be_bytes());
+                frame.extend([protocol, 64]);
+                frame.extend(v6(client));
+                frame.extend(v6(destination));
+            }
+        }
+        frame.extend(transport);
+        frame
+    }
+
+    fn transport(&self) -> Vec<u8> {
+        const SYN: u8 = 2;
+        const ACK: u8 = 16;
+        const INIT: u8 = 1;
+        const DATA: u8 = 0;
+        let ports = [self.client.port(), self.destination.port()].map(u16::to_be_bytes).concat();
+        let rest: &[u8] = match (self.protocol, self.goes_on) {
+            (Protocol::Tcp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, SYN, 0xff, 0xff, 0, 0, 0, 0],
+            (Protocol::Tcp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, ACK, 0xff, 0xff, 0, 0, 0, 0],
+            (Protocol::Udp, _) => &[0, 8, 0, 0],
+            (Protocol::Sctp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, INIT, 0, 0, 4],
+            (Protocol::Sctp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, DATA, 0, 0, 4],
+            (Protocol::Icmp, _) if self.client.is_ipv4() => return vec![8, 0, 0, 0, 0, 0, 0, 0],
+            (Protocol::Icmp, _) => return vec![128, 0, 0, 0, 0, 0, 0, 0],
+        };
+        [&ports[..], rest].concat()
+    }
+}
+
+fn v6(ip: IpAddr) -> [u8; 16] {
+    match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
+}
+
+/// The addresses in a frame's headers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Headers {
+    pub(super) to: Mac,
+    pub(super) from: Mac,
+    /// The port is meaningless for a tunnelled packet.
+    pub(super) source: SocketAddr,
+    pub(super) destination: SocketAddr,
+}
+
+impl Headers {
+    /// Returns `None` if the Ethernet or IP header is truncated.
+    pub(super) fn parse(frame: &[u8]) -> Option<Self> {
+        let packet = frame.get(ETHERNET..)?;
+        let v4 = |at: usize| packet.get(at..)?.first_chunk::<4>().map(|ip| IpAddr::from(*ip));
+        let v6 = |at: usize| packet.get(at..)?.first_chunk::<16>().map(|ip| IpAddr::from(*ip));
+        let (source, destination, behind) = match frame[12..ETHERNET] == IPV4 {
+            true => (v4(12)?, v4(16)?, 20),
+            false => (v6(8)?, v6(24)?, 40),
+        };
+        let port = |at: usize| {
+            let bytes = packet.get(behind + at..).and_then(|rest| rest.first_chunk());
+            bytes.map_or(0, |bytes| u16::from_be_bytes(*bytes))
+        };
+        Some(Self {
+            to: Mac(*frame.first_chunk()?),
+            from: Mac(*frame[6..].first_chunk()?),
+            source: SocketAddr::new(source, port(0)),
+            destination: SocketAddr::new(destination, port(2)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_packet_is_read_as_it_was_written() {
+        for (client, destination) in
+            [("10.0.0.7:40000", "10.0.0.100:80"), ("[fd00::7]:40000", "[fd00::100]:80")]
+        {
+            let (client, destination) = (client.parse().unwrap(), destination.parse().unwrap());
+            for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+                for goes_on in [false, true] {
+                    let packet = Packet { protocol, client, destination, goes_on };
+                    let own = Mac([2, 0, 0, 0, 0, 9]);
+                    let seen = Headers { to: own, from: SENDER, source: client, destination };
+                    assert_eq!(Headers::parse(&packet.frame(own)), Some(seen), "{packet:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_no_whole_packet_is_none() {
+        for length in 0..34 {
+            assert_eq!(Headers::parse(&vec![8; length]), None, "{length}");
+        }
+    }
+}

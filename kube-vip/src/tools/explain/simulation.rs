@@ -1,0 +1,148 @@
+//! Runs the simulated packet through the eBPF program and interprets the result.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, ensure};
+use kube_vip_common::stats::Reason;
+use nix::net::if_::{if_indextoname, if_nametoindex};
+
+use super::packet::{Headers, SENDER};
+use super::{Backend, Decision, Explanation, Frontend, Owner, Packet, Record};
+use crate::drivers::dataplane::{Action, DryRun, FlowRecord, Live, Outcome, TableLookup};
+use crate::status::{FrontendStatus, Status, VipStatus};
+
+/// Simulates `packet` in the data plane of the agent that reported `status`.
+///
+/// # Errors
+///
+/// The packet could not arrive at this host, or the kernel fails to run the program.
+pub fn explain(
+    packet: Packet,
+    status: &Status,
+    dry_run: &mut DryRun,
+) -> anyhow::Result<Explanation> {
+    let (flow, live) = (packet.flow(), dry_run.live());
+    let client = packet.client.ip();
+    ensure!(
+        !live.is_here(client)?,
+        "{client} is this host itself: local clients are redirected to a backend when they \
+         connect (see `kube-vip status`); specify a remote client"
+    );
+    let vip = status.vips.iter().find(|vip| vip.address == packet.destination.ip());
+    let first = status.uplinks.first().map(|uplink| &uplink.name);
+    let interface = vip.map(|vip| &vip.interface).or(first).context("the agent has no uplink")?;
+    let index = if_nametoindex(interface.as_str()).with_context(|| {
+        format!(
+            "interface {interface} not found: run this command in the agent's network namespace"
+        )
+    })?;
+    let own = live.own_mac(index)?;
+    let own = own.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
+
+    let (known, chosen) = (live.known(&flow)?, live.chosen(&flow)?);
+    let goes_on = known.is_some_and(|known| !matches!(known, FlowRecord::HalfOpen(_)));
+    let packet = Packet { goes_on, ..packet };
+    let outcome = dry_run.run(&packet.frame(own), &flow, index)?;
+
+    let names = Names { packet, status, live: dry_run.live() };
+    Ok(Explanation {
+        host: status.host.clone(),
+        protocol: packet.protocol,
+        packet: packet.name(),
+        client: packet.client,
+        destination: packet.destination,
+        owner: vip.map(owner),
+        frontend: chosen.map(|chosen| names.frontend(chosen)),
+        record: known.map(|known| names.record(known)),
+        way: names.way(&outcome, interface)?,
+        interface: interface.clone(),
+        counters: outcome.counted,
+    })
+}
+
+fn owner(vip: &VipStatus) -> Owner {
+    let remaining_ms = vip.lease.as_ref().and_then(|lease| lease.remaining_ms);
+    let everyone = vip.route.as_ref().is_some_and(|route| route.everyone);
+    Owner { host: vip.owner.clone(), here: vip.owned, everyone, remaining_ms }
+}
+
+/// Resolves addresses to the names in the agent's status.
+struct Names<'a> {
+    packet: Packet,
+    status: &'a Status,
+    live: &'a Live,
+}
+
+impl Names<'_> {
+    fn frontend(&self, TableLookup { slot, slots, backend, stays }: TableLookup) -> Frontend {
+        let destination = self.packet.destination;
+        let is_it = |it: &&FrontendStatus| {
+            let address = SocketAddr::new(it.address, it.port);
+            address == destination && it.protocol == self.packet.protocol.name()
+        };
+        // A frontend added since the status was fetched has no name.
+        let known = self.status.frontends.iter().find(is_it);
+        let backends = known.map(|known| known.backends.as_slice()).unwrap_or_default();
+        let of = |address: SocketAddr| {
+            let known = backends.iter().find(|it| SocketAddr::new(it.address, it.port) == address);
+            let host = known.and_then(|it| it.node.clone());
+            Backend { address, host, way: known.map(|it| it.way) }
+        };
+        Frontend {
+            name: known.map(|known| known.name.clone()).unwrap_or_default(),
+            backends: backends.iter().filter(|backend| backend.share > 0.0).count(),
+            slots,
+            slot,
+            backend: backend.map(of),
+            stays,
+        }
+    }
+
+    fn record(&self, known: FlowRecord) -> Record {
+        match known {
+            FlowRecord::Delivered(server) => Record::Delivered(server),
+            FlowRecord::HalfOpen(server) => Record::HalfOpen(server),
+            FlowRecord::Translated(server) => Record::Translated(server),
+            FlowRecord::Elsewhere(address) => Record::Elsewhere(self.host(address)),
+        }
+    }
+
+    /// The id of a host, or its address where that is not known.
+    fn host(&self, address: IpAddr) -> String {
+        let peer = self.status.peers.iter().find(|peer| peer.address == address);
+        peer.map_or_else(|| address.to_string(), |peer| peer.id.clone())
+    }
+
+    /// Derives the decision from the program's action and output frame.
+    fn way(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
+        let Packet { client, destination, .. } = self.packet;
+        let Some(seen) = Headers::parse(&outcome.frame).filter(|_| outcome.action != Action::Drop)
+        else {
+            return Ok(Decision::Dropped);
+        };
+        if outcome.action == Action::Pass {
+            let client = (seen.source != client).then_some(seen.source);
+            return Ok(match seen.destination == destination {
+                true => Decision::Passed,
+                false => Decision::Delivered { backend: seen.destination, client },
+            });
+        }
+        if seen.to == SENDER {
+            return Ok(Decision::Answered);
+        }
+        let hop = self.live.next_hop(seen.from, seen.to, client.is_ipv4())?;
+        let interface = match hop.filter(|_| outcome.action == Action::Redirect) {
+            Some(hop) => if_indextoname(hop.interface)?.into_string()?,
+            None => arrived.to_owned(),
+        };
+        let tunnel = outcome.counted.contains(&Reason::Tunnelled);
+        if !tunnel && seen.destination != destination {
+            let (source, destination) = (seen.source, seen.destination);
+            return Ok(Decision::Translated { source, destination, interface });
+        }
+        // With a tunnel, the next hop may be a router, so use the outer destination.
+        let host = if tunnel { Some(seen.destination.ip()) } else { hop.and_then(|hop| hop.host) };
+        let host = host.map(|address| self.host(address));
+        Ok(Decision::Forwarded { host, mac: seen.to.to_string(), interface, tunnel })
+    }
+}

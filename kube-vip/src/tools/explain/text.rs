@@ -1,0 +1,269 @@
+//! Formats an explanation as text, one line per stage.
+
+use std::fmt::{self, Display, Formatter};
+use std::net::SocketAddr;
+
+use kube_vip_common::stats::Reason;
+
+use super::{Backend, Decision, Explanation, Frontend, Owner, Protocol, Record};
+use crate::status::BackendPath;
+
+impl Display for Explanation {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let Self { protocol, packet, interface, host, .. } = self;
+        let [client, destination] = [self.client, self.destination].map(|it| self.end(it));
+        let name = protocol.name();
+        writeln!(
+            f,
+            "{name} {client} -> {destination}, {packet} that arrives at {interface} of {host}"
+        )?;
+        for (stage, text) in [
+            ("owner", Some(self.owner())),
+            ("frontend", self.frontend()),
+            (
+                "slot",
+                self.frontend.as_ref().map(|it| slot(it, self.destination, self.owner.is_some())),
+            ),
+            ("record", self.record.as_ref().map(record)),
+            ("action", Some(self.way())),
+            ("next hop", self.there()),
+            ("replies", self.replies()),
+        ] {
+            if let Some(text) = text {
+                writeln!(f, "  {stage:<9} {text}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Explanation {
+    /// Formats an endpoint, omitting the port for ICMP.
+    fn end(&self, end: SocketAddr) -> String {
+        if self.protocol == Protocol::Icmp { end.ip().to_string() } else { end.to_string() }
+    }
+
+    fn owner(&self) -> String {
+        let vip = self.destination.ip();
+        match &self.owner {
+            Some(Owner { everyone: true, .. }) => "any node, by the router's choice".to_owned(),
+            Some(Owner { here: true, remaining_ms, .. }) => {
+                let left =
+                    remaining_ms.map(|left| format!(" ({:.1} s left)", left as f64 / 1000.0));
+                format!("{}, this host{}", self.host, left.unwrap_or_default())
+            }
+            Some(Owner { host: Some(host), .. }) => {
+                format!("{host}; a packet that still reaches this host is handled as follows")
+            }
+            Some(_) => format!("unknown: this host does not answer for {vip}"),
+            None if self.frontend.is_some() => format!("{}: {vip} is its own address", self.host),
+            None => format!("none: {vip} is not a VIP of this agent"),
+        }
+    }
+
+    fn frontend(&self) -> Option<String> {
+        match &self.frontend {
+            Some(Frontend { name, backends, slots, .. }) => {
+                let s = if *backends == 1 { "" } else { "s" };
+                Some(format!("{name}: {backends} backend{s}, {slots} slots"))
+            }
+            None if self.owner.is_some() && self.protocol != Protocol::Icmp => Some(format!(
+                "none: {} port {} is not balanced",
+                self.protocol.name(),
+                self.destination.port()
+            )),
+            None => None,
+        }
+    }
+
+    fn way(&self) -> String {
+        match &self.way {
+            Decision::Delivered { backend, client: None } => {
+                format!("delivered here: its destination becomes {backend}")
+            }
+            Decision::Delivered { backend, client: Some(client) } => {
+                format!("delivered here: its destination becomes {backend}, its source {client}")
+            }
+            Decision::Forwarded { host, mac, interface, tunnel: false } => {
+                let host = host.as_deref().unwrap_or("another host");
+                format!(
+                    "forwarded to {host} ({mac}) through {interface}; addresses and ports unchanged"
+                )
+            }
+            Decision::Forwarded { host, interface, .. } => {
+                let host = host.as_deref().unwrap_or("another host");
+                format!(
+                    "forwarded to {host} through {interface}, in a tunnel; addresses and ports unchanged"
+                )
+            }
+            Decision::Translated { source, destination, interface } => {
+                format!("NAT: from {source} to {destination}, through {interface}")
+            }
+            Decision::Answered => format!("answered here{}", self.why()),
+            Decision::Passed if self.counters.is_empty() => {
+                "passed to the kernel unchanged".to_owned()
+            }
+            Decision::Passed if self.counters == [Reason::PassedUp] => format!(
+                "passed to the kernel, for a local listener or kube-proxy ({})",
+                Reason::PassedUp.name()
+            ),
+            Decision::Passed => format!("passed to the kernel{}", self.why()),
+            Decision::Dropped => format!("dropped{}", self.why()),
+        }
+    }
+
+    /// Describes the counters that the packet would increment.
+    fn why(&self) -> String {
+        let why = |reason: &Reason| {
+            let meaning = reason.meaning().trim().trim_end_matches('.');
+            format!(" ({}: {meaning})", reason.name())
+        };
+        self.counters.iter().map(why).collect()
+    }
+
+    /// Describes how the next host handles a forwarded packet.
+    fn there(&self) -> Option<String> {
+        let Decision::Forwarded { host, .. } = &self.way else { return None };
+        let host = host.as_deref().unwrap_or("that host");
+        if self.counters.contains(&Reason::StrayLed) {
+            return Some(format!("{host} has reported this connection and delivers the packet"));
+        }
+        if self.counters.contains(&Reason::SecondChance) {
+            return Some(format!("connection unknown on this host; trying {host} (second chance)"));
+        }
+        let backend = self.frontend.as_ref()?.backend.as_ref()?;
+        Some(match backend {
+            Backend { host: Some(its), address, .. } if its == host => {
+                format!("{host} delivers it to {address}, or to the connection's existing backend")
+            }
+            Backend { address, .. } => {
+                format!("{host} owns the VIP and applies NAT to {address}")
+            }
+        })
+    }
+
+    fn replies(&self) -> Option<String> {
+        let vip = self.destination;
+        match &self.way {
+            Decision::Delivered { .. } => {
+                Some(format!("sent directly to the client (DSR) from {vip}"))
+            }
+            Decision::Translated { source, .. } => Some(format!(
+                "return to {}, and this host forwards them to the client",
+                source.ip()
+            )),
+            Decision::Forwarded { host, .. } => {
+                let backend = self.frontend.as_ref()?.backend.as_ref()?;
+                let straight = backend.host == *host && backend.way != Some(BackendPath::Nat);
+                straight.then(|| format!("sent directly to the client (DSR) from {vip}"))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> String {
+    let stays = if frontend.stays { " (session affinity)" } else { "" };
+    let slot = frontend.slot;
+    let led = match &frontend.backend {
+        Some(Backend { address, .. }) if is_virtual && *address == destination => {
+            format!("{slot}: this node's service proxy; `kube-vip status` shows why")
+        }
+        Some(Backend { address, host: Some(host), .. }) => format!("{slot}: {address} on {host}"),
+        Some(Backend { address, .. }) => format!("{slot}: {address}, on a host without an agent"),
+        None => format!("{slot}: no backend is ready"),
+    };
+    led + stays
+}
+
+fn record(record: &Record) -> String {
+    match record {
+        Record::Delivered(backend) => format!("connection is open to local backend {backend}"),
+        Record::HalfOpen(backend) => format!("connection is half-open to local backend {backend}"),
+        Record::Translated(backend) => format!("connection is open through NAT to {backend}"),
+        Record::Elsewhere(host) => format!("connection is open on {host}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A SYN from the owner to n2.
+    fn forwarded() -> Explanation {
+        let backend = Backend {
+            address: "10.77.0.12:8080".parse().unwrap(),
+            host: Some("n2".to_owned()),
+            way: Some(BackendPath::Peer),
+        };
+        Explanation {
+            host: "n1".to_owned(),
+            interface: "eth0".to_owned(),
+            protocol: Protocol::Tcp,
+            packet: "a SYN",
+            client: "10.77.0.201:41000".parse().unwrap(),
+            destination: "10.77.0.100:80".parse().unwrap(),
+            owner: Some(Owner {
+                everyone: false,
+                host: Some("n1".to_owned()),
+                here: true,
+                remaining_ms: Some(2640),
+            }),
+            frontend: Some(Frontend {
+                name: "web".to_owned(),
+                backends: 1,
+                slots: 4093,
+                slot: 1405,
+                backend: Some(backend),
+                stays: false,
+            }),
+            record: None,
+            way: Decision::Forwarded {
+                host: Some("n2".to_owned()),
+                mac: "02:77:00:00:00:0c".to_owned(),
+                interface: "eth0".to_owned(),
+                tunnel: false,
+            },
+            counters: vec![],
+        }
+    }
+
+    #[test]
+    fn each_stage_has_a_line() {
+        let expected = "\
+tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
+  owner     n1, this host (2.6 s left)
+  frontend  web: 1 backend, 4093 slots
+  slot      1405: 10.77.0.12:8080 on n2
+  action    forwarded to n2 (02:77:00:00:00:0c) through eth0; addresses and ports unchanged
+  next hop  n2 delivers it to 10.77.0.12:8080, or to the connection's existing backend
+  replies   sent directly to the client (DSR) from 10.77.0.100:80
+";
+        assert_eq!(forwarded().to_string(), expected);
+    }
+
+    #[test]
+    fn a_packet_for_another_owner_to_translate_is_said_to_go_there() {
+        let mut explanation = forwarded();
+        explanation.host = "n3".to_owned();
+        explanation.owner = Some(Owner {
+            host: Some("n2".to_owned()),
+            here: false,
+            everyone: false,
+            remaining_ms: None,
+        });
+        if let Some(Frontend { backend: Some(backend), .. }) = &mut explanation.frontend {
+            (backend.host, backend.way) = (None, Some(BackendPath::Nat));
+        }
+        let text = explanation.to_string();
+        assert!(text.contains("n2 owns the VIP and applies NAT to 10.77.0.12:8080"), "{text}");
+        assert!(!text.contains("replies"), "{text}");
+    }
+
+    #[test]
+    fn what_is_dropped_has_its_reason() {
+        let (way, counters) = (Decision::Dropped, vec![Reason::RateLimited]);
+        let text = Explanation { way, counters, ..forwarded() }.to_string();
+        assert!(text.contains("dropped (rate_limited: New connection"), "{text}");
+    }
+}

@@ -1,0 +1,190 @@
+//! Computes the rates that `kube-vip top` shows.
+
+pub(crate) mod screen;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use serde::Serialize;
+
+use crate::status::diagnosis::diagnose;
+use crate::status::{BackendState, DataPlaneKind, Finding, HandshakeStatus, Status};
+use crate::text::words::printable;
+
+/// The headings of the tables of VIPs, Services and backends.
+pub(crate) const COLUMNS: [[&str; 5]; 3] = [
+    ["VIP", "OWNER", "PACKETS/S", "BITS/S", ""],
+    ["SERVICE", "READY", "PACKETS/S", "BITS/S", ""],
+    ["BACKEND", "HOST", "PACKETS/S", "BITS/S", "HANDSHAKES/S"],
+];
+
+#[derive(Default)]
+struct Counters {
+    detail: String,
+    packets: u64,
+    bytes: u64,
+    handshakes: Option<HandshakeStatus>,
+}
+
+/// The counters at one moment.
+pub(crate) struct Sample {
+    time: Instant,
+    tables: [BTreeMap<String, Counters>; 3],
+    /// The most severe problem.
+    pub(crate) problem: Option<String>,
+}
+
+#[derive(Default, Serialize)]
+pub(crate) struct Rate {
+    name: String,
+    /// The table's second column.
+    detail: String,
+    packets_per_second: u64,
+    bits_per_second: u64,
+    /// By outcome, for the backends that this host delivers to. Rounded up, so that a rare failure shows.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    handshakes_per_second: BTreeMap<&'static str, u64>,
+}
+
+impl Sample {
+    pub(crate) fn new(status: &Status, time: Instant) -> Self {
+        let mut tables: [BTreeMap<String, Counters>; 3] = Default::default();
+        let [vips, services, backends] = &mut tables;
+        for vip in &status.vips {
+            vips.entry(vip.address.to_string()).or_default().detail =
+                vip.owner.clone().unwrap_or_else(|| "-".to_owned());
+        }
+        for frontend in &status.frontends {
+            let (packets, bytes, protocol) = (frontend.packets, frontend.bytes, &frontend.protocol);
+            let vip = vips.entry(frontend.address.to_string()).or_default();
+            (vip.packets, vip.bytes) = (vip.packets + packets, vip.bytes + bytes);
+            let ready =
+                frontend.backends.iter().filter(|it| it.state == BackendState::Ready).count();
+            let name = format!(
+                "{} {}/{protocol}",
+                frontend.name,
+                SocketAddr::new(frontend.address, frontend.port)
+            );
+            services.insert(
+                name,
+                Counters {
+                    detail: format!("{ready}/{}", frontend.backends.len()),
+                    packets,
+                    bytes,
+                    handshakes: None,
+                },
+            );
+            // Frontends that share a backend report the same counters.
+            for it in &frontend.backends {
+                let state = if it.state == BackendState::Ready { "" } else { " (not ready)" };
+                let detail = format!("{}{state}", it.node.as_deref().unwrap_or("-"));
+                backends.insert(
+                    format!("{}/{protocol}", SocketAddr::new(it.address, it.port)),
+                    Counters {
+                        detail,
+                        packets: it.packets,
+                        bytes: it.bytes,
+                        handshakes: it.connections.handshakes,
+                    },
+                );
+            }
+        }
+        let problem = match &status.data_plane {
+            Some(plane) if plane.kind != DataPlaneKind::Programs => {
+                Some("packets are counted only with eBPF".to_owned())
+            }
+            _ => Finding::rank(diagnose(status))
+                .first()
+                .map(|it| printable(&it.evidence).into_owned()),
+        };
+        Self { time, tables, problem }
+    }
+
+    /// The rates since `earlier`, highest first. New and restarted counters give 0.
+    pub(crate) fn rates(&self, earlier: &Self) -> [Vec<Rate>; 3] {
+        let millis = (self.time.duration_since(earlier.time).as_millis() as u64).max(1);
+        std::array::from_fn(|index| {
+            let rate = |(name, now): (&String, &Counters)| {
+                let old = earlier.tables[index].get(name).unwrap_or(now);
+                let outcomes = now.handshakes.into_iter().flat_map(HandshakeStatus::outcomes);
+                let outcomes = outcomes.zip(old.handshakes.unwrap_or_default().outcomes());
+                let per_second = |count: u64| (count * 1000).div_ceil(millis);
+                Rate {
+                    handshakes_per_second: outcomes
+                        .map(|((name, now), (_, old))| (name, per_second(now.saturating_sub(old))))
+                        .collect(),
+                    name: printable(name).into_owned(),
+                    detail: printable(&now.detail).into_owned(),
+                    packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
+                    bits_per_second: now.bytes.saturating_sub(old.bytes) * 8000 / millis,
+                }
+            };
+            let mut rates: Vec<_> = self.tables[index].iter().map(rate).collect();
+            rates.sort_by_key(|it| std::cmp::Reverse(it.packets_per_second));
+            rates
+        })
+    }
+}
+
+impl Rate {
+    pub(crate) fn cells(&self) -> [String; 5] {
+        let mut outcomes: Vec<_> =
+            self.handshakes_per_second.iter().filter(|(_, rate)| **rate > 0).collect();
+        outcomes.sort_by_key(|(_, rate)| std::cmp::Reverse(**rate));
+        let outcomes: Vec<_> =
+            outcomes.iter().map(|(name, rate)| format!("{} {name}", scaled(**rate))).collect();
+        [
+            self.name.clone(),
+            self.detail.clone(),
+            scaled(self.packets_per_second),
+            scaled(self.bits_per_second),
+            outcomes.join(", "),
+        ]
+    }
+}
+
+fn scaled(number: u64) -> String {
+    let unit =
+        [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')].into_iter().find(|(size, _)| number as f64 >= *size);
+    unit.map_or_else(
+        || number.to_string(),
+        |(size, prefix)| format!("{:.1}{prefix}", number as f64 / size),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::status::FrontendStatus;
+
+    #[test]
+    fn a_vip_sums_its_ports_and_a_restart_is_no_spike() {
+        let start = Instant::now();
+        let sample = |packets, seconds| {
+            let frontend = |port| FrontendStatus {
+                name: "web".into(),
+                address: [10, 0, 0, 1].into(),
+                port,
+                protocol: "tcp".into(),
+                packets,
+                bytes: 100 * packets,
+                backends: Vec::new(),
+            };
+            Sample::new(
+                &Status { frontends: vec![frontend(80), frontend(443)], ..Status::default() },
+                start + Duration::from_secs(seconds),
+            )
+        };
+        assert_eq!(
+            sample(2500, 2).rates(&sample(1000, 0))[0][0].cells(),
+            ["10.0.0.1", "", "1.5k", "1.2M", ""]
+        );
+        assert_eq!(
+            sample(5, 2).rates(&sample(1000, 0))[1][0].cells(),
+            ["web 10.0.0.1:443/tcp", "0/0", "0", "0", ""]
+        );
+    }
+}
