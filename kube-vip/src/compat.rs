@@ -59,10 +59,15 @@ pub mod peers {
 }
 
 pub mod preflight {
+    pub use crate::features::mirror::check::mirror_error;
     pub use crate::sources::preflight::*;
 }
 
 pub mod publish {
+    pub use crate::features::dhcp::status::DhcpStatus;
+    pub use crate::features::egress::status::EgressStatus;
+    pub use crate::features::upnp::status::UpnpStatus;
+    pub use crate::features::wireguard::status::TunnelStatus;
     pub use crate::status::*;
 
     #[deprecated = "renamed to `HttpServer`"]

@@ -104,3 +104,43 @@ fn modules_use_only_earlier_layers() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[test]
+fn features_are_used_only_through_their_registry() {
+    for (module, code) in modules(&source()) {
+        let is_exempt = ["features", "compat", "fuzzing", "status::model"]
+            .iter()
+            .any(|it| module.starts_with(it));
+        let named =
+            references(&code).into_iter().find(|path| locate(path).1.starts_with("features::"));
+        assert!(is_exempt || named.is_none(), "{module} uses {named:?}");
+    }
+}
+
+/// CONTRIBUTING.md lists these places.
+#[test]
+fn the_example_feature_is_named_in_few_places() {
+    let mut found = Vec::new();
+    for package in ["kube-vip", "kube-vip-config", "kube-vip-kubernetes", "kube-vip-plan"] {
+        for (module, code) in modules(&source().join(format!("../../{package}/src"))) {
+            let is_expected =
+                ["upnp", "settings", "compat", "fuzzing"].iter().any(|it| module.contains(it));
+            if !is_expected && code.to_lowercase().contains("upnp") {
+                found.push(format!("{package} {module}"));
+            }
+        }
+    }
+    let registries = ["kube-vip features", "kube-vip-plan plan::features"];
+    let annotation_tables =
+        ["kube-vip sources::kubernetes::annotations", "kube-vip-kubernetes services::service"];
+    let released_fields = [
+        "kube-vip status::model",
+        "kube-vip-config config",
+        "kube-vip-config config::network",
+        "kube-vip-plan plan::desired",
+    ];
+    let mut expected = [&registries[..], &annotation_tables, &released_fields].concat();
+    expected.sort_unstable();
+    found.sort_unstable();
+    assert_eq!(found, expected);
+}

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use kube_vip_base::Symbol;
 
+use super::features::wireguard;
 use super::vips::Vips;
 use super::{
     AlternatePath, Backend, ForwardingPath, HopKind, Node, NodePaths, nat, nodes, peers, seed,
-    uplinks, wireguard,
+    uplinks,
 };
 use crate::config::{self, Forwarding, LoadBalancer, Peer};
 use crate::view::{Hop, Mac, View};

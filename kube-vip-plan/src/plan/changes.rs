@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::services::Name;
 
-use super::{HeldAddress, PreviousPlan, ownership, reporter, routes};
+use super::{HeldAddress, PreviousPlan, features, ownership, reporter, routes};
 use crate::config::{Protocol, Service, TransportAddr};
 use crate::view::{Link, View};
 
@@ -37,6 +37,10 @@ impl<'a> Changes<'a> {
                 .collect();
         let changed = collect_bounded(old.services.changes(&new.services))?;
         let mut services: BTreeMap<_, _> = changed.iter().map(|it| (it.key, it.new)).collect();
+        for feature in features::ALL {
+            let names = feature.changed_services(last.view, view)?;
+            services.extend(names.into_iter().map(|name| (name, new.services.get(name))));
+        }
         // Services whose VIP was added or removed are already in `changed`.
         let stays = |address: &&IpAddr| old.vips.contains(address) == new.vips.contains(address);
         let sought: Vec<&IpAddr> = addresses.iter().filter(stays).collect();
@@ -124,11 +128,8 @@ fn has_same_rest(old: &View, new: &View) -> bool {
         others.map(|peer| (peer.id.clone(), reporter::has_live_agent(view, peer))).collect()
     };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
-        && old.config.wireguard == new.config.wireguard
         && old.forwards == new.forwards
         && ownership::omits_addresses(old) == ownership::omits_addresses(new)
-        && old.config.network == new.config.network
-        && old.external_addresses == new.external_addresses
         && routes::is_server_up(old) == routes::is_server_up(new)
         // IPv6 Service addresses are not VIPs while the programs lack IPv6 support.
         && old.config.limits.ipv6 == new.config.limits.ipv6

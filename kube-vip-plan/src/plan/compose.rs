@@ -6,8 +6,8 @@ use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::ownership::Ownership;
 use super::{
-    BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, egress, frontends,
-    mss, network, nodes, ownership, proxies, reply_devices, routes, seed, uplinks, wireguard,
+    BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, features,
+    frontends, mss, nodes, ownership, proxies, reply_devices, routes, seed, uplinks,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -46,21 +46,16 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     // Routes in a table outlive a killed agent, so something else must serve them.
     let routes_expire =
         config.routing.as_ref().is_some_and(|it| it.table.is_none() || view.has_service_proxy);
-    Desired {
+    let mut desired = Desired {
         addresses,
         announcements,
-        wireguard: wireguard::plan(view, &vips),
         proxies: proxies::plan(view, &vips),
         statuses,
         news,
-        network: network::plan(view, &vips),
-        egress: egress::plan(view, &vips),
         networks,
         dataplane: DataPlane {
             uplinks: uplinks::plan(view),
             reply_devices: reply_devices::plan(view),
-            egress_tunnels: egress::tunnels(view, &nodes),
-            mirror: uplinks::mirror(view),
             senders: nodes::senders(view),
             service_proxy_ports: frontends::service_proxy_ports(view, &vips),
             vips,
@@ -88,15 +83,18 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
             probe_port: if config.remote_peers.is_empty() { 0 } else { config.local_peer.port },
             digest,
             replicates: replicates(config, !view.ports.is_empty()),
+            ..DataPlane::default()
         },
-    }
+        ..Desired::default()
+    };
+    features::ALL.iter().for_each(|feature| feature.plan(view, &mut desired));
+    desired
 }
 
 /// Fast path for endpoint changes: updates only the `changed` ports. Returns false, leaving `desired` untouched, if
 /// other parts of the plan would be affected.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    // WireGuard mode's rules list the backends, so they need a full plan.
-    if view.config.wireguard.is_some()
+    if features::ALL.iter().any(|feature| feature.lists_backends(view))
         || routes::may_change(view, changed)
         || !follow_frontends(view, desired, changed)
     {

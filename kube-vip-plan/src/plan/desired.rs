@@ -34,11 +34,25 @@ pub struct Desired {
     pub statuses: CowMap<Name, Status>,
     /// The Services for which this host emits Kubernetes events.
     pub news: CowMap<Name, Arc<Service>>,
-    /// For the drivers of sublinks, DHCP and UPnP.
-    pub network: super::NetworkPlan,
+    pub network: NetworkPlan,
     pub egress: super::egress::EgressPlan,
     /// An index of backend subnets, kept for incremental planning.
     pub networks: BackendNetworks,
+}
+
+/// The plan for the `sublinks`, `dhcp` and `upnp` drivers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkPlan {
+    /// The links to create or keep, by name.
+    pub links: BTreeMap<String, super::Sublink>,
+    /// The indices of links to delete.
+    pub stale_links: Vec<u32>,
+    /// The DHCP clients that this host is responsible for, or why it cannot run them.
+    pub dhcp: BTreeMap<String, Result<super::Attachment, String>>,
+    /// The MAC addresses of the nodes, from which Go kube-vip derives DHCPv6 IAIDs.
+    pub node_macs: BTreeSet<Mac>,
+    /// The local VIPs with UPnP, each with the interface index and local address for searches.
+    pub upnp: BTreeMap<IpAddr, (u32, IpAddr)>,
 }
 
 /// An HTTP port that is proxied.

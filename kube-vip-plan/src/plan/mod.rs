@@ -10,14 +10,14 @@ mod changes;
 mod checks;
 mod compose;
 mod desired;
-pub mod egress;
 mod events;
+#[doc(hidden)]
+pub mod features;
 mod frontends;
 mod hooks;
 mod labels;
 mod mss;
 mod nat;
-mod network;
 mod networks;
 mod nodes;
 mod ownership;
@@ -34,16 +34,18 @@ mod statuses;
 mod tests;
 mod uplinks;
 mod vips;
-mod wireguard;
 
 pub use self::announcements::{Announcement, Announcements};
 pub use self::changes::has_foreign_addresses;
 pub use self::checks::{checks, is_left_to_host, local_server, sights, unready};
 pub use self::compose::{follow, plan, replan};
+#[doc(inline)]
+pub use self::features::egress;
+pub use self::features::sublinks::{Attachment, Sublink, SublinkKind};
+pub use self::features::wireguard::{OwnedTunnel, TunnelDevice, WireGuardPlan};
 pub use self::hooks::{choose_hooks, shares_tc_with};
 pub use self::labels::service_labels;
 pub use self::nat::forwarded;
-pub use self::network::{Attachment, NetworkPlan, Sublink, SublinkKind};
 pub use self::networks::BackendNetworks;
 pub use self::nodes::{run_on_peers, wanted};
 pub use self::ownership::{is_unassigned, unbalanced};
@@ -53,10 +55,10 @@ pub use self::previous::PreviousPlan;
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
 pub use self::statuses::{Extras, Status};
-pub use self::wireguard::{OwnedTunnel, TunnelDevice, WireGuardPlan};
 pub use desired::{
     AlternatePath, Backend, Clients, DataPlane, Desired, ForwardingPath, Frontend, Grant,
-    HeldAddress, HopKind, Mss, NextHop, Node, NodePaths, Pods, Proxy, Uplink, Upstream, Vip,
+    HeldAddress, HopKind, Mss, NetworkPlan, NextHop, Node, NodePaths, Pods, Proxy, Uplink,
+    Upstream, Vip,
 };
 
 #[deprecated = "renamed to `ForwardingPath`"]

@@ -164,7 +164,9 @@ pub(super) fn device<'a>(
     let is_down = vip.needs_local_server && is_server_up(view) == Some(false);
     match &vip.holding {
         _ if is_down || !owns && vip.owner != Owner::Everyone => None,
-        _ if vip.announce == Announce::WireGuard => Some(super::wireguard::link(view, address)?.0),
+        _ if vip.announce == Announce::WireGuard => {
+            Some(super::features::wireguard::link(view, address)?.0)
+        }
         Holding::Interface => view.config.interface_of(address).map(String::as_str),
         Holding::Device(name) => Some(name.as_str()),
         Holding::Nowhere => None,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_kubernetes::services::{Ingress, Name, Wanted};
 
+use super::features;
 use super::reporter::{is_anycast_reporter, is_reporter};
 use super::vips::{Vips, is_owned};
 use crate::config::Service;
@@ -19,19 +20,19 @@ pub struct Status {
     pub served: bool,
     /// This host's id, if it owns one of the VIPs.
     pub host: Option<Symbol>,
-    /// DHCP and UPnP results, which few Services have.
+    /// The results of features, which few Services have.
     pub extras: Option<Arc<Extras>>,
 }
 
-/// A Service's results from DHCP and UPnP.
+/// A Service's results from optional features.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Extras {
-    annotations: Vec<(&'static str, String)>,
-    external: Option<IpAddr>,
+    pub(super) annotations: Vec<(&'static str, String)>,
+    pub(super) external: Option<IpAddr>,
 }
 
 impl Status {
-    fn external(&self) -> Option<IpAddr> {
+    pub(super) fn external(&self) -> Option<IpAddr> {
         self.extras.as_ref()?.external.filter(|it| !self.service.vips.contains(it))
     }
 }
@@ -55,9 +56,7 @@ impl Wanted for Status {
     }
 
     fn annotations(&self) -> Vec<(&'static str, Option<String>)> {
-        let external = ("upnp-external-ip", self.external().map(|it| it.to_string()));
-        let dhcp = self.extras.iter().flat_map(|it| &it.annotations);
-        dhcp.map(|(name, value)| (*name, Some(value.clone()))).chain([external]).collect()
+        features::ALL.iter().flat_map(|feature| feature.annotations(self)).collect()
     }
 }
 
@@ -81,11 +80,8 @@ pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Sta
     })
 }
 
-fn extras(view: &View, Service { name, vips, .. }: &Service) -> Option<Arc<Extras>> {
-    let network = &view.config.network;
-    let upnp = network.upnp.get(name).filter(|_| vips.iter().any(IpAddr::is_ipv4));
-    let external = upnp.and_then(|it| *view.external_addresses.get(name).unwrap_or(&it.published));
-    let annotations = network.annotations.get(name).cloned().unwrap_or_default();
-    (external.is_some() || !annotations.is_empty())
-        .then(|| Arc::new(Extras { annotations, external }))
+fn extras(view: &View, service: &Service) -> Option<Arc<Extras>> {
+    let mut extras = Extras { annotations: Vec::new(), external: None };
+    features::ALL.iter().for_each(|feature| feature.extend_status(view, service, &mut extras));
+    (extras.external.is_some() || !extras.annotations.is_empty()).then(|| Arc::new(extras))
 }

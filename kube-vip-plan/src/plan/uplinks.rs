@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube_vip_common::device::Mirror;
-
-use super::{Uplink, choose_hooks, network, wireguard};
+use super::features::wireguard;
+use super::{Uplink, choose_hooks};
 use crate::config::{Config, XdpMode};
 use crate::view::{Link, Mac, View};
 
@@ -80,14 +79,13 @@ fn require_tc(uplinks: &mut BTreeMap<String, Uplink>, reason: &str) {
     }
 }
 
-pub(super) fn mirror(view: &View) -> Option<Mirror> {
-    let (names, index) =
-        (view.config.mirror.as_ref()?, |name| Some(network::find(view, name)?.index));
-    Some(Mirror { source: index(&names.source)?, target: index(&names.target)? })
-}
-
 /// Whether an interface index belongs to an uplink.
 pub(super) fn is_uplink_index(view: &View, interface: u32) -> bool {
     let links = view.config.interfaces().filter_map(|name| view.links.get(name));
     links.into_iter().any(|link| link.index == interface)
+}
+
+/// The interface with this name or alternative name.
+pub(super) fn find<'a>(view: &'a View, name: &String) -> Option<&'a Link> {
+    view.links.get(name).or_else(|| view.links.values().find(|it| it.other_names.contains(name)))
 }

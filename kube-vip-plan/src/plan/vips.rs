@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use kube_vip_base::{CowMap, Symbol};
 
-use super::{Grant, Vip, network, routes};
+use super::features::sublinks;
+use super::{Grant, Vip, routes};
 use crate::config::{Election, Owner, is_link_local};
 use crate::view::{Link, View, VipRole};
 
@@ -47,7 +48,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     let macvlan = config.vips.macvlan(address);
     let has_virtual_mac = macvlan.is_some();
     let (grant, owner) = match standing {
-        Some(VipRole::Owner { .. }) if macvlan.is_some_and(|it| !network::is_up(view, it)) => {
+        Some(VipRole::Owner { .. }) if macvlan.is_some_and(|it| !sublinks::is_up(view, it)) => {
             (None, None)
         }
         // A host without the VIP's interface cannot own it.

@@ -120,8 +120,7 @@ impl Agent {
                 }
                 Some(()) = OptionFuture::from(self.conflict_detector.as_mut().map(ConflictDetector::changed)) => {}
                 () = self.sources.changed() => {
-                    // A Service may be waiting for its VLAN link.
-                    if !self.written.network.vlans.is_empty() {
+                    if self.awaits_uplinks().await {
                         self.try_again().await;
                     }
                 }
@@ -144,6 +143,12 @@ impl Agent {
         }
     }
 
+    /// Whether a Service may be waiting for an interface that a feature creates.
+    async fn awaits_uplinks(&self) -> bool {
+        let features = &self.state.lock().await.drivers.features;
+        features.iter().any(|feature| feature.creates_uplinks(&self.written))
+    }
+
     /// Housekeeping that runs once a second.
     async fn tick(&mut self) {
         self.beat();
@@ -157,8 +162,7 @@ impl Agent {
             member.tell(&plan::sights(&self.written, &self.sources.health.borrow()));
         }
         let state = &mut *self.state.lock().await;
-        state.drivers.renew(&state.desired).await;
-        state.drivers.tunnels.poll().await;
+        state.drivers.tick(&state.desired).await;
         let events = self.connection_events.follow(&state.connections, &state.desired);
         if let Some(cluster) = &mut state.cluster {
             events.into_iter().for_each(|event| cluster.reporter.event(event));

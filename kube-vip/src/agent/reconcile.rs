@@ -11,10 +11,10 @@ use tracing::{error, info, warn};
 
 use super::conflict_detection::ConflictDetector;
 use super::dead_hosts::DeadHosts;
-use super::drivers::{Outcome, Transition};
 use super::handover::Handover;
 use super::state::{Agent, Phase, State};
 use crate::drivers::peers::Peers;
+use crate::drivers::{Outcome, Transition};
 use crate::election::{Eligibility, Placement, Priority};
 use crate::plan::{self, Desired, HeldAddress, PreviousPlan};
 use crate::view::{IpForwarding, Probe, View, VipRole, VipRoles};
@@ -37,7 +37,6 @@ impl Agent {
         let mut outcome = Outcome::default();
         outcome.failures.extend(self.ipv6_upgrade.refused.clone());
         let forwards = self.set_parameters(state, &mut outcome);
-        self.sources.select_egress_pods(&state.config);
         self.sources.mark_seen();
         self.find_dead_hosts(state);
         let elected = self.elect(state);
@@ -61,6 +60,8 @@ impl Agent {
             ports: &view.ports,
             from: &state.desired,
             to: &desired,
+            fence: &state.drivers.dataplane.fence(),
+            has_peers: state.drivers.peers.is_some(),
             is_retry: !state.failures.is_empty(),
             is_audit,
             has_programs: state.drivers.dataplane.unavailable.is_none(),
@@ -72,14 +73,8 @@ impl Agent {
         self.set_priority(state, &view);
         self.set_eligibility(state, &view);
         state.drivers.retire(&transition, &mut outcome).await;
-        if let Some(cluster) = &mut state.cluster {
-            let fence = state.drivers.dataplane.fence();
-            cluster.dhcp.apply(&state.config, &desired.network, move |vip| fence.lets_speak(vip));
-            cluster.reporter.egress(&state.config, &desired.egress, state.drivers.egress.error());
-            cluster.upnp.apply(&desired.network);
-            for (link, error) in &outcome.link_errors {
-                cluster.reporter.link_error(&state.config.network, link, error);
-            }
+        if let Some(cluster) = &state.cluster {
+            outcome.events.drain(..).for_each(|event| cluster.reporter.event(event));
         }
         // Delay reports while IPv6 is loading, so that dual-stack Services are not published with one address.
         if let Some(cluster) = state.cluster.as_mut().filter(|_| !transition.awaits_ipv6) {
@@ -177,20 +172,9 @@ impl Agent {
         };
         let mut hops = self.sources.hops.borrow().clone();
         self.dead_hosts.mark(&mut probes, &mut hops);
-        let leases = state.config.network.dhcp.values().map(|client| &client.lease);
-        let is_serving = self.phase == Phase::Serving;
-        View {
-            held_leases: leases
-                .filter(|it| is_serving && self.election.holds(it.as_ref()))
-                .cloned()
-                .collect(),
-            egress_pods: Arc::clone(&self.sources.egress_pods.borrow()),
-            egress_ports: Arc::clone(&self.sources.egress_ports.borrow()),
-            dhcp_interfaces: self.sources.dhcp_interfaces.borrow().clone(),
-            external_addresses: self.sources.external_addresses.borrow().clone(),
-            config,
-            ports: self.next_ports.as_ref().unwrap_or(&state.view.ports).clone(),
-            links: self.sources.links.borrow().clone(),
+        let ports = self.next_ports.as_ref().unwrap_or(&state.view.ports).clone();
+        let links = self.sources.links.borrow().clone();
+        let mut view = View {
             hops,
             probes,
             health: self.sources.health.borrow().clone(),
@@ -199,8 +183,6 @@ impl Agent {
             standings,
             leads: summary.leads,
             fenced: state.is_fenced(),
-            converged: false,
-            cut_off: false,
             has_service_proxy: *self.sources.has_service_proxy.borrow(),
             drained: state.config.routing.as_ref().is_some_and(|it| {
                 it.drained
@@ -208,7 +190,14 @@ impl Agent {
                     || Handover::drains(&state.config, &state.connections.verdicts())
             }),
             forwards,
+            ..View::beginning(config, ports, links)
+        };
+        for feature in &state.drivers.features {
+            feature.observe(&mut view, &|lease| {
+                self.phase == Phase::Serving && self.election.holds(lease)
+            });
         }
+        view
     }
 
     /// Whether routed VIPs may be announced. `is_partial`: the programs with IPv6 are not loaded yet.
@@ -273,9 +262,9 @@ impl Agent {
             }
         }
         let unservable =
-            state.config.vips_without_tunnel().chain(state.drivers.tunnels.abandoned());
+            state.drivers.features.iter().flat_map(|feature| feature.unservable(&state.config));
         let offered = self.handover.addresses(view, &state.connections.verdicts(), Instant::now());
-        let unservable: Vec<_> = unservable.copied().chain(offered).collect();
+        let unservable: Vec<_> = unservable.chain(offered).collect();
         let eligibility = Eligibility { fenced, leaving, links: &links, unservable: &unservable };
         self.election.set_eligibility(&self.written, eligibility);
     }

@@ -1,20 +1,17 @@
 //! Starts and connects the observers of links, next hops, peers and backend health.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::pods::NodePods;
-use kube_vip_kubernetes::services::Name;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 
-use crate::config::{Config, Egress, Peer, ServicePorts};
+use crate::config::{Config, Peer, ServicePorts};
 use crate::drivers::peers::OwnerReadiness;
 use crate::election::kubernetes::group::Connections;
-use crate::features::egress::pods as egress;
 use crate::plan;
 use crate::sources::arp_flux::{self, FluxProbe};
 use crate::sources::firewall::{self, Balanced, Warnings};
@@ -23,7 +20,7 @@ use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
 use crate::sources::probes::{self, Notifier};
 use crate::sources::{liveness, service_proxy};
-use crate::view::{Check, EgressPods, EgressPorts, Hop, Probes, Targets, View};
+use crate::view::{Check, Hop, Probes, Targets, View};
 
 /// Time allowed for the kernel to resolve reachable peers.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -55,12 +52,8 @@ pub(super) struct Sources {
     firewall: watch::Receiver<Warnings>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
-    pub(super) egress_pods: watch::Receiver<Arc<EgressPods>>,
-    pub(super) egress_ports: watch::Receiver<Arc<EgressPorts>>,
-    egress: watch::Sender<Arc<Egress>>,
-    pub(super) dhcp_interfaces: watch::Receiver<BTreeSet<u32>>,
-    /// External addresses reported by UPnP gateways.
-    pub(super) external_addresses: watch::Receiver<BTreeMap<Name, Option<IpAddr>>>,
+    /// Notified when a feature has a new observation.
+    pub(super) features: Arc<Notify>,
 }
 
 impl Sources {
@@ -94,11 +87,7 @@ impl Sources {
             arp_question,
             firewall: firewall::follow(balanced.subscribe()),
             balanced,
-            egress_pods: watch::Sender::default().subscribe(),
-            egress_ports: watch::Sender::default().subscribe(),
-            egress: watch::Sender::new(Arc::clone(&config.egress)),
-            dhcp_interfaces: watch::Sender::default().subscribe(),
-            external_addresses: watch::Sender::default().subscribe(),
+            features: Arc::default(),
             has_service_proxy: watch::Sender::default().subscribe(),
         })
     }
@@ -106,14 +95,6 @@ impl Sources {
     /// Requests next-hop resolution for peers and backends.
     pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
         update(&self.destinations, plan::wanted(config, ports));
-    }
-
-    pub(super) fn follow_egress_pods(&mut self, api: NodePods) {
-        self.egress_pods = egress::follow(api, self.egress.subscribe());
-    }
-
-    pub(super) fn select_egress_pods(&self, config: &Config) {
-        update(&self.egress, Arc::clone(&config.egress));
     }
 
     /// Starts detecting a service proxy such as kube-proxy.
@@ -194,12 +175,8 @@ impl Sources {
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}
-            Ok(()) = self.egress_pods.changed() => {}
-            Ok(()) = self.egress_ports.changed() => {}
-            Ok(()) = self.dhcp_interfaces.changed() => {}
-            Ok(()) = self.external_addresses.changed() => {}
             Ok(()) = self.firewall.changed() => {}
-            else => std::future::pending().await,
+            () = self.features.notified() => {}
         }
     }
 

@@ -43,16 +43,13 @@ use crate::election::kubernetes::{Candidacy, Candidates, ElectionStore};
 use crate::election::quorum::Member;
 use crate::election::vrrp::Groups;
 use crate::election::{self, Election, LoopIteration, STALL_TIMEOUT};
-use crate::features::egress::Egress;
-use crate::features::mirror::MirrorFilters;
-use crate::features::sublinks::Sublinks;
-use crate::features::wireguard::Tunnels;
+use crate::features::{self, Startup};
 use crate::linux::{capabilities, descriptors, memory, run_dir};
 use crate::plan::HeldAddress;
 use crate::settings::LinkDownPolicy;
 use crate::sources::Source;
 use crate::sources::links::{self, Links};
-use crate::sources::preflight::{check_host, check_host_ports, mirror_error, use_primary_names};
+use crate::sources::preflight::{check_host, check_host_ports, use_primary_names};
 use crate::status::api::ConnectionEvents;
 use crate::status::history::conflicts::Claim;
 use crate::status::{AgentSocket, HttpQuery, HttpServer, VipLocks};
@@ -87,7 +84,7 @@ pub(super) async fn run(
     signals: &mut Signals,
 ) -> anyhow::Result<()> {
     let Setup { source, keep_on_exit, candidacy, discovery, mut cluster, api } = setup;
-    let Source { name, mut config, ports, changes } = source;
+    let Source { name, mut config, ports, mut changes } = source;
     capabilities::check()?;
     preload.resize(&config.limits);
     descriptors::raise_limit();
@@ -149,12 +146,12 @@ pub(super) async fn run(
     {
         sources.look_for_service_proxy(cluster.server.clone());
     }
-    let egress = Egress::new(&config.instance);
-    if let Some(cluster) = &cluster {
-        cluster.connect_egress(&mut sources, &egress)?;
-        sources.dhcp_interfaces = cluster.dhcp.interfaces();
-        sources.external_addresses = cluster.upnp.external_addresses();
-    }
+    let features = features::start(Startup {
+        config: &read,
+        changes: &mut changes,
+        cluster: cluster.as_ref().map(Cluster::access),
+        wake: &sources.features,
+    })?;
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
     let (conflicts, contested) = mpsc::channel(EVENT_QUEUE_LEN);
     let group = match (&mut cluster, &candidacy) {
@@ -182,13 +179,10 @@ pub(super) async fn run(
     );
     let drivers = Drivers {
         addresses,
-        egress,
-        mirror: MirrorFilters::new(&config.instance),
-        sublinks: Sublinks::new(&config.instance),
         proxies: Proxies::default(),
-        tunnels: Tunnels::new(&config.instance),
         dataplane: dataplane.commit(),
         announcers,
+        features,
         peers,
     };
 
@@ -269,7 +263,7 @@ async fn remove_unfenced(addresses: &mut Addresses, config: &Config) {
 fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
     check_host(config, links)?;
     check_host_ports(config)?;
-    if let Some(error) = mirror_error(config, links) {
+    if let Some(error) = features::ALL.iter().find_map(|feature| (feature.check)(config, links)) {
         anyhow::bail!(error);
     }
     check_secret(config)

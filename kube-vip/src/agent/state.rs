@@ -20,6 +20,7 @@ use crate::config::{Config, ServicePorts};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::election::{Election, LoopIteration};
+use crate::features::Applied;
 use crate::plan::{self, Desired, Routing};
 use crate::status::api::{ConnectionEvents, PathEvents};
 use crate::status::history::conflicts::Conflicts;
@@ -159,6 +160,11 @@ impl State {
             ordered: Arc::default(),
             ready: false,
         }
+    }
+
+    pub(super) fn applied(&self) -> Applied<'_> {
+        let Self { config, view, desired, drivers, .. } = self;
+        Applied { config, view, desired, fence: drivers.dataplane.fence(), selection: None }
     }
 
     /// The member that uses this MAC address, or did when it was last reachable.

@@ -1,7 +1,11 @@
 //! The drivers that every agent has. Each applies its part of the plan to the host.
 
-pub mod addresses;
+pub(crate) mod addresses;
 pub mod announce;
-pub mod dataplane;
-pub mod peers;
+pub(crate) mod dataplane;
+mod interface;
+pub(crate) mod peers;
 pub mod proxy;
+mod steps;
+
+pub(crate) use interface::{Driver, Outcome, Step, Transition, done};

@@ -45,6 +45,26 @@ pub(crate) fn not_ready(text: &str) -> Cell {
     Cell { colour: Some(31), ..Cell::plain(text) }
 }
 
+pub(crate) fn optional(value: Option<impl ToString>) -> Cell {
+    Cell::plain(value.map_or_else(|| "-".to_owned(), |it| it.to_string()))
+}
+
+pub(crate) fn duration(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3600),
+    }
+}
+
+pub(crate) fn state(state: &str, error: Option<&str>) -> Cell {
+    match (state, error) {
+        (_, Some(error)) => not_ready(&format!("{state}: {error}")),
+        ("bound" | "mapped" | "up", None) => ready(state),
+        _ => Cell::plain(state),
+    }
+}
+
 pub(crate) struct Table {
     columns: Vec<String>,
     rows: Vec<Vec<Cell>>,

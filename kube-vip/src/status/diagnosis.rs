@@ -2,11 +2,13 @@
 
 use std::net::SocketAddr;
 
+use super::finding::{SHOW_DETAILS, split};
 use super::{
     BackendState, DataPlaneKind, EgressMode, FenceStrength, Finding, FrontendStatus, ProxyStatus,
     ServiceStatus, SessionState, Status, Topic, VipStatus, VrrpStatus, XdpMode,
 };
 use crate::config::ServiceCondition;
+use crate::features;
 
 /// The reasons of the conditions that summarise the problems of a Service's backends.
 pub(crate) const CONNECTIONS_FAIL: &str = "ConnectionsFail";
@@ -16,7 +18,6 @@ pub(crate) const NOT_READY: &str = "the agent is not ready";
 pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 112 between the hosts and give them \
                                       the same group id, otherwise remove the address there";
 
-const SHOW_DETAILS: &str = "kube-vip status -o wide";
 const CHECK_API: &str = "kubectl get --raw '/readyz?verbose'";
 /// A conflict that has been silent for longer may have been resolved.
 const RECENT_SECONDS: u64 = 60;
@@ -24,9 +25,11 @@ const RECENT_SECONDS: u64 = 60;
 /// The problems that the agent knows of, unranked.
 pub(crate) fn diagnose(status: &Status) -> Vec<Finding> {
     let mut found = Vec::new();
-    for check in [data_plane, peers, ownership, announcements, kubernetes] {
+    for check in [data_plane, peers, ownership, kubernetes] {
         check(status, &mut found);
     }
+    found.extend(routers(status));
+    found.extend(features::ALL.iter().flat_map(|feature| (feature.diagnose)(status)));
     if let Some(error) = &status.config.refused {
         let evidence = format!("the last change was rejected, and a restart would fail: {error}");
         found.push(
@@ -54,10 +57,6 @@ pub(crate) fn from_warning(warning: &str) -> Finding {
     let topic = if warning.starts_with("firewall rule") { Topic::Firewall } else { Topic::Other };
     let (evidence, fix) = split(warning, SHOW_DETAILS);
     topic.warning(evidence, fix)
-}
-
-fn split<'a>(message: &'a str, default_fix: &'a str) -> (&'a str, &'a str) {
-    message.split_once("; ").unwrap_or((message, default_fix))
 }
 
 fn data_plane(status: &Status, found: &mut Vec<Finding>) {
@@ -214,28 +213,6 @@ pub(crate) fn routers(status: &Status) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn announcements(status: &Status, found: &mut Vec<Finding>) {
-    found.extend(routers(status));
-    for client in &status.dhcp {
-        let Some(error) = &client.error else { continue };
-        let report = if client.address.is_none() { Topic::error } else { Topic::warning };
-        let fix = format!(
-            "let the DHCP server and the switch port accept the MAC address {}",
-            client.mac
-        );
-        found.push(report(
-            Topic::Dhcp,
-            format!("{} on {}: {error}", client.state, client.interface),
-            fix,
-        ));
-    }
-    for tunnel in &status.wireguard {
-        let Some(error) = &tunnel.error else { continue };
-        let fix = "compare the keys and endpoint in the Secret with `wg show` on the hub";
-        found.push(Topic::Wireguard.error(format!("{}: {error}", tunnel.name), fix));
-    }
-}
-
 fn kubernetes(status: &Status, found: &mut Vec<Finding>) {
     if let Some(outage) = status.kubernetes.as_ref().map(|it| &it.outage) {
         found.extend(outage.summary().map(|it| Topic::Api.error(it, CHECK_API)));
@@ -254,12 +231,6 @@ fn kubernetes(status: &Status, found: &mut Vec<Finding>) {
         found.push(Topic::Agent.error(evidence, CHECK_API));
     }
     found.extend(status.services.iter().flat_map(service));
-    let egress = status.egress.iter().map(|it| (&it.service, &it.error));
-    for (service, error) in egress.chain(status.upnp.iter().map(|it| (&it.service, &it.error))) {
-        if let Some((evidence, fix)) = error.as_deref().map(|it| split(it, SHOW_DETAILS)) {
-            found.push(Topic::Service.warning(format!("{service}: {evidence}"), fix));
-        }
-    }
 }
 
 /// A Service's conditions, except those that repeat a backend's problem. They are errors if clients fail.

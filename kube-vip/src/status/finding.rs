@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::columns::{Cell, Style, not_ready};
 use crate::text::words::printable;
 
+pub(super) const SHOW_DETAILS: &str = "kube-vip status -o wide";
+
 /// Findings listed for one check. A fault that affects every Service would otherwise hide all others.
 const MAX_PER_CHECK: usize = 10;
 
@@ -96,7 +98,18 @@ impl Severity {
     }
 }
 
+/// Splits a message of the form "problem; remedy".
+pub(super) fn split<'a>(message: &'a str, default_fix: &'a str) -> (&'a str, &'a str) {
+    message.split_once("; ").unwrap_or((message, default_fix))
+}
+
 impl Finding {
+    /// A warning about something that a Service has asked for beside its address.
+    pub(crate) fn of_service(service: &str, message: &str) -> Self {
+        let (evidence, fix) = split(message, SHOW_DETAILS);
+        Topic::Service.warning(format!("{service}: {evidence}"), fix)
+    }
+
     /// The text for logs, events and conditions.
     pub(crate) fn message(&self) -> String {
         format!("{}; {}", self.evidence, self.fix)

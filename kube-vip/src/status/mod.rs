@@ -9,8 +9,7 @@ pub(crate) mod columns;
 mod connections;
 pub(crate) mod diagnosis;
 mod dump;
-mod egress;
-mod finding;
+pub(crate) mod finding;
 mod handshakes;
 pub(crate) mod history;
 mod http;
@@ -18,7 +17,6 @@ mod kubernetes;
 mod lock;
 pub mod metrics;
 mod model;
-mod network;
 mod proxies;
 mod request;
 mod routing;
@@ -30,12 +28,10 @@ mod stream;
 mod table;
 mod ui;
 mod vrrp;
-mod wireguard;
 
 pub use activity::{FailoverStatus, TableStatus};
 pub use columns::Style;
 pub use dump::dump;
-pub use egress::EgressStatus;
 pub use finding::{Finding, Severity, Topic};
 pub use handshakes::{ConnectionStatus, HandshakeStatus};
 pub use http::{AgentHealth, HttpQuery, HttpServer};
@@ -50,7 +46,6 @@ pub use model::{
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
     ReplyDeviceStatus, Status, UplinkStatus, VipStatus, XdpMode,
 };
-pub use network::{DhcpStatus, UpnpStatus};
 pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
@@ -65,4 +60,3 @@ pub use stream::{LongStatus, Parts};
 pub use table::render;
 pub use ui::Overview;
 pub use vrrp::{TrackerStatus, VrrpStatus};
-pub use wireguard::TunnelStatus;

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::columns::{Cell, Style, Table, not_ready, ready};
-use super::network::optional;
+use super::columns::{Cell, Style, Table, not_ready, optional, ready};
 
 /// This host's view of a VRRP group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

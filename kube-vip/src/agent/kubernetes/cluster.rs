@@ -12,15 +12,14 @@ use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 use super::candidacy::{candidacy, services_leases};
-use super::{api, network, pools, saved};
+use super::{api, pools, saved};
 use crate::agent::sources::Sources;
 use crate::agent::start::Setup;
-use crate::config::Config;
+use crate::config::{Config, DhcpBindings};
 use crate::drivers::peers::Discovery;
 use crate::election::kubernetes::group::{AgentGroup, GroupTasks, Membership};
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
-use crate::features::dhcp::Dhcp;
-use crate::features::upnp::Upnp;
+use crate::features::ClusterAccess;
 use crate::settings::Manager;
 use crate::sources::kubernetes;
 use crate::status::api::Reporter;
@@ -35,8 +34,7 @@ pub(crate) struct Cluster {
     pub(crate) lease: Option<String>,
     pub(crate) reporter: Reporter,
     pub(crate) server: Access,
-    pub(crate) dhcp: Dhcp,
-    pub(crate) upnp: Upnp,
+    bindings: watch::Sender<Option<DhcpBindings>>,
     /// The agents that share Leases with this one, once the election has started.
     pub(crate) group: Option<AgentGroup>,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
@@ -60,11 +58,14 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         );
     }
     let leases = services_leases(&manager)?;
-    let dhcp = network::dhcp(&manager, &server)?;
-    let (mut source, watches) =
-        kubernetes::follow_with_dhcp(manager.clone(), &server, leases.as_ref(), dhcp.bindings())
-            .await?;
-    let upnp = network::upnp(&manager, &server, &mut source).await;
+    let bindings = watch::Sender::default();
+    let (source, watches) = kubernetes::follow_with_dhcp(
+        manager.clone(),
+        &server,
+        leases.as_ref(),
+        bindings.subscribe(),
+    )
+    .await?;
     if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
         let node = manager.node.clone();
         candidacy.services = leases.map(|leases| ServiceElection { leases, node, nodes });
@@ -106,8 +107,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         lease,
         reporter,
         server,
-        dhcp,
-        upnp,
+        bindings,
         group: None,
         nodes: all_nodes,
         allocator,
@@ -116,6 +116,10 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
 }
 
 impl Cluster {
+    pub(in crate::agent) fn access(&self) -> ClusterAccess<'_> {
+        ClusterAccess { manager: &self.manager, server: &self.server, bindings: &self.bindings }
+    }
+
     /// Joins the agents that share Leases with this one, unless ownership is to end with the Lease.
     pub(in crate::agent) fn start_group(
         &mut self,

@@ -3,8 +3,6 @@
 pub(super) mod api;
 mod candidacy;
 mod cluster;
-mod egress;
-mod network;
 mod pools;
 mod raft;
 pub(super) mod saved;

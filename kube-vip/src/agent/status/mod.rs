@@ -1,17 +1,14 @@
 //! Builds the [`Status`] from the agent's state.
 
-mod egress;
 mod frontends;
-mod network;
 mod overview;
 mod parts;
 mod peers;
 mod quorum;
 mod routing;
 mod services;
-mod wireguard;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tokio::time::Instant;
@@ -26,6 +23,7 @@ use crate::agent::state::State;
 use crate::config::LocalClients;
 use crate::drivers::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
 use crate::drivers::peers::{Progress, Report};
+use crate::features::Applied;
 use crate::linux::process::{self, Usage};
 use crate::linux::reverse_path;
 use crate::plan;
@@ -51,6 +49,18 @@ pub(super) fn of(state: &State) -> Status {
 
 /// Builds the status without the lists that grow with the number of Services.
 fn head(state: &State) -> Status {
+    head_for(state, None)
+}
+
+/// Like [`head`], but features report only on the selected Services.
+fn head_for(state: &State, selection: Option<&BTreeSet<String>>) -> Status {
+    let mut status = without_features(state);
+    let applied = Applied { selection, ..state.applied() };
+    state.drivers.features.iter().for_each(|feature| feature.report(&applied, &mut status));
+    status
+}
+
+fn without_features(state: &State) -> Status {
     let config = &state.config;
     let (reasons, announce_error) =
         (state.drivers.dataplane.reasons(), state.drivers.announce_error());
@@ -65,7 +75,7 @@ fn head(state: &State) -> Status {
             && stale.is_none()
             && lease_error(state).is_none()
             && forwarding_error(state).is_none()
-            && wireguard::unready(state).is_none(),
+            && feature_error(state).is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
             refused: state.refused.clone(),
@@ -82,14 +92,7 @@ fn head(state: &State) -> Status {
         kubernetes: state.api.as_ref().map(|it| api::status(it, state.cluster.as_ref())),
         process: Some(process(process::usage())),
         routing: routing::routing(state),
-        vips: Vec::new(),
-        services: Vec::new(),
-        frontends: Vec::new(),
         proxies: proxies(state),
-        wireguard: wireguard::tunnels(state),
-        egress: egress::egress(state),
-        dhcp: network::dhcp(state),
-        upnp: network::upnp(state),
         failovers: state.owners.failovers.clone().into(),
         tables: state
             .drivers
@@ -101,7 +104,6 @@ fn head(state: &State) -> Status {
         warnings: state
             .firewall_warnings
             .iter()
-            .chain(wireguard::warnings(state))
             .chain(state.drivers.dataplane.port_errors())
             .cloned()
             .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
@@ -111,8 +113,6 @@ fn head(state: &State) -> Status {
             .iter()
             .chain(&state.drivers.dataplane.unavailable)
             .chain(&state.failures)
-            .chain(state.drivers.sublinks.errors())
-            .chain(state.drivers.mirror.error())
             .chain(&state.foreign)
             .chain(&state.unserved)
             .chain(&state.election_notice)
@@ -121,7 +121,6 @@ fn head(state: &State) -> Status {
             .chain(lease_error(state))
             .chain(forwarding_error(state))
             .chain(stale)
-            .chain(crate::sources::preflight::mirror_error(config, &state.view.links))
             .chain(unfenced(state))
             .chain(unguarded(state))
             .chain(left_to_host(state))
@@ -129,6 +128,7 @@ fn head(state: &State) -> Status {
             .chain(state.desired.proxies.iter().filter_map(proxy_down))
             .chain(reverse_path::notices(config.interfaces()))
             .collect(),
+        ..Status::default()
     }
 }
 
@@ -149,10 +149,15 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
             .or_else(|| lease_error(state))
             .or_else(|| forwarding_error(state))
             .or_else(beginning)
-            .or_else(|| wireguard::unready(state))
+            .or_else(|| feature_error(state))
             .or_else(|| state.drivers.announce_error())
             .or_else(|| api::staleness(state.api.as_ref()?)),
     }
+}
+
+fn feature_error(state: &State) -> Option<String> {
+    let applied = state.applied();
+    state.drivers.features.iter().find_map(|feature| feature.unready(&applied))
 }
 
 fn forwarding_error(state: &State) -> Option<String> {

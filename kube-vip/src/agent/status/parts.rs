@@ -8,7 +8,7 @@ use kube_vip_base::CowMap;
 use tokio::sync::Mutex;
 
 use super::services::{ports, services};
-use super::{frontends, head, vips};
+use super::{frontends, head, head_for, vips};
 use crate::agent::state::State;
 use crate::config::Service;
 use crate::status::{LongStatus, Parts, Status};
@@ -41,9 +41,6 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     let addresses: BTreeSet<_> = found.iter().flat_map(|it| &it.vips).collect();
     let ports: BTreeSet<_> = found.iter().flat_map(|it| ports(it)).collect();
     let names: BTreeSet<_> = found.iter().map(|it| it.name.to_string()).collect();
-    let mut head = head(state);
-    head.dhcp.retain(|it| it.services.iter().any(|it| names.contains(it)));
-    head.upnp.retain(|it| names.contains(&it.service));
     Ok(Status {
         vips: vips(state, addresses.into_iter().filter_map(|it| Some((it, planned.vips.get(it)?)))),
         frontends: frontends(
@@ -51,7 +48,7 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
             ports.iter().filter_map(|it| Some((it, planned.frontends.get(it)?))),
         ),
         services: services(state, found.into_iter()),
-        ..head
+        ..head_for(state, Some(&names))
     })
 }
 

@@ -6,11 +6,13 @@
 //!                     └──> bindings, which the Kubernetes source turns into VIPs
 //! ```
 
+mod feature;
 mod record;
 mod records;
 mod runner;
 mod session;
 mod socket;
+pub(crate) mod status;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,20 +66,28 @@ impl Dhcp {
     /// Starts the task, which stays idle until the first client. Without a `store`, other nodes learn addresses from
     /// DNS.
     pub fn start(store: Option<Store>, events: Events) -> Self {
-        let (inputs, bindings, reports) =
-            (watch::Sender::default(), watch::channel(None), watch::channel(BTreeMap::new()));
+        Self::spawn(store, events, &watch::Sender::default())
+    }
+
+    fn spawn(
+        store: Option<Store>,
+        events: Events,
+        bindings: &watch::Sender<Option<DhcpBindings>>,
+    ) -> Self {
+        let inputs = watch::Sender::default();
+        let reports = watch::channel(BTreeMap::new());
         let (interfaces, mut task) = (watch::channel(BTreeSet::new()), JoinSet::new());
         task.spawn(Runner::run(
             inputs.subscribe(),
             store,
             events,
-            bindings.0,
+            bindings.clone(),
             reports.0,
             interfaces.0,
         ));
         Self {
             inputs,
-            bindings: bindings.1,
+            bindings: bindings.subscribe(),
             reports: reports.1,
             interfaces: interfaces.1,
             _task: task,

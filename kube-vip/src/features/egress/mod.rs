@@ -4,11 +4,14 @@
 
 mod claims;
 mod conntrack;
+mod events;
+mod feature;
 mod leftovers;
 mod nat;
 pub(crate) mod pods;
 mod record;
 mod relay;
+pub(crate) mod status;
 mod table;
 
 use std::collections::BTreeMap;
@@ -20,6 +23,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use self::claims::Request;
+pub(super) use self::feature::EgressFeature;
 use self::table::Tables;
 use crate::linux::netfilter::{Filter, Hook, NetfilterError};
 use crate::plan::egress::{EgressPlan, Nat, Relay};

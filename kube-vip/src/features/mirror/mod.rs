@@ -1,5 +1,8 @@
 //! Implements `mirror_dest_interface` without eBPF, using a `mirred` filter in each direction of a clsact qdisc.
 
+pub(crate) mod check;
+mod feature;
+
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};

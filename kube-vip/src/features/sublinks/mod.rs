@@ -2,6 +2,7 @@
 //!
 //! A failure concerns only the Services on that link, so it does not make the agent unready.
 
+mod feature;
 mod netlink;
 mod rules;
 

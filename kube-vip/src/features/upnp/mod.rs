@@ -3,7 +3,9 @@
 //! Mappings point to the VIP, so they survive a failover, and an agent that stops leaves them. They can only be deleted
 //! from the VIP, so [`Ports::configure`] sees each configuration before the rest of the agent does.
 
+mod feature;
 mod mapper;
+pub(crate) mod status;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -123,19 +125,7 @@ impl Upnp {
 impl Ports {
     /// Takes the ports from a configuration, and waits briefly until this host has deleted its other mappings.
     pub async fn configure(&self, config: &Config) {
-        let mut requests = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (name, upnp) in &config.network.upnp {
-            let Some(service) = config.services.get(name) else { continue };
-            let request =
-                Request { service: name.clone(), uid: Arc::clone(&service.uid), lease: upnp.lease };
-            for vip in &service.vips {
-                let ports = service
-                    .ports
-                    .iter()
-                    .map(|it| Port { number: it.port, protocol: it.protocol.as_str() });
-                requests.entry(*vip).or_default().extend(ports.map(|port| (port, request.clone())));
-            }
-        }
+        let requests = requests(config);
         if !self.0.requests.send_if_modified(|old| std::mem::replace(old, requests.clone()) != *old)
         {
             return;
@@ -152,6 +142,23 @@ impl Ports {
             );
         }
     }
+}
+
+fn requests(config: &Config) -> BTreeMap<IpAddr, BTreeMap<Port, Request>> {
+    let mut requests = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (name, upnp) in &config.network.upnp {
+        let Some(service) = config.services.get(name) else { continue };
+        let request =
+            Request { service: name.clone(), uid: Arc::clone(&service.uid), lease: upnp.lease };
+        for vip in &service.vips {
+            let ports = service
+                .ports
+                .iter()
+                .map(|it| Port { number: it.port, protocol: it.protocol.as_str() });
+            requests.entry(*vip).or_default().extend(ports.map(|port| (port, request.clone())));
+        }
+    }
+    requests
 }
 
 impl Shared {

@@ -4,10 +4,12 @@
 //! here at once, and one that the fence drops is repeated only after 5 s.
 
 mod device;
+mod feature;
 mod kernel;
 mod link;
 mod routes;
 mod rules;
+pub(crate) mod status;
 mod userspace;
 
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@ use kube_vip_kubernetes::services::{Ingress, IngressPort, Service};
 
 use super::quota::{MAX_NAMES_PER_NAMESPACE, counted as annotated};
 use crate::config::{ServiceCondition, unfit_as_vip};
+use crate::plan::features;
 use crate::sources::dns::Names;
 use crate::text::{looks_like_a_name, quote};
 
@@ -55,31 +56,13 @@ pub(super) fn of(
     if !is_annotated || lost.is_some() {
         let in_status = service.ingress.iter().filter_map(Ingress::address);
         let in_status = in_status
-            .filter(|it| Some(*it) != external(service))
+            .filter(|it| Some(*it) != features::external_address(service))
             .map(|address| address.to_canonical());
         let given = vips.clone();
         vips.extend(in_status.filter(|it| !given.iter().any(|own| own.is_ipv4() == it.is_ipv4())));
     }
     vips.shrink_to_fit();
     Ok((vips, lost))
-}
-
-/// The UPnP gateway's address in the Service's status, which must never become a VIP. Go kube-vip writes no
-/// annotation for it.
-pub(super) fn external(service: &Service) -> Option<IpAddr> {
-    let annotated =
-        service.annotations.get("upnp-external-ip").and_then(|it| it.parse::<IpAddr>().ok());
-    let is_external = |it: &IpAddr| {
-        annotated.map_or(service.annotations.is_on("forwardUPNP"), |known| known == *it)
-    };
-    service
-        .ingress
-        .iter()
-        .filter_map(Ingress::address)
-        .filter(IpAddr::is_ipv4)
-        .skip(1)
-        .filter(is_external)
-        .last()
 }
 
 /// The status of an admitted Service that waits for endpoints. `None` if other Services hold all its ports.
@@ -111,7 +94,7 @@ pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
     let own = service.address.as_ref().and_then(|text| text.parse::<IpAddr>().ok());
     let own = own.map(|address| address.to_canonical());
     let is_only_here = |entry: &&Ingress| match (entry.address(), own) {
-        (address @ Some(_), _) if address == external(service) => false,
+        (address @ Some(_), _) if address == features::external_address(service) => false,
         (Some(address), Some(own)) => address.is_ipv4() != own.is_ipv4(),
         _ => true,
     };

@@ -3,7 +3,6 @@
 mod change;
 mod interfaces;
 mod links;
-mod mirror;
 mod ports;
 mod vrrp;
 
@@ -11,5 +10,4 @@ pub use change::check_change;
 pub(crate) use interfaces::{find_vip_interfaces, keep_uplinks, primary_name, use_primary_names};
 pub use links::check_host;
 pub(crate) use links::{missing_interface, unfit_vip};
-pub use mirror::mirror_error;
 pub use ports::check_host_ports;

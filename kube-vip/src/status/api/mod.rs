@@ -1,7 +1,6 @@
 //! Writes events, Service statuses and Node labels to the Kubernetes API.
 
 mod connections;
-mod egress;
 mod events;
 mod paths;
 mod reporter;

@@ -1,22 +1,18 @@
 //! Feeds each plan to the background writers of events, statuses and labels.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::events::{Event, Events, Subject};
+use kube_vip_kubernetes::events::{Event, Events};
 use kube_vip_kubernetes::label::Label;
 use kube_vip_kubernetes::service_labels::ServiceLabels;
 use kube_vip_kubernetes::services::{Services, Statuses};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::egress::EgressEvents;
 use super::events::EventState;
 use super::sessions::SessionEvents;
-use crate::config::{Config, Network};
 use crate::drivers::announce::bgp::SessionReport;
-use crate::plan::egress::EgressPlan;
 use crate::plan::{self, Desired, Status};
 use crate::settings::Manager;
 use crate::status::history::conflicts::Claim;
@@ -30,7 +26,6 @@ pub struct Reporter {
     statuses: Option<Statuses<Status>>,
     event_state: EventState,
     sessions: SessionEvents,
-    egress: EgressEvents,
 }
 
 impl Reporter {
@@ -54,7 +49,6 @@ impl Reporter {
             statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
             event_state: EventState::new(node),
             sessions: SessionEvents::default(),
-            egress: EgressEvents::default(),
         }
     }
 
@@ -78,38 +72,6 @@ impl Reporter {
     pub(crate) fn sessions(&mut self, reports: &[SessionReport]) {
         for event in self.sessions.follow(reports) {
             self.events.tell(event);
-        }
-    }
-
-    /// Reports to a sublink's Services that it could not be set up.
-    pub(crate) fn link_error(&self, network: &Network, link: &str, error: &str) {
-        let clients = network
-            .dhcp
-            .values()
-            .filter(|it| it.macvlan.as_ref().is_some_and(|it| it.name == link));
-        let services =
-            clients.map(|it| &it.services).chain(network.vlans.get(link).map(|it| &it.services));
-        for (name, uid) in services.flatten().cloned().collect::<BTreeSet<_>>() {
-            let (about, note) = (Subject::Service { name, uid }, error.to_owned());
-            self.event(Event {
-                about,
-                warning: true,
-                reason: "LinkFailed",
-                action: "CreateLink",
-                note,
-            });
-        }
-    }
-
-    /// Reports what prevents egress on this node.
-    pub(crate) fn egress(
-        &mut self,
-        config: &Config,
-        plan: &EgressPlan,
-        driver_error: Option<&String>,
-    ) {
-        for event in self.egress.follow(config, plan, driver_error) {
-            self.event(event);
         }
     }
 

@@ -167,6 +167,12 @@ pub(super) const BACKENDS_FAILING: Definition = Definition::new(
     &["frontend", "address", "port", "protocol"],
     "Backends of a frontend whose failure a probe has confirmed; absent if there is none.",
 );
+pub(super) const FEATURE_PROBLEMS: Definition = Definition::new(
+    Kind::Gauge,
+    "kube_vip_feature_problems",
+    &["feature"],
+    "Findings of `doctor` about an optional feature, such as `dhcp`; absent if there is none.",
+);
 
 /// The description of a metric family.
 #[derive(Clone, Copy, Debug)]
@@ -192,7 +198,7 @@ impl Definition {
     /// All metrics, in documentation order.
     pub fn all() -> Vec<Self> {
         let mut all: Vec<_> = Metric::ALL.iter().copied().map(Self::from).collect();
-        all.extend([API_OUTAGE, KEPT_LEASES, HANDSHAKES, BACKENDS_FAILING]);
+        all.extend([API_OUTAGE, KEPT_LEASES, HANDSHAKES, BACKENDS_FAILING, FEATURE_PROBLEMS]);
         all.sort_by_key(|metric| metric.name.starts_with("process_"));
         all
     }

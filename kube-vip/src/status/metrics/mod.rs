@@ -10,12 +10,13 @@ use std::net::SocketAddr;
 use kube_vip_common::stats::Reason;
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 
-use self::definitions::{API_OUTAGE, BACKENDS_FAILING, HANDSHAKES, KEPT_LEASES};
+use self::definitions::{API_OUTAGE, BACKENDS_FAILING, FEATURE_PROBLEMS, HANDSHAKES, KEPT_LEASES};
 pub use self::definitions::{Definition, Kind, Metric};
 use super::{
     BackendState, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole, SessionState,
     Status, XdpMode,
 };
+use crate::features;
 
 /// The content type of [`page`]'s output.
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
@@ -70,6 +71,10 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
         Metric::TableUsage,
         status.tables.iter().map(|it| ([&it.name], it.used as f64 / it.capacity as f64)),
     )?;
+    let problems = features::ALL
+        .iter()
+        .map(|feature| ([feature.name], (feature.diagnose)(status).len() as f64));
+    page.put(FEATURE_PROBLEMS, problems.filter(|(_, count)| *count > 0.0))?;
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
     api(&page, status)?;

@@ -6,15 +6,16 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::activity::{FailoverStatus, TableStatus};
-use super::egress::EgressStatus;
 use super::handshakes::ConnectionStatus;
 use super::kubernetes::KubernetesStatus;
-use super::network::{DhcpStatus, UpnpStatus};
 use super::proxies::ProxyStatus;
 use super::routing::{RouteStatus, RoutingStatus};
 use super::services::ServiceStatus;
 use super::vrrp::VrrpStatus;
-use super::wireguard::TunnelStatus;
+use crate::features::dhcp::status::DhcpStatus;
+use crate::features::egress::status::EgressStatus;
+use crate::features::upnp::status::UpnpStatus;
+use crate::features::wireguard::status::TunnelStatus;
 
 /// The status of one instance.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

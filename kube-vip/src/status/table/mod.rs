@@ -12,11 +12,10 @@ use super::model::{
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus, Status,
     XdpMode,
 };
-use super::network;
 use super::proxies::ProxyStatus;
 use super::routing::{self, RouteStatus};
 use super::services::ServiceStatus;
-use super::wireguard;
+use crate::features;
 use crate::text::words::printable;
 
 /// Renders the status as tables.
@@ -26,11 +25,9 @@ pub fn render(status: &Status, style: Style) -> String {
     status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
     super::vrrp::render(&mut out, &status.vrrp, style);
     vips(&mut out, status, style);
-    wireguard::render(&mut out, &status.wireguard, style);
     peers(&mut out, status, style);
     services(&mut out, status, style);
-    super::egress::render(&mut out, &status.egress, style);
-    network::render(&mut out, &status.dhcp, &status.upnp, style);
+    features::ALL.iter().for_each(|feature| (feature.render)(&mut out, status, style));
     frontends(&mut out, status, style);
     super::handshakes::render(&mut out, &status.frontends, style);
     proxies(&mut out, &status.proxies, style);

@@ -11,10 +11,7 @@ use serde::Serialize;
 use crate::drivers::addresses::Addresses;
 use crate::drivers::announce::table;
 use crate::drivers::dataplane;
-use crate::features::egress::Egress;
-use crate::features::mirror::MirrorFilters;
-use crate::features::sublinks::Sublinks;
-use crate::features::wireguard::Tunnels;
+use crate::features;
 use crate::linux::netlink::delete_clsact;
 use crate::linux::state_file;
 use crate::plan::HeldAddress;
@@ -82,23 +79,12 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     cleaned
         .failed
         .extend(addresses.errors.into_iter().map(|e| format!("{:#}", anyhow::Error::from(e))));
-    for (what, result) in [
-        ("macvlan and VLAN links", Sublinks::new(instance).clear().await),
-        ("egress rules", Egress::new(instance).clear()),
-        (
-            "mirror filters",
-            MirrorFilters::new(instance).remove(links.values().map(|it| it.index).collect()).await,
-        ),
-    ] {
-        match result {
+    for feature in features::ALL {
+        let Some((what, removal)) = (feature.clean_up)(instance, &links) else { continue };
+        match removal.await {
             Ok(found) => cleaned.removed.extend(found.then(|| what.to_owned())),
             Err(error) => cleaned.failed.push(format!("{what}: {error:#}")),
         }
-    }
-    let tunnels = Tunnels::new(instance).clear(&links).await;
-    match tunnels.and_then(|found| Ok(dataplane::remove_tunnel_fence(instance)? || found)) {
-        Ok(found) => cleaned.removed.extend(found.then(|| "WireGuard tunnels".to_owned())),
-        Err(error) => cleaned.failed.push(format!("WireGuard tunnels: {error:#}")),
     }
     // Remove the rules only after the addresses that they fence.
     match dataplane::remove_rules(instance) {

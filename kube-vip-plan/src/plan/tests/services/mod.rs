@@ -259,6 +259,10 @@ enum Event {
     Rules,
     ServiceProxy,
     Bypassed,
+    Forwarded,
+    GatewayAnswers,
+    Annotated,
+    Macvlan,
     Pause,
 }
 
@@ -346,6 +350,26 @@ impl Event {
                 config.vips = all.into_iter().map(|vip| (vip, config::Vip::default())).collect();
                 config.limits.ipv6 = true;
             }
+            (Self::Forwarded, _) => {
+                let upnp =
+                    config::Upnp { lease: Default::default(), published: Some(address(201)) };
+                toggle(&mut Arc::make_mut(&mut config.network).upnp, at_vip.name, upnp);
+            }
+            (Self::GatewayAnswers, _) => {
+                toggle(&mut view.external_addresses, at_vip.name, Some(address(202)))
+            }
+            (Self::Annotated, _) => {
+                let annotations = &mut Arc::make_mut(&mut config.network).annotations;
+                toggle(annotations, at_vip.name, vec![("requestedIP", vip.to_string())]);
+            }
+            (Self::Macvlan, _) => {
+                let link = Arc::new(config::Macvlan {
+                    name: "vip-1".into(),
+                    mac: [2; 6],
+                    rp_filter: None,
+                });
+                config.vips.update(&vip, |vip| vip.macvlan = vip.macvlan.take().xor(Some(link)));
+            }
             (Self::Rules, _) => view.forwards = view.forwards.take().xor(Some(Default::default())),
             (Self::ServiceProxy, _) => view.has_service_proxy = !view.has_service_proxy,
             (Self::Bypassed, Some(_)) => {
@@ -354,6 +378,12 @@ impl Event {
             }
             _ => {}
         }
+    }
+}
+
+fn toggle<V>(map: &mut BTreeMap<Name, V>, name: Name, value: V) {
+    if map.remove(&name).is_none() {
+        map.insert(name, value);
     }
 }
 
@@ -372,6 +402,10 @@ fn event() -> impl Strategy<Value = Event> {
         Event::Held,
         Event::Guarded,
         Event::Bypassed,
+        Event::Forwarded,
+        Event::GatewayAnswers,
+        Event::Annotated,
+        Event::Macvlan,
         Event::ServiceProxy,
     ]);
     let of_all = some(&[

@@ -1,4 +1,4 @@
-//! Handles Services that use DHCP, a VLAN or UPnP.
+//! Handles Services that use DHCP, a VLAN or another network feature.
 //!
 //! [`resolve`] rewrites them into Services with a fixed address and interface, so the usual admission applies to
 //! leased addresses too. [`Resolved::apply`] then adds their requests to the configuration.
@@ -22,9 +22,9 @@ use kube_vip_kubernetes::services::{Name, Service, Services};
 pub(super) use self::ddns::control_plane_clients;
 use self::dhcp::Clients;
 pub(super) use self::request::is_involved;
-use super::addresses;
 use super::claims::{interfaces, is_ours, left_out};
-use crate::config::{self, Announce, Config, DhcpBindings, Network, ServiceCondition, Upnp, Vlan};
+use crate::config::{self, Config, DhcpBindings, Network, ServiceCondition, Vlan};
+use crate::plan::features;
 use crate::settings;
 
 /// Half of the eBPF programs' uplink capacity.
@@ -93,9 +93,7 @@ impl Resolved {
             let text = "kube-vip.io/ddns needs DHCP; put a DNS name, 0.0.0.0 or :: in kube-vip.io/loadbalancerIPs";
             warnings.push(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
         }
-        if service.annotations.is_on("forwardUPNP") {
-            warnings.extend(self.add_upnp(name, &service, rules));
-        }
+        warnings.extend(features::configure(name, &service, rules, &mut self.network));
         self.warnings.extend(warnings.into_iter().map(|it| (name.clone(), it)));
         Ok(service)
     }
@@ -109,25 +107,6 @@ impl Resolved {
             return Err(ServiceCondition::new("TooMany", text));
         }
         Ok(vlans.entry(link).or_insert(vlan))
-    }
-
-    /// Registers the Service for UPnP forwarding. Returns a warning if UPnP is disabled or the duration is invalid.
-    fn add_upnp(
-        &mut self,
-        name: &Name,
-        service: &Service,
-        rules: &settings::Services,
-    ) -> Option<ServiceCondition> {
-        if !rules.upnp || rules.announce != Announce::Link {
-            let text =
-                "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
-            return Some(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
-        }
-        let (lease, warning) = request::upnp_lease(service);
-        self.network
-            .upnp
-            .insert(name.clone(), Upnp { lease, published: addresses::external(service) });
-        warning
     }
 
     /// The addresses from DHCP, which their clients check for conflicts.

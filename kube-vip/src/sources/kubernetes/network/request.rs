@@ -1,22 +1,18 @@
-//! Parses a Service's DHCP, VLAN and UPnP annotations.
+//! Parses a Service's DHCP and VLAN annotations.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use kube_vip_kubernetes::services::{Name, Service};
 
 use crate::config::{ServiceCondition, Vlan};
+use crate::plan::features;
+use crate::plan::features::annotation::{invalid, parse};
 use crate::sources::kubernetes::quota::counted;
-use crate::text::{is_dns_name, quote, words};
+use crate::text::{is_dns_name, words};
 use crate::view::Mac;
 
 /// `IFNAMSIZ` without the terminator.
 const MAX_LINK_NAME: usize = 15;
-
-const DEFAULT_UPNP_LEASE: Duration = Duration::from_hours(1);
-
-/// A tenant must not make the agent flood the gateway with renewals.
-const MIN_UPNP_LEASE: Duration = Duration::from_secs(10);
 
 /// A Service's DHCP parameters.
 #[derive(Clone, Debug, Default)]
@@ -33,10 +29,11 @@ pub(super) struct DhcpRequest {
     pub(super) rp_filter: Option<u8>,
 }
 
-/// Whether a Service may use DHCP, a VLAN or UPnP.
+/// Whether a Service may use DHCP, a VLAN or another network feature.
 pub(in super::super) fn is_involved(service: &Service) -> bool {
-    ["ddns", "forwardUPNP", "serviceVLAN"].iter().any(|it| service.annotations.get(it).is_some())
+    ["ddns", "serviceVLAN"].iter().any(|it| service.annotations.get(it).is_some())
         || address_words(service).any(is_unspecified)
+        || features::is_requested(service)
 }
 
 fn address_words(service: &Service) -> impl Iterator<Item = &str> {
@@ -118,42 +115,10 @@ pub(super) fn vlan(service: &Service) -> Result<Option<(String, Vlan)>, ServiceC
     })
 }
 
-/// As in Go kube-vip, an invalid duration gives the default.
-pub(super) fn upnp_lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
-    match parse(
-        service,
-        "upnp-lease-duration",
-        "a duration like 30m, so 1h is used",
-        words::milliseconds,
-    ) {
-        Ok(Some(0)) => (Duration::ZERO, None),
-        Ok(Some(time)) => (Duration::from_millis(time).max(MIN_UPNP_LEASE), None),
-        other => (DEFAULT_UPNP_LEASE, other.err()),
-    }
-}
-
 /// Validates an interface name. `all` and `default` are reserved in `/proc/sys/net`.
 fn link_name(text: &str) -> Option<String> {
     let is_valid = text.len() <= MAX_LINK_NAME
         && text.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it))
         && !["", ".", "..", "all", "default"].contains(&text);
     is_valid.then(|| text.to_owned())
-}
-
-/// A blank annotation counts as absent.
-fn parse<'a, T>(
-    service: &'a Service,
-    key: &str,
-    expected: &str,
-    read: impl FnOnce(&'a str) -> Option<T>,
-) -> Result<Option<T>, ServiceCondition> {
-    let text = service.annotations.get(key).map(str::trim).filter(|it| !it.is_empty());
-    text.map(|text| read(text).ok_or_else(|| invalid(key, text, expected))).transpose()
-}
-
-fn invalid(key: &str, text: &str, expected: &str) -> ServiceCondition {
-    ServiceCondition::new(
-        "InvalidAnnotation",
-        format!("invalid kube-vip.io/{key} {}: expected {expected}", quote(text)),
-    )
 }

@@ -129,18 +129,9 @@ fn an_address_is_inherited_only_from_its_own_status_and_without_a_record() {
 fn the_gateways_address_never_becomes_a_vip() {
     for annotation in [("forwardUPNP", "true"), ("upnp-external-ip", "192.0.2.1")] {
         let (_, service) = service("a/web", &[annotation], &["10.0.0.7", "192.0.2.1"]);
-        let (vips, _) = addresses::of(&service, &crate::sources::dns::Names::new()).unwrap();
+        let (vips, _) =
+            crate::sources::kubernetes::addresses::of(&service, &crate::sources::dns::Names::new())
+                .unwrap();
         assert_eq!(vips, [IpAddr::from([10, 0, 0, 7])]);
-    }
-}
-
-#[test]
-fn upnp_leases_are_go_durations() {
-    for (text, seconds, warns) in
-        [("1h30m", 5400, false), ("0", 0, false), ("1ms", 10, false), ("-1h", 3600, true)]
-    {
-        let (lease, warning) =
-            request::upnp_lease(&service("a/web", &[("upnp-lease-duration", text)], &[]).1);
-        assert_eq!((lease, warning.is_some()), (Duration::from_secs(seconds), warns), "{text}");
     }
 }

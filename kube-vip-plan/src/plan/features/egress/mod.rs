@@ -14,9 +14,10 @@ use kube_vip_kubernetes::services::Name;
 
 pub use self::allocation::{Demand, allocate};
 pub use self::relay::Relay;
-pub(super) use self::relay::tunnels;
-use super::vips::{Vips, is_owned};
+use super::Feature;
 use crate::config::EgressService;
+use crate::plan::Desired;
+use crate::plan::vips::{Vips, is_owned};
 use crate::view::{Blocks, EgressPod, Mac, View};
 
 /// Go kube-vip's assumption where it finds no Pod network.
@@ -72,7 +73,16 @@ pub struct Rule {
     pub internal: bool,
 }
 
-pub(super) fn plan(view: &View, vips: &Vips) -> EgressPlan {
+pub(super) struct Egress;
+
+impl Feature for Egress {
+    fn plan(&self, view: &View, desired: &mut Desired) {
+        desired.egress = plan(view, &desired.dataplane.vips);
+        desired.dataplane.egress_tunnels = relay::tunnels(view, &desired.dataplane.nodes);
+    }
+}
+
+fn plan(view: &View, vips: &Vips) -> EgressPlan {
     let (config, mut plan) = (&view.config, EgressPlan::default());
     let services = &config.egress.services;
     plan.demand.tunnels = relay::has_tunnels(view);

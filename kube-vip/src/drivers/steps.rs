@@ -1,44 +1,25 @@
-//! The build, switch and retire steps of each driver that configures the kernel.
+//! What each of these drivers does in the steps of a transition.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use kube_vip_base::CowSet;
 use tracing::warn;
 
-use super::{Outcome, Transition};
+use super::addresses::{Addresses, Report};
+use super::announce::Announcer;
+use super::dataplane::{self, Changes, Fence, MapSnapshot};
+use super::peers::Peers;
+use super::proxy::Proxies;
+use super::{Driver, Outcome, Step, Transition, done};
 use crate::config::{Holding, Routing};
-use crate::drivers::addresses::{Addresses, Report};
-use crate::drivers::dataplane::{self, Changes};
-use crate::drivers::proxy::Proxies;
-use crate::features::egress::Egress;
-use crate::features::sublinks::Sublinks;
 use crate::linux::netfilter;
-use crate::linux::netlink;
-use crate::plan::{self, HeldAddress};
+use crate::plan::{self, Desired, HeldAddress};
 
 /// If more addresses than this are new, only the urgent ones are added before the switch.
 const MAX_EAGER_ADDRESSES: usize = 50;
 
-type Step<'a> = BoxFuture<'a, ()>;
-
-/// One driver's share of the steps of [`Drivers`](super::Drivers). Every step is idempotent.
-pub(super) trait KernelDriver {
-    fn build<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
-        Box::pin(async {})
-    }
-
-    fn switch(&mut self, _: &Transition<'_>, _: &mut Outcome) {}
-
-    fn retire<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
-        Box::pin(async {})
-    }
-
-    fn close(&mut self) -> Step<'_>;
-}
-
-impl KernelDriver for Addresses {
+impl Driver for Addresses {
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -79,7 +60,7 @@ impl KernelDriver for Addresses {
                 true => self.retain(|held| !transition.unfences(held)).await,
                 false => self.retire_from(&from.addresses, &transition.fenced_addresses()).await,
             };
-            outcome.failures.extend(report.errors.into_iter().map(describe));
+            outcome.fail(report.errors);
         })
     }
 
@@ -97,14 +78,23 @@ impl KernelDriver for Addresses {
                 true => Addresses::retire(self, wanted).await,
                 false => self.retire_from(&transition.fenced_addresses(), wanted).await,
             };
-            outcome.failures.extend(report.errors.into_iter().map(describe));
+            outcome.fail(report.errors);
         })
     }
 
-    fn close(&mut self) -> Step<'_> {
+    /// Extends the lifetimes of addresses that would expire.
+    fn tick<'a>(&'a mut self, desired: &'a Desired) -> Step<'a> {
         Box::pin(async {
-            self.clear().await.errors.into_iter().for_each(|error| warn!("{}", describe(error)));
+            if self.are_limited() {
+                for error in Addresses::build(self, &desired.addresses).await.errors {
+                    warn!("{:#}", anyhow::Error::from(error));
+                }
+            }
         })
+    }
+
+    fn close<'a>(&'a mut self, _: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
+        Box::pin(async { outcome.fail(self.clear().await.errors) })
     }
 }
 
@@ -142,94 +132,69 @@ fn record_added(report: Report, transition: &Transition<'_>, outcome: &mut Outco
         egress.is_none_or(|egress| egress.flushes(it.protocol, it.addresses[0], it.target))
     });
     outcome.foreign = report.foreign;
-    outcome.failures.extend(report.errors.into_iter().map(describe));
+    outcome.fail(report.errors);
 }
 
-impl KernelDriver for Sublinks {
-    fn build<'a>(
-        &'a mut self,
-        transition: &'a Transition<'_>,
-        outcome: &'a mut Outcome,
-    ) -> Step<'a> {
-        Box::pin(async {
-            outcome.link_errors =
-                Sublinks::build(self, &transition.to.network, transition.is_audit).await;
-        })
-    }
-
-    fn retire<'a>(
-        &'a mut self,
-        transition: &'a Transition<'_>,
-        outcome: &'a mut Outcome,
-    ) -> Step<'a> {
-        Box::pin(async {
-            outcome
-                .failures
-                .extend(Sublinks::retire(self, &transition.to.network).await.err().map(describe));
-        })
-    }
-
-    fn close(&mut self) -> Step<'_> {
-        Box::pin(async {
-            if let Err(error) = self.clear().await {
-                warn!("{error:#}");
-            }
-        })
-    }
-}
-
-impl KernelDriver for Egress {
-    fn close(&mut self) -> Step<'_> {
-        if let Err(error) = self.clear() {
-            warn!("failed to remove egress rules: {error}");
-        }
-        Box::pin(async {})
-    }
-}
-
-impl KernelDriver for Proxies {
+impl Driver for Proxies {
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         outcome.failures.extend(self.apply(&transition.to.proxies));
     }
 
-    fn close(&mut self) -> Step<'_> {
+    fn close(&mut self, _: &Fence, _: &mut Outcome) -> Step<'_> {
         *self = Self::default();
-        Box::pin(async {})
+        done()
     }
 }
 
-impl KernelDriver for dataplane::Driver {
-    fn switch(
-        &mut self,
-        Transition { from, to, is_retry, is_audit, .. }: &Transition<'_>,
-        outcome: &mut Outcome,
-    ) {
-        if *is_audit {
+impl Driver for dataplane::Driver {
+    fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
+        self.tick(transition.to)
+    }
+
+    fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        let Transition { config, from, to, has_peers, is_retry, is_audit, .. } = *transition;
+        if is_audit {
             self.audit();
         }
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {
-                outcome.switched =
-                    *is_retry || changes != Changes::default() || from.dataplane != to.dataplane;
+                if has_peers
+                    && (is_retry || changes != Changes::default() || from.dataplane != to.dataplane)
+                {
+                    outcome.snapshot = self.world(&to.dataplane, config);
+                }
                 changes.log();
             }
-            Err(error) => outcome.failures.push(describe(error)),
+            Err(error) => outcome.fail([error]),
         }
+        let at_tc = self.attachments().filter(|(_, attachment)| attachment.has_tc_ingress());
+        outcome.tc_interfaces = at_tc.map(|(_, attachment)| attachment.uplink.index).collect();
     }
 
-    fn close(&mut self) -> Step<'_> {
-        let qdiscs = std::mem::replace(self, Self::idle()).close();
-        Box::pin(async {
-            for ifindex in qdiscs {
-                if let Err(error) = netlink::delete_clsact(ifindex).await {
-                    warn!(%error, ifindex, "failed to remove the clsact qdisc");
-                }
-            }
-        })
+    /// The nftables fence must outlive the addresses.
+    fn tick(&mut self, desired: &Desired) -> Step<'_> {
+        if !desired.addresses.is_empty() {
+            self.refresh_rules();
+        }
+        done()
+    }
+
+    fn close(&mut self, _: &Fence, outcome: &mut Outcome) -> Step<'_> {
+        outcome.qdiscs.extend(std::mem::replace(self, Self::idle()).close());
+        done()
     }
 }
 
-/// An error with its causes, on one line.
-pub(super) fn describe(error: impl Into<anyhow::Error>) -> String {
-    format!("{:#}", error.into())
+impl Driver for Option<Arc<Peers>> {
+    fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        if let (Some(peers), Some(snapshot)) = (self, outcome.snapshot.take()) {
+            peers.show(MapSnapshot { awaits_ipv6: transition.awaits_ipv6, ..snapshot });
+        }
+    }
+}
+
+impl Driver for Vec<Box<dyn Announcer>> {
+    fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
+        self.iter_mut().for_each(|announcer| announcer.apply(&transition.to.announcements));
+    }
 }

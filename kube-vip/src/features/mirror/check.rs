@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::links::missing_interface;
-use super::primary_name;
 use crate::config::{Config, Mirror};
+use crate::sources::preflight::{missing_interface, primary_name};
 use crate::view::Link;
 
 /// Why traffic cannot be mirrored as configured.

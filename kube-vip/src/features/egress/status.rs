@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::columns::{Cell, Style, Table, not_ready, ready};
+use crate::status::columns::{Cell, Style, Table, not_ready, ready};
 
 /// One source address of a Service, as this node handles it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::columns::{Cell, Style, Table};
-use super::network::{duration, optional, state};
+use crate::status::columns::{Cell, Style, Table, duration, optional, state};
 
 /// A tunnel of the Secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::vips::Vips;
-use super::{ForwardingPath, nat};
+use kube_vip_kubernetes::services::Name;
+
+use super::Feature;
 use crate::config::{LinkGroups, LoadBalancer, Protocol, TransportAddr, Tunnel, is_link_local};
+use crate::plan::vips::Vips;
+use crate::plan::{Desired, ForwardingPath, nat};
 use crate::view::{Link, View, VipRole};
 
 /// The plan for the `wireguard` driver.
@@ -56,7 +59,23 @@ impl TunnelDevice {
     }
 }
 
-pub(super) fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
+pub(super) struct WireGuard;
+
+impl Feature for WireGuard {
+    fn plan(&self, view: &View, desired: &mut Desired) {
+        desired.wireguard = plan(view, &desired.dataplane.vips);
+    }
+
+    fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
+        (old.config.wireguard == new.config.wireguard).then(Vec::new)
+    }
+
+    fn lists_backends(&self, view: &View) -> bool {
+        view.config.wireguard.is_some()
+    }
+}
+
+fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
     let mut plan = WireGuardPlan::default();
     for (address, tunnel) in tunnels(view) {
         plan.ports.insert(*address, tunnel.listen_port);
@@ -108,7 +127,7 @@ fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> Ow
 }
 
 /// The device of a VIP that this host owns, once this agent has set it up.
-pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a String, &'a Link)> {
+pub(in crate::plan) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a String, &'a Link)> {
     let (name, link) = view.links.get_key_value(&view.config.tunnel(vip)?.name)?;
     let is_ours = link.up && link.group == LinkGroups::of(&view.config.instance).wireguard();
     let is_owned = matches!(view.standings.get(vip), Some(VipRole::Owner { .. }));
@@ -116,12 +135,12 @@ pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a String, &'a 
 }
 
 /// The devices that the balancer runs on.
-pub(super) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
+pub(in crate::plan) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
     tunnels(view).filter_map(|(vip, _)| Some(link(view, vip)?.0))
 }
 
 /// The path to a backend on another host.
-pub(super) fn way(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
+pub(in crate::plan) fn way(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
     match nat::preserves_client_ip(balancer) {
         true => ForwardingPath::None(
             "it is on another node, and externalTrafficPolicy is Local".to_owned(),

@@ -31,7 +31,7 @@ pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     Relay { open_ports, nodes: nodes.collect() }
 }
 
-pub(in crate::plan) fn tunnels(
+pub(super) fn tunnels(
     view: &View,
     nodes: &BTreeMap<String, Node>,
 ) -> BTreeMap<IpAddr, Vec<(String, Blocks)>> {

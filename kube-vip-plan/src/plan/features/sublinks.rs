@@ -1,29 +1,17 @@
-//! Plans this host's DHCP clients, UPnP searches, macvlans and VLAN links.
+//! Plans this host's VLAN links, and its DHCP clients with their macvlans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use kube_vip_kubernetes::services::Name;
 
-use super::vips::{self, Vips};
-use crate::config::{DhcpClient, LinkGroups, Macvlan, Vlan, is_network};
+use super::{Feature, changed_keys};
+use crate::config::{DhcpClient, LinkGroups, Macvlan, Service, Vlan, is_network};
+use crate::plan::uplinks::find;
+use crate::plan::{Desired, Extras, NetworkPlan, Status};
 use crate::view::{Hop, Link, Mac, View, VipRole};
-
-/// The plan for the `sublinks`, `dhcp` and `upnp` drivers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NetworkPlan {
-    /// The links to create or keep, by name.
-    pub links: BTreeMap<String, Sublink>,
-    /// The indices of links to delete.
-    pub stale_links: Vec<u32>,
-    /// The DHCP clients that this host is responsible for, or why it cannot run them.
-    pub dhcp: BTreeMap<String, Result<Attachment, String>>,
-    /// The MAC addresses of the nodes, from which Go kube-vip derives DHCPv6 IAIDs.
-    pub node_macs: BTreeSet<Mac>,
-    /// The local VIPs with UPnP, each with the interface index and local address for searches.
-    pub upnp: BTreeMap<IpAddr, (u32, IpAddr)>,
-}
 
 /// Where a DHCP client sends its frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,9 +40,34 @@ pub enum SublinkKind {
     Vlan(u16, BTreeSet<IpNet>),
 }
 
-pub(super) fn plan(view: &View, vips: &Vips) -> NetworkPlan {
+pub(super) struct Sublinks;
+
+impl Feature for Sublinks {
+    fn plan(&self, view: &View, desired: &mut Desired) {
+        plan(view, &mut desired.network);
+    }
+
+    fn extend_status(&self, view: &View, service: &Service, extras: &mut Extras) {
+        extras.annotations.extend(
+            view.config.network.annotations.get(&service.name).into_iter().flatten().cloned(),
+        );
+    }
+
+    fn annotations(&self, status: &Status) -> Vec<(&'static str, Option<String>)> {
+        let all = status.extras.iter().flat_map(|extras| &extras.annotations);
+        all.map(|(name, value)| (*name, Some(value.clone()))).collect()
+    }
+
+    fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
+        Some(
+            changed_keys(&old.config.network.annotations, &new.config.network.annotations)
+                .collect(),
+        )
+    }
+}
+
+fn plan(view: &View, plan: &mut NetworkPlan) {
     let (network, groups) = (&view.config.network, LinkGroups::of(&view.config.instance));
-    let mut plan = NetworkPlan { upnp: upnp(view, vips), ..NetworkPlan::default() };
     plan.links.extend(
         network.vlans.iter().filter_map(|(name, it)| Some((name.clone(), vlan(view, name, it)?))),
     );
@@ -83,7 +96,6 @@ pub(super) fn plan(view: &View, vips: &Vips) -> NetworkPlan {
         groups.all().contains(&link.group) && !is_used()
     };
     plan.stale_links.extend(view.links.iter().filter(is_stale).map(|(_, link)| link.index));
-    plan
 }
 
 /// `None` if the parent is missing, or the link is not this agent's.
@@ -171,7 +183,7 @@ fn attach(
 }
 
 /// Whether this agent has set up a macvlan.
-pub(super) fn is_up(view: &View, macvlan: &Macvlan) -> bool {
+pub(in crate::plan) fn is_up(view: &View, macvlan: &Macvlan) -> bool {
     let group = LinkGroups::of(&view.config.instance).macvlan;
     view.links
         .get(&macvlan.name)
@@ -201,22 +213,4 @@ fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
     let has_address = link.addresses.iter().any(|it| Some(it.addr()) == client.address);
     let is_uplink = view.config.interfaces().any(|it| it == name);
     ((has_address || mac.starts_with(&Macvlan::PREFIX)) && !is_uplink).then_some(link)
-}
-
-pub(super) fn find<'a>(view: &'a View, name: &String) -> Option<&'a Link> {
-    view.links.get(name).or_else(|| view.links.values().find(|it| it.other_names.contains(name)))
-}
-
-/// Searches use the node's own address if it has one there, because `enable_service_security` drops replies to a VIP.
-fn upnp(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
-    let services =
-        view.config.network.upnp.keys().filter_map(|name| view.config.services.get(name));
-    let search = |vip: &IpAddr| {
-        vips.get(vip)
-            .filter(|it| (it.held || super::is_unassigned(view, vip)) && it.grant.is_some())?;
-        let link = vips::link(view, vip)?;
-        let own = link.addresses.iter().find(|it| is_network(it) && it.contains(vip));
-        Some((*vip, (link.index, own.map_or(*vip, IpNet::addr))))
-    };
-    services.flat_map(|it| &it.vips).filter_map(search).collect()
 }

@@ -1,0 +1,24 @@
+//! Parses the value of a Service annotation.
+
+use kube_vip_config::text::quote;
+use kube_vip_kubernetes::services::Service;
+
+use crate::config::ServiceCondition;
+
+/// A blank annotation counts as absent.
+pub fn parse<'a, T>(
+    service: &'a Service,
+    key: &str,
+    expected: &str,
+    read: impl FnOnce(&'a str) -> Option<T>,
+) -> Result<Option<T>, ServiceCondition> {
+    let text = service.annotations.get(key).map(str::trim).filter(|it| !it.is_empty());
+    text.map(|text| read(text).ok_or_else(|| invalid(key, text, expected))).transpose()
+}
+
+pub fn invalid(key: &str, text: &str, expected: &str) -> ServiceCondition {
+    ServiceCondition::new(
+        "InvalidAnnotation",
+        format!("invalid kube-vip.io/{key} {}: expected {expected}", quote(text)),
+    )
+}

@@ -1,0 +1,147 @@
+//! The drivers that change the host, and the order in which they act.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::config::{Config, Routing};
+use crate::drivers::addresses::Addresses;
+use crate::drivers::announce::Announcer;
+use crate::drivers::announce::bgp::{BgpAnnouncer, SessionReport};
+use crate::drivers::announce::link::LinkAnnouncer;
+use crate::drivers::announce::table::TableAnnouncer;
+use crate::drivers::dataplane::{self, MapSnapshot};
+use crate::drivers::peers::Peers;
+use crate::drivers::proxy::Proxies;
+use crate::drivers::{Driver, Outcome, Transition};
+use crate::election::STALL_TIMEOUT;
+use crate::features::Feature;
+use crate::linux::{PacketSocket, netlink, run_dir};
+use crate::plan::Desired;
+
+pub(super) struct Drivers {
+    pub(super) addresses: Addresses,
+    pub(super) proxies: Proxies,
+    pub(super) dataplane: dataplane::Driver,
+    /// Flow replication to other agents; `None` without failover.
+    pub(super) peers: Option<Arc<Peers>>,
+    pub(super) announcers: Vec<Box<dyn Announcer>>,
+    pub(super) features: Vec<Box<dyn Feature>>,
+}
+
+/// Creates the ARP/NDP, BGP or routing table announcer. `heartbeat` is the time of the main loop's last iteration.
+pub(super) fn announcers(
+    config: &Config,
+    dataplane: &dataplane::Driver,
+    heartbeat: watch::Receiver<Instant>,
+) -> anyhow::Result<Vec<Box<dyn Announcer>>> {
+    Ok(vec![match &config.routing {
+        None => Box::new(on_link(dataplane)?),
+        Some(Routing { table: None, .. }) => {
+            Box::new(BgpAnnouncer::new(move || heartbeat.borrow().elapsed() > STALL_TIMEOUT))
+        }
+        Some(Routing { table: Some(table), .. }) => {
+            Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?)
+        }
+    }])
+}
+
+fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
+    // An agent without eBPF uses a plain socket, so that leftover eBPF programs see its frames as foreign and yield.
+    let socket =
+        if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
+    let socket = socket.context("failed to open a packet socket to announce VIPs")?;
+    let fence = dataplane.fence();
+    Ok(LinkAnnouncer::new(socket, move |vip| fence.lets_speak(vip)))
+}
+
+impl Drivers {
+    /// The kernel answers for an address, so addresses go first, before their fence and rules. They are added and
+    /// renewed last, in the reverse order.
+    fn all(&mut self) -> Vec<&mut dyn Driver> {
+        let Self { addresses, proxies, dataplane, peers, announcers, features } = self;
+        let mut all: Vec<&mut dyn Driver> = vec![addresses, proxies, dataplane, peers, announcers];
+        all.extend(features.iter_mut().map(|feature| &mut **feature as &mut dyn Driver));
+        all
+    }
+
+    pub(super) async fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        for driver in self.all().into_iter().rev() {
+            driver.build(transition, outcome).await;
+        }
+    }
+
+    pub(super) fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        for driver in self.all() {
+            driver.switch(transition, outcome);
+        }
+    }
+
+    pub(super) async fn retire(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        for driver in self.all() {
+            driver.retire(transition, outcome).await;
+        }
+    }
+
+    pub(super) async fn tick(&mut self, desired: &Desired) {
+        for driver in self.all().into_iter().rev() {
+            driver.tick(desired).await;
+        }
+    }
+
+    /// Reverts all changes to the host. Call [`Self::stop_announcing`] first.
+    pub(super) async fn close(&mut self) {
+        let fence = self.dataplane.fence();
+        let mut outcome = Outcome::default();
+        outcome.fail(fence.give_up_all().err());
+        for driver in self.all() {
+            driver.close(&fence, &mut outcome).await;
+        }
+        outcome.failures.iter().for_each(|failure| warn!("{failure}"));
+        for ifindex in outcome.qdiscs {
+            if let Err(error) = netlink::delete_clsact(ifindex).await {
+                warn!(%error, ifindex, "failed to remove the clsact qdisc");
+            }
+        }
+    }
+
+    /// Applies a plan in which only Pods have changed. After an error, the caller must run a full transition.
+    pub(super) fn follow(
+        &mut self,
+        desired: &Desired,
+        config: &Config,
+        awaits_ipv6: bool,
+    ) -> anyhow::Result<()> {
+        tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.log();
+        if let Some(peers) = &self.peers
+            && let Some(world) = self.dataplane.world(&desired.dataplane, config)
+        {
+            peers.show(MapSnapshot { awaits_ipv6, ..world });
+        }
+        Ok(())
+    }
+
+    pub(super) async fn stop_announcing(&mut self) {
+        for announcer in &mut self.announcers {
+            announcer.stop().await;
+        }
+    }
+
+    pub(super) fn sessions(&self) -> Vec<SessionReport> {
+        self.announcers.iter().flat_map(|announcer| announcer.sessions()).collect()
+    }
+
+    /// The reason why no router receives this host's routes; `None` if any does.
+    pub(super) fn announce_error(&self) -> Option<String> {
+        self.announcers.iter().find(|announcer| !announcer.is_heard())?.trouble()
+    }
+
+    /// Answers a foreign claim to a VIP.
+    pub(super) fn defend(&self, vip: IpAddr) {
+        self.announcers.iter().for_each(|announcer| announcer.defend(vip));
+    }
+}

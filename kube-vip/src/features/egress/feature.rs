@@ -1,0 +1,117 @@
+//! Connects egress to the agent.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::pods::NodePods;
+use kube_vip_kubernetes::store::EGRESS_STORE;
+use tokio::sync::watch;
+
+use super::events::EgressEvents;
+use super::status::{self, EgressStatus};
+use super::{Egress, pods};
+use crate::config;
+use crate::drivers::dataplane::Fence;
+use crate::drivers::{Driver, Outcome, Step, Transition, done};
+use crate::features::interface::{Applied, Cleanup, Feature, Startup};
+use crate::sources::links::Links;
+use crate::status::{Finding, Status, Style};
+use crate::view::{EgressPods, EgressPorts, View};
+
+pub(crate) struct EgressFeature {
+    driver: Egress,
+    events: EgressEvents,
+    /// The Services whose Pods are observed.
+    services: watch::Sender<Arc<config::Egress>>,
+    pods: watch::Receiver<Arc<EgressPods>>,
+    ports: watch::Receiver<Arc<EgressPorts>>,
+}
+
+impl Driver for EgressFeature {
+    /// The rules precede the addresses, or the kernel would reset the connections of other nodes.
+    fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) -> Step<'_> {
+        let plan = &transition.to.egress;
+        self.driver.apply(plan, transition.is_audit);
+        outcome.events.extend(self.events.follow(transition.config, plan, self.driver.error()));
+        done()
+    }
+
+    fn close(&mut self, _: &Fence, outcome: &mut Outcome) -> Step<'_> {
+        outcome.fail(self.driver.clear().context("failed to remove egress rules").err());
+        done()
+    }
+}
+
+impl Feature for EgressFeature {
+    /// Without Services, the driver only removes an earlier agent's rules.
+    fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
+        let mut egress = Self {
+            driver: Egress::new(&startup.config.instance),
+            events: EgressEvents::default(),
+            services: watch::Sender::new(Arc::clone(&startup.config.egress)),
+            pods: watch::Sender::default().subscribe(),
+            ports: watch::Sender::default().subscribe(),
+        };
+        if let Some(cluster) = startup.cluster
+            && let Some(settings) = &cluster.manager.services
+        {
+            if settings.egress.clean {
+                egress.driver.remove_leftovers();
+            }
+            let node = &cluster.manager.node;
+            egress.ports =
+                egress.driver.claim_ports(cluster.store(EGRESS_STORE, &settings.lease)?, node);
+            let api =
+                NodePods::new(cluster.server.clone(), settings.namespace.clone(), node.clone());
+            egress.pods = pods::follow(api, egress.services.subscribe());
+            startup.watch(egress.ports.clone());
+            startup.watch(egress.pods.clone());
+        }
+        Ok(Some(egress))
+    }
+
+    fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
+        let services = Arc::clone(&view.config.egress);
+        self.services.send_if_modified(|old| std::mem::replace(old, services) != *old);
+        view.egress_pods = Arc::clone(&self.pods.borrow());
+        view.egress_ports = Arc::clone(&self.ports.borrow());
+    }
+
+    fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        let plan = &applied.desired.egress;
+        for (name, service) in &applied.config.egress.services {
+            let error = self.driver.error().or(plan.errors.get(name)).cloned();
+            let error =
+                error.or_else(|| plan.is_partial.then(|| "waiting for the API server".to_owned()));
+            for vip in &service.vips {
+                let pods = plan.nat.pods.iter().filter(|(_, pod)| {
+                    pod.rules.iter().any(|it| it.name == *name && it.vip == *vip)
+                });
+                status.egress.push(EgressStatus {
+                    service: name.to_string(),
+                    address: *vip,
+                    pods: pods.map(|it| *it.0).collect(),
+                    ports: plan.nat.blocks.get(vip).map_or(0, |it| it.len() * 256),
+                    error: error.clone(),
+                });
+            }
+        }
+        status.egress.retain(|source| applied.selects([&source.service]));
+    }
+
+    fn render(out: &mut String, status: &Status, style: Style) {
+        status::render(out, &status.egress, style);
+    }
+
+    fn diagnose(status: &Status) -> Vec<Finding> {
+        let finding = |source: &EgressStatus| {
+            Some(Finding::of_service(&source.service, source.error.as_ref()?))
+        };
+        status.egress.iter().filter_map(finding).collect()
+    }
+
+    fn clean_up<'a>(instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>> {
+        Some(("egress rules", Box::pin(async { Egress::new(instance).clear() })))
+    }
+}

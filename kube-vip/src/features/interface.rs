@@ -1,0 +1,144 @@
+//! What an optional feature gives the agent, and what it gets.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::Result;
+use futures_util::future::BoxFuture;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::events::Events;
+use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::store::Store;
+use tokio::sync::{Notify, mpsc, watch};
+
+use crate::config::{Config, ConfigError, DhcpBindings};
+use crate::drivers::Driver;
+use crate::drivers::dataplane::Fence;
+use crate::plan::Desired;
+use crate::settings::{Lease, Manager};
+use crate::sources::Change;
+use crate::sources::kubernetes::lease_name;
+use crate::sources::links::Links;
+use crate::status::{Finding, Status, Style};
+use crate::view::View;
+
+/// An optional feature. The functions without `self` also run where no agent does.
+pub(crate) trait Feature: Driver {
+    /// Why the agent must not start with this configuration.
+    fn check(_: &Config, _: &Links) -> Option<String>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
+    /// `None` if this agent can never use the feature.
+    fn start(startup: &mut Startup<'_>) -> Result<Option<Self>>
+    where
+        Self: Sized;
+
+    /// Adds its observations to the planner's input. `holds` says whether this host holds a Lease.
+    fn observe(&self, _: &mut View, _holds: &dyn Fn(Option<&LeaseName>) -> bool) {}
+
+    /// Whether Services may be waiting for an interface that it creates.
+    fn creates_uplinks(&self, _: &Config) -> bool {
+        false
+    }
+
+    /// The VIPs that this host should leave to others.
+    fn unservable(&self, _: &Config) -> Vec<IpAddr> {
+        Vec::new()
+    }
+
+    /// Why the agent is not ready.
+    fn unready(&self, _: &Applied<'_>) -> Option<String> {
+        None
+    }
+
+    fn report(&self, applied: &Applied<'_>, status: &mut Status);
+
+    /// Appends its table to the output of `kube-vip status`.
+    fn render(_: &mut String, _: &Status, _: Style)
+    where
+        Self: Sized,
+    {
+    }
+
+    /// Its problems, for `doctor`, the page and the metrics.
+    fn diagnose(_: &Status) -> Vec<Finding>
+    where
+        Self: Sized,
+    {
+        Vec::new()
+    }
+
+    /// Removes what a killed agent has left, after its addresses.
+    fn clean_up<'a>(_instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>>
+    where
+        Self: Sized,
+    {
+        None
+    }
+}
+
+/// What is being removed, and whether there was any.
+pub(crate) type Cleanup<'a> = (&'static str, BoxFuture<'a, Result<bool>>);
+
+pub(crate) struct Startup<'a> {
+    pub(crate) config: &'a Config,
+    /// The later configurations. A feature that must see them first puts itself in between.
+    pub(crate) changes: &'a mut mpsc::Receiver<Result<Change, ConfigError>>,
+    /// `None` on a plain host.
+    pub(crate) cluster: Option<ClusterAccess<'a>>,
+    /// Starts a reconciliation.
+    pub(crate) wake: &'a Arc<Notify>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct ClusterAccess<'a> {
+    pub(crate) manager: &'a Manager,
+    pub(crate) server: &'a Access,
+    /// Addresses from outside the cluster, which the Kubernetes source turns into VIPs.
+    pub(crate) bindings: &'a watch::Sender<Option<DhcpBindings>>,
+}
+
+/// The last reconciliation.
+pub(crate) struct Applied<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) view: &'a View,
+    pub(crate) desired: &'a Desired,
+    pub(crate) fence: Fence,
+    /// The Services to report on, as `NAMESPACE/NAME`; `None` for everything.
+    pub(crate) selection: Option<&'a BTreeSet<String>>,
+}
+
+impl Startup<'_> {
+    /// Has each change of an observation start a reconciliation.
+    pub(super) fn watch<T: Send + Sync + 'static>(&self, mut observation: watch::Receiver<T>) {
+        let wake = Arc::clone(self.wake);
+        tokio::spawn(async move {
+            while observation.changed().await.is_ok() {
+                wake.notify_one();
+            }
+        });
+    }
+}
+
+impl ClusterAccess<'_> {
+    pub(super) fn events(self) -> Events {
+        Events::start(self.server.clone(), &self.manager.node)
+    }
+
+    /// Keeps records in the Lease object `name`, in the agent's namespace.
+    pub(super) fn store(self, name: &str, election: &Lease) -> Result<Store> {
+        let lease = Lease { namespace: None, name: name.to_owned(), ..election.clone() };
+        Ok(Store::new(self.server.clone(), lease_name(&lease)?))
+    }
+}
+
+impl Applied<'_> {
+    pub(super) fn selects<'s>(&self, services: impl IntoIterator<Item = &'s String>) -> bool {
+        self.selection.is_none_or(|names| services.into_iter().any(|name| names.contains(name)))
+    }
+}

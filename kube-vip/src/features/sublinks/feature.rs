@@ -1,0 +1,78 @@
+//! Connects macvlans and VLAN links to the agent.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use kube_vip_kubernetes::events::{Event, Subject};
+
+use super::Sublinks;
+use crate::config::{Config, Network};
+use crate::drivers::dataplane::Fence;
+use crate::drivers::{Driver, Outcome, Step, Transition};
+use crate::features::interface::{Applied, Cleanup, Feature, Startup};
+use crate::sources::links::Links;
+use crate::status::Status;
+
+impl Driver for Sublinks {
+    fn build<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        Box::pin(async {
+            for (link, error) in
+                Self::build(self, &transition.to.network, transition.is_audit).await
+            {
+                outcome.events.extend(failure_events(&transition.config.network, &link, &error));
+            }
+        })
+    }
+
+    fn retire<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        Box::pin(async { outcome.fail(Self::retire(self, &transition.to.network).await.err()) })
+    }
+
+    fn close<'a>(&'a mut self, _: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
+        Box::pin(async { outcome.fail(self.clear().await.err()) })
+    }
+}
+
+impl Feature for Sublinks {
+    fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
+        Ok(Some(Self::new(&startup.config.instance)))
+    }
+
+    fn creates_uplinks(&self, config: &Config) -> bool {
+        !config.network.vlans.is_empty()
+    }
+
+    fn report(&self, _: &Applied<'_>, status: &mut Status) {
+        status.notices.extend(self.errors().cloned());
+    }
+
+    fn clean_up<'a>(instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>> {
+        Some(("macvlan and VLAN links", Box::pin(async { Self::new(instance).clear().await })))
+    }
+}
+
+/// An event for each Service on the link.
+fn failure_events(network: &Network, link: &str, error: &str) -> impl Iterator<Item = Event> {
+    let clients = network
+        .dhcp
+        .values()
+        .filter(|client| client.macvlan.as_ref().is_some_and(|it| it.name == link));
+    let services = clients
+        .map(|client| &client.services)
+        .chain(network.vlans.get(link).map(|vlan| &vlan.services));
+    BTreeSet::from_iter(services.flatten().cloned()).into_iter().map(|(name, uid)| Event {
+        about: Subject::Service { name, uid },
+        warning: true,
+        reason: "LinkFailed",
+        action: "CreateLink",
+        note: error.to_owned(),
+    })
+}

@@ -1,0 +1,92 @@
+//! Connects UPnP to the agent.
+
+use anyhow::Result;
+use kube_vip_kubernetes::lease::LeaseName;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::status::{self, UpnpStatus};
+use super::{Ports, State, Upnp, requests};
+use crate::drivers::{Driver, Outcome, Step, Transition, done};
+use crate::features::interface::{Applied, ClusterAccess, Feature, Startup};
+use crate::sources::Change;
+use crate::status::{Finding, Status, Style};
+use crate::view::View;
+
+impl Driver for Upnp {
+    fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
+        self.apply(&transition.to.network);
+        done()
+    }
+}
+
+impl Feature for Upnp {
+    fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
+        let is_enabled = |cluster: &ClusterAccess<'_>| {
+            cluster.manager.services.as_ref().is_some_and(|services| services.upnp)
+        };
+        let Some(cluster) = startup.cluster.filter(is_enabled) else { return Ok(None) };
+        let upnp = Self::new(cluster.events());
+        startup.watch(upnp.external_addresses());
+        intercept(upnp.ports(), startup);
+        Ok(Some(upnp))
+    }
+
+    fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
+        view.external_addresses.clone_from(&self.ports.0.external.borrow());
+    }
+
+    fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        for (address, report) in self.reports() {
+            for (port, (service, state)) in report.ports {
+                let (state, expires_seconds, error) = match state {
+                    State::Mapped(until) => {
+                        ("mapped", Some((until - Instant::now()).as_secs()), None)
+                    }
+                    State::Unsupported => ("unsupported", None, None),
+                    State::Failed(error) => ("failed", None, Some(error)),
+                };
+                status.upnp.push(UpnpStatus {
+                    service: service.to_string(),
+                    address,
+                    port: port.number,
+                    protocol: port.protocol.to_lowercase(),
+                    state: state.to_owned(),
+                    gateway: report.gateway,
+                    external_address: report.external,
+                    expires_seconds,
+                    error,
+                });
+            }
+        }
+        status.upnp.retain(|mapping| applied.selects([&mapping.service]));
+    }
+
+    fn render(out: &mut String, status: &Status, style: Style) {
+        status::render(out, &status.upnp, style);
+    }
+
+    fn diagnose(status: &Status) -> Vec<Finding> {
+        let finding = |mapping: &UpnpStatus| {
+            Some(Finding::of_service(&mapping.service, mapping.error.as_ref()?))
+        };
+        status.upnp.iter().filter_map(finding).collect()
+    }
+}
+
+/// Shows `ports` each configuration first, while the VIPs of deleted Services are still held.
+fn intercept(ports: Ports, startup: &mut Startup<'_>) {
+    ports.0.requests.send_replace(requests(startup.config));
+    let (sender, receiver) = mpsc::channel(1);
+    let mut changes = std::mem::replace(startup.changes, receiver);
+    tokio::spawn(async move {
+        while let Ok(slot) = sender.reserve().await
+            && let Some(change) = changes.recv().await
+        {
+            if let Ok(Change::All(config, _)) = &change {
+                ports.configure(config).await;
+            }
+            slot.send(change);
+        }
+    });
+}

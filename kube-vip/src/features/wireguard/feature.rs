@@ -1,0 +1,136 @@
+//! Connects WireGuard to the agent and its fence.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result};
+use tokio::task::block_in_place;
+
+use super::Tunnels;
+use super::status::{self, TunnelStatus};
+use crate::config::{Config, Tunnel};
+use crate::drivers::dataplane::{Fence, remove_tunnel_fence};
+use crate::drivers::{Driver, Outcome, Step, Transition};
+use crate::features::interface::{Applied, Cleanup, Feature, Startup};
+use crate::plan::Desired;
+use crate::sources::links::{self, Links};
+use crate::status::{Finding, Status, Style, Topic};
+
+/// Devices removed per reconciliation, since each waits for RCU. Their link events start the next one.
+const MAX_REMOVALS: usize = 16;
+
+impl Driver for Tunnels {
+    fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
+        Box::pin(Self::build(self, &transition.to.wireguard, transition.is_audit))
+    }
+
+    /// Fences and connects tunnels. Outdated ones have been disconnected.
+    fn retire<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        let Transition { config, to, fence, is_audit, .. } = *transition;
+        if config.wireguard.is_some()
+            && let Err(error) =
+                block_in_place(|| fence.fence_tunnels(&config.instance, &to.wireguard.ports))
+        {
+            outcome.failures.push(format!("failed to fence WireGuard tunnels: {error}"));
+        }
+        Box::pin(async move {
+            self.connect(&to.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
+            outcome.failures.extend(self.errors().map(|(_, error)| error.clone()));
+            outcome
+                .fail(Self::retire(self, to.wireguard.stale.iter().take(MAX_REMOVALS)).await.err());
+        })
+    }
+
+    fn tick(&mut self, _: &Desired) -> Step<'_> {
+        Box::pin(self.poll())
+    }
+
+    /// Removes the tunnels, and only then their fence.
+    fn close<'a>(&'a mut self, fence: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
+        let close = async {
+            self.clear(&links::snapshot().await?).await?;
+            anyhow::Ok(fence.close_tunnels()?)
+        };
+        Box::pin(async {
+            outcome.fail(close.await.context("failed to remove WireGuard tunnels").err());
+        })
+    }
+}
+
+impl Feature for Tunnels {
+    fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
+        Ok(Some(Self::new(&startup.config.instance)))
+    }
+
+    fn unservable(&self, config: &Config) -> Vec<IpAddr> {
+        config.vips_without_tunnel().chain(self.abandoned()).copied().collect()
+    }
+
+    /// The agent lacks a tunnel that it needs, or one is down.
+    fn unready(&self, applied: &Applied<'_>) -> Option<String> {
+        let wireguard = applied.config.wireguard.as_ref()?;
+        if wireguard.tunnels.is_empty() || applied.config.vips_without_tunnel().next().is_some() {
+            return wireguard.errors.first().cloned();
+        }
+        wireguard.tunnels.values().find_map(|tunnel| describe(self, applied, tunnel).error)
+    }
+
+    fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        let Some(wireguard) = &applied.config.wireguard else { return };
+        status.wireguard =
+            wireguard.tunnels.values().map(|tunnel| describe(self, applied, tunnel)).collect();
+        status.warnings.extend(wireguard.errors.iter().cloned());
+    }
+
+    fn render(out: &mut String, status: &Status, style: Style) {
+        status::render(out, &status.wireguard, style);
+    }
+
+    fn diagnose(status: &Status) -> Vec<Finding> {
+        let fix = "compare the keys and endpoint in the Secret with `wg show` on the hub";
+        let finding = |tunnel: &TunnelStatus| {
+            Some(
+                Topic::Wireguard.error(format!("{}: {}", tunnel.name, tunnel.error.as_ref()?), fix),
+            )
+        };
+        status.wireguard.iter().filter_map(finding).collect()
+    }
+
+    fn clean_up<'a>(instance: &'a str, links: &'a Links) -> Option<Cleanup<'a>> {
+        let remove = async {
+            let found = Self::new(instance).clear(links).await?;
+            Ok(remove_tunnel_fence(instance)? || found)
+        };
+        Some(("WireGuard tunnels", Box::pin(remove)))
+    }
+}
+
+fn describe(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelStatus {
+    let address = tunnel.vip.addr();
+    let session = driver.session(&tunnel.name);
+    let stats = session.and_then(|it| it.stats);
+    let age = stats.and_then(|it| it.handshake_age());
+    let failure = driver.errors().find(|(vip, _)| **vip == address).map(|(_, it)| it.clone());
+    let error = failure.or_else(|| session?.error.clone());
+    let state = match age {
+        _ if error.is_some() => "down",
+        _ if !applied.config.vips.contains(&address) => "unused",
+        _ if !applied.fence.is_tunnel_open(&address) => "standby",
+        None => "connecting",
+        Some(_) => "up",
+    };
+    TunnelStatus {
+        name: tunnel.name.clone(),
+        address,
+        endpoint: tunnel.endpoint,
+        listen_port: tunnel.listen_port,
+        state: state.to_owned(),
+        handshake_seconds: age.map(|it| it.as_secs()),
+        received_bytes: stats.map(|it| it.received),
+        sent_bytes: stats.map(|it| it.sent),
+        error,
+    }
+}
