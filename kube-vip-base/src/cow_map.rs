@@ -293,7 +293,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_says_what_another_map_says_and_its_copies_stay_as_they_were(
+        fn behaves_like_a_btree_map_and_copies_are_independent(
             first in proptest::collection::vec((0u16..900, 0u8..3), 0..900),
             changes in proptest::collection::vec((0u16..900, proptest::option::of(0u8..3)), 0..900),
         ) {

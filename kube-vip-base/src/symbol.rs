@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_texts_are_one_symbol_whoever_says_them() {
+    fn equal_texts_are_one_symbol_across_threads() {
         let say = |number: usize| Symbol::from(&format!("said by many: {}", number % 7));
         let said: Vec<Vec<Symbol>> = std::thread::scope(|scope| {
             let all: Vec<_> = (0..8).map(|_| scope.spawn(|| (0..99).map(say).collect())).collect();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_namespace_says_is_bounded_but_for_names_of_nodes() {
+    fn symbols_are_limited_per_namespace_except_node_names() {
         let says = |who: &str, number: usize| Symbol::heard(&format!("{who} {number}"), who);
         let heard = |who, numbers: std::ops::Range<usize>| {
             numbers.filter(|number| says(who, *number).is_some()).count()

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_neighbouring_addresses_have_places_of_their_own() {
+    fn ports_and_neighbouring_addresses_have_separate_buckets() {
         // About 7 of 1000 random keys collide.
         let v4 = |low: u16| IpAddr::from(Ipv4Addr::from_bits(0x0a00_0000 | u32::from(low)));
         let v6 = |low: u16| IpAddr::from(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, low));

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_connections_go_soon_unless_they_go_on() {
+    fn reset_connections_expire_soon_unless_traffic_continues() {
         run(&[
             (false, SYN, idle::OPENING),
             (true, SYN_ACK, idle::OPENING),

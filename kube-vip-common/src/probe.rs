@@ -168,7 +168,7 @@ mod tests {
         }
 
         #[test]
-        fn what_differs_in_the_first_bytes_is_no_message(at in 0usize..5, change in 1u8..) {
+        fn a_wrong_header_is_rejected(at in 0usize..5, change in 1u8..) {
             let message = Message {
                 kind: Kind::Question, hash: 1, nonce: 1, digest: 2, age: 3, version: VERSION,
             };

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_has_a_name_of_its_own() {
+    fn reason_names_are_unique() {
         let names: BTreeSet<_> = Reason::ALL.iter().map(|reason| reason.name()).collect();
         assert_eq!(names.len(), Reason::ALL.len());
         for (index, reason) in Reason::ALL.iter().enumerate() {

@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_are_told_apart() {
+    fn instances_are_distinguishable() {
         assert_ne!(tag("control-plane"), tag("services"));
         assert_ne!(tag(""), 0);
     }

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_replaces_what_is_known_only_once_it_is_whole() {
+    fn a_list_replaces_the_cache_only_when_complete() {
         let (mut known, mut listed): (Option<Texts>, _) = (None, None);
         let mut take = |event| {
             let changed = apply::<Text, _>(&mut known, &mut listed, event);

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_verb_and_resource_and_the_way_out() {
+    fn a_denial_names_verb_resource_and_remedy() {
         let detail = r#"leases "a" is forbidden: User "b" cannot update resource "leases""#;
         let error = watcher::Error::WatchStartFailed(Error::Api(status(403, detail)));
         let text = of_watch(&error);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn kubeadms_administrator_is_told_of_the_one_who_has_rights() {
+    fn a_denial_of_kubeadms_admin_suggests_the_super_admin() {
         let detail =
             r#"leases "a" is forbidden: User "kubernetes-admin" cannot get resource "leases""#;
         let text = of_request(&Error::Api(status(403, detail)));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_cannot_be_reached_is_told_by_the_reason() {
+    fn a_connection_error_names_its_cause() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let error = Error::Service(Box::new(std::io::Error::other(refused)));
         assert_eq!(of_request(&error), "connection refused");

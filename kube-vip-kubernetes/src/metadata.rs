@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_can_write_is_no_reason_not_to_read_it() {
+    fn malformed_metadata_does_not_prevent_reading() {
         let mut deep = json!({});
         for _ in 0..100 {
             deep = json!({ "f:a": deep });

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_addresses_of_its_pods_are_there_once() {
+    fn pod_networks_are_deduplicated() {
         let ranges = ["10.244.1.0/24", "fd00:10:244:1::/64"];
         let node = node(json!({
             "metadata": { "labels": { CONTROL_PLANE: "" } },

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_used_nothing_lately_is_forgotten() {
+    fn idle_entries_are_forgotten() {
         let second = Duration::from_secs(1);
         let mut limiter = RateLimiter::new(Rate { burst: 3, refill: second });
         let start = Instant::now();

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_called_what_a_rule_would_allow_it_by() {
+    fn requests_are_named_as_in_rbac_rules() {
         let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
         for (method, uri, verb, resource) in [
             (Method::GET, &*format!("{lease}/plndr-cp-lock"), "get", "leases"),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_waiting_has_asked_all_the_same() {
+    fn cancelled_requests_are_counted() {
         let requests = Requests::default();
         let kind = Kind { verb: "get", resource: "leases".to_owned(), status: None };
         drop(InFlight { kind: kind.clone(), requests: requests.clone() });

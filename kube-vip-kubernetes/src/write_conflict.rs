@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_else_wrote_is_named() {
+    fn the_other_writer_is_named() {
         let object =
             |fields| serde_json::from_value(json!({ "metadata": { "managedFields": fields } }));
         let fields = json!([

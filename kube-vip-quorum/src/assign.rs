@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn vip_goes_only_where_it_is_known() {
+    fn a_vip_is_assigned_only_to_hosts_that_know_it() {
         let (mut vips, mut hosts) = (vips(2), hosts(&[1, 1, 1]));
         let [a, b] = [0, 1].map(|n| IpAddr::from([10, 0, 0, n]));
         vips.get_mut(&b).unwrap().prefer = vec!["n1".to_owned()];
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn reserve_gets_what_nobody_else_can_take_and_keeps_it() {
+    fn a_reserve_host_gets_and_keeps_otherwise_unassignable_vips() {
         let (vips, mut hosts) = (vips(6), hosts(&[1, 1, 1, 0]));
         (hosts[0].reserve, hosts[1].reserve) = (true, true);
         assert!(fresh(&vips, &hosts).values().all(|node| *node == 3));
@@ -221,7 +221,7 @@ mod tests {
         }
 
         #[test]
-        fn every_vip_has_a_place_and_no_host_more_than_its_share(
+        fn every_vip_is_assigned_and_no_host_exceeds_its_share(
             count in 1u8..60,
             weights in prop::collection::vec(0u32..5, 1..6),
         ) {

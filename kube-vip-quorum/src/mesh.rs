@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_has_no_listed_key_gets_no_answer_and_changes_nothing() {
+    async fn an_unlisted_key_gets_no_reply_and_changes_nothing() {
         let ((n1, heard), (n2, _)) = (mesh("n1").await, mesh("n2").await);
         n1.know(vec![host(&n2)]);
         // An unlisted host, a host using a listed name, and a host listed with another host's key.
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_is_not_told_anything_before_it_has_proved_its_key() {
+    async fn nothing_is_sent_before_authentication() {
         let ((n1, heard), (n2, _), (old, _)) =
             (mesh("n1").await, mesh("n2").await, mesh("n1").await);
         n1.know(vec![host(&n2)]);

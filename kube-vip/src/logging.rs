@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn nobodys_text_forges_a_line() {
+    fn user_text_cannot_forge_a_line() {
         let mut written = Vec::new();
         for record in ["plain\n", "name=a\nERROR forged\r\n"] {
             OneLine(&mut written).write_all(record.as_bytes()).unwrap();

@@ -128,7 +128,7 @@ fn examples_are_configurations() {
 }
 
 #[test]
-fn the_manifest_is_of_this_version_and_starts_what_there_is() {
+fn the_manifest_has_this_version_and_a_valid_command() {
     assert_eq!(MANIFEST, read("manifests/static-pod.yaml"));
     assert!(MANIFEST.contains(concat!("image: kube-vip:", env!("CARGO_PKG_VERSION"), "\n")));
     let words = MANIFEST.lines().skip_while(|line| line.trim() != "args:").skip(1);
@@ -139,7 +139,7 @@ fn the_manifest_is_of_this_version_and_starts_what_there_is() {
 
 /// Each kustomization lists the commands that generate its files. `KUBE_VIP_WRITE_DOCS=1` regenerates them.
 #[test]
-fn kustomize_bases_are_what_the_program_prints() {
+fn kustomize_bases_match_the_generated_manifests() {
     for base in ["control-plane", "services"] {
         let base = format!("manifests/kustomize/{base}");
         let text = read(&format!("{base}/kustomization.yaml"));

@@ -19,7 +19,7 @@ const VALID: [(&str, &str); 3] =
     [("vip_arp", "true"), ("cp_enable", "1"), ("address", "192.168.0.40")];
 
 #[test]
-fn check_says_what_holds_and_who_says_so() {
+fn check_prints_each_value_and_its_source() {
     let file = std::env::temp_dir().join(format!("kube-vip-check-{}.yaml", std::process::id()));
     std::fs::write(&file, "port: 7443\nleaseDuration: 20\n").expect("a file");
     let name = file.to_str().expect("its name");
@@ -44,7 +44,7 @@ fn check_says_what_holds_and_who_says_so() {
 }
 
 #[test]
-fn everything_that_is_wrong_is_said_at_once() {
+fn all_errors_are_reported_at_once() {
     for command in ["manager", "service", "check"] {
         let line = format!("{command} --port 0 --bgp");
         let output = run(&line, &[&VALID[..], &[("vip_leaseduration", "x")]].concat());
@@ -61,7 +61,7 @@ fn everything_that_is_wrong_is_said_at_once() {
 }
 
 #[test]
-fn a_manifest_comes_alone_on_standard_output() {
+fn standard_output_has_only_the_manifest() {
     let output = run("--arp manifest pod --bgp", &[]);
     assert!(output.status.success());
     assert!(text(&output.stdout).starts_with("apiVersion: v1\nkind: Pod\n"));

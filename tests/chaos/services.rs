@@ -77,7 +77,7 @@ fn inject(cluster: &mut Services, fault: Fault, node: &str, length: Duration) ->
 
 #[test]
 #[ignore = "`cargo xtask chaos` runs it"]
-fn a_service_has_never_two_owners_while_the_api_server_comes_and_goes() -> Result<()> {
+fn a_service_never_has_two_owners_across_api_outages() -> Result<()> {
     let end = Duration::from_secs_f64(number(MINUTES, 1.0)? * 60.0);
     let mut random = SeededRng::new(number(SEED, 1.0)? as u64);
     Services::start(&[])?.explain(|cluster| {

@@ -284,7 +284,7 @@ mod tests {
     const ME: Mac = Mac([2, 0x77, 0, 0, 0, 201]);
 
     #[test]
-    fn what_is_built_is_what_is_read() {
+    fn frames_round_trip() {
         let vip = Ipv4Addr::new(10, 77, 0, 100);
         let other = (Mac([2; 6]), Ipv4Addr::new(10, 77, 0, 11));
         let seen = Seen::of(&arp_reply(ME, vip, other));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn short_frames_are_no_panic() {
+    fn short_frames_do_not_panic() {
         let frame = solicitation(ME, Ipv6Addr::LOCALHOST, Ipv6Addr::LOCALHOST);
         for length in 0..frame.len() {
             Seen::of(&frame[..length]);

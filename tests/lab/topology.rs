@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_say_nothing_are_refused() {
+    fn invalid_names_are_refused() {
         for name in ["", "n", "n0", "n81", "node1", "c51", "é1"] {
             assert!(Spec::new(name, 0).is_err(), "{name:?}");
         }

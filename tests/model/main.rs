@@ -76,12 +76,12 @@ fn say(text: &str) {
 }
 
 #[test]
-fn programs_do_what_the_model_does() {
+fn programs_match_the_model() {
     compare(Hook::Xdp);
 }
 
 #[test]
-fn the_tc_hook_does_what_the_model_does() {
+fn the_tc_hook_matches_the_model() {
     compare(Hook::Tc);
 }
 

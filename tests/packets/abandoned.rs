@@ -26,7 +26,7 @@ fn desired() -> kube_vip::plan::DataPlane {
 }
 
 #[test]
-fn everything_passes_once_nobody_has_been_there_for_long() {
+fn everything_passes_after_a_long_time_without_an_agent() {
     let mut kernel = Kernel::owning(&desired());
     let request = Arp::request((CLIENT, CLIENT4), VIP4).frame();
     let claim = Arp::request((STRANGER, VIP4), VIP4).frame();
@@ -87,7 +87,7 @@ fn answer() -> Vec<u8> {
 }
 
 #[test]
-fn the_next_owner_is_believed_without_an_agent() {
+fn the_next_owner_is_trusted_without_an_agent() {
     let option = [&[2, 1], STRANGER.0.as_slice()].concat();
     let claims = [
         Arp::reply((STRANGER, VIP4), (HOST, HOST4)).frame(),
@@ -142,7 +142,7 @@ fn the_kernel_answers_for_a_vip_only_once_no_address_of_the_agents_is_left() {
 }
 
 #[test]
-fn programs_step_aside_for_whoever_speaks_for_a_vip_in_the_agents_place() {
+fn programs_yield_to_another_local_program_that_announces_the_vip() {
     let syn = Packet::tcp(false, (41_000, PORT), SYN, b"").frame();
     let announcement = Arp::request((HOST, VIP4), VIP4).frame();
     let request = Arp::request((CLIENT, CLIENT4), VIP4).frame();

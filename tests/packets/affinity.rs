@@ -59,7 +59,7 @@ fn led(
 }
 
 #[test]
-fn clients_stay_with_their_backends_while_others_come_and_go() {
+fn clients_keep_their_backends_while_others_change() {
     for v6 in [false, true] {
         let port = tcp(v6);
         let mut kernel = Kernel::owning(&held(served(&FIRST)));

@@ -156,7 +156,7 @@ fn unknown_vip_or_frontend_is_dropped_and_never_passed_up() {
 }
 
 #[test]
-fn mark_is_not_believed_from_others() {
+fn the_mark_is_trusted_only_from_peers() {
     // Without a trusted mark, the packet is forwarded by the table like a client's.
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::On("third", 9)])));
     let third = Mac([2, 0, 0, 0, 0, 3]);
@@ -196,7 +196,7 @@ fn mark_is_not_believed_from_others() {
 }
 
 #[test]
-fn the_last_mark_is_believed_from_anybody_but_by_the_owner() {
+fn non_owners_trust_the_last_mark_from_any_sender() {
     let desired = elsewhere(everywhere(&[At::Peer]));
     let (mut owner, mut other) = (Kernel::owning(&desired), Kernel::new(&desired));
     for v6 in FAMILIES {
@@ -262,7 +262,7 @@ fn kernels_rst(request: &Packet) -> (Packet, Packet) {
 }
 
 #[test]
-fn connection_nobody_knows_is_refused_by_the_kernel() {
+fn an_unknown_connection_is_refused_by_the_kernel() {
     for desired in [held, elsewhere] {
         for (backends, reasons) in [
             (vec![At::Pod(1)], [Reason::NoBackendReset, Reason::NoFlowReset]),
@@ -305,7 +305,7 @@ fn without_a_port_that_refuses_the_segment_is_dropped() {
 }
 
 #[test]
-fn replies_to_what_an_agent_sent_come_from_the_vip() {
+fn replies_to_forwarded_packets_come_from_the_vip() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         for request in both(v6, SOURCE) {

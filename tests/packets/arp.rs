@@ -34,7 +34,7 @@ fn owner_answers_requests_of_every_form() {
 }
 
 #[test]
-fn answer_keeps_what_follows_the_message() {
+fn the_reply_keeps_trailing_bytes() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let padding = [0xab; 18];
     let request = [request().frame(), padding.to_vec()].concat();
@@ -44,7 +44,7 @@ fn answer_keeps_what_follows_the_message() {
 }
 
 #[test]
-fn nobody_but_the_owner_answers() {
+fn only_the_owner_answers() {
     let probe = Arp::request((STRANGER, ZERO), VIP4);
     for desired in [held, elsewhere, nowhere].map(|state| state(Frontends::new())) {
         let mut kernel = Kernel::new(&desired);
@@ -66,14 +66,14 @@ fn owner_falls_silent_when_its_lease_ends() {
 }
 
 #[test]
-fn nothing_is_answered_on_an_interface_that_is_no_uplink() {
+fn only_uplinks_answer() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     kernel.remove_uplink();
     kernel.xdp(&request().frame()).dropped(&[Reason::ArpSwallowed]);
 }
 
 #[test]
-fn holder_may_speak_for_the_vip() {
+fn the_holder_may_announce_the_vip() {
     // While the owner is unknown, any agent may claim the VIP.
     for desired in [elsewhere, nowhere].map(|state| state(Frontends::new())) {
         let mut kernel = Kernel::new(&desired);
@@ -90,7 +90,7 @@ fn holder_may_speak_for_the_vip() {
 }
 
 #[test]
-fn own_announcement_that_comes_back_passes() {
+fn a_reflected_own_announcement_passes() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     kernel.xdp(&announcement(HOST).frame()).untouched(&announcement(HOST).frame());
 }

@@ -132,7 +132,7 @@ fn session(server: At) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn translations_come_from_the_owner_alone() {
+async fn translations_are_accepted_only_from_the_owner() {
     let agent = Agent::settled(&[SERVER]).await;
     assert!(!agent.takes("third", 1, SERVER).await);
     assert!(agent.takes("peer", 1, SERVER).await);
@@ -141,7 +141,7 @@ async fn translations_come_from_the_owner_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn former_owners_are_believed_for_a_while() {
+async fn former_owners_are_trusted_for_a_while() {
     let mut agent = Agent::settled(&[SERVER]).await;
     for owner in [Some("third"), None, Some("fourth")] {
         agent.learn(owner, &[SERVER]).await;
@@ -152,7 +152,7 @@ async fn former_owners_are_believed_for_a_while() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn translations_wait_for_the_news_of_their_owner() {
+async fn translations_wait_until_their_owner_is_known() {
     let mut agent = Agent::start(None, &[SERVER]).await;
     assert!(!agent.takes("peer", 1, SERVER).await && !agent.takes("fourth", 2, SERVER).await);
     agent.learn(Some("peer"), &[SERVER]).await;
@@ -166,7 +166,7 @@ async fn translations_wait_for_the_news_of_their_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_that_could_not_wait_are_asked_for_again() {
+async fn dropped_records_are_requested_again() {
     let mut agent = Agent::settled(&[SERVER]).await;
     let life = agent.hear("third", &translation(1, SERVER)).await;
     wait(LONG).await;
@@ -210,7 +210,7 @@ async fn removed_and_unknown_backends_keep_their_translations() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn strays_come_from_hosts_that_have_or_had_a_backend() {
+async fn strays_are_accepted_only_from_current_or_former_backend_hosts() {
     let mut agent = Agent::settled(&[HERE]).await;
     agent.hear("third", &stray(1, 0)).await;
     assert_ne!(agent.next_hop(1), THIRD);
@@ -239,7 +239,7 @@ async fn a_stray_from_before_the_agents_start_displaces_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sessions_come_from_the_host_of_their_backend() {
+async fn sessions_are_accepted_only_from_the_backends_host() {
     let agent = Agent::settled(&[HERE, ON_THIRD]).await;
     let cases = [("third", ON_THIRD), ("peer", ON_THIRD), ("third", HERE), ("third", OTHER)];
     for (refused, (from, server)) in (0..).zip(cases) {

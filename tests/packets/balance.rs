@@ -148,7 +148,7 @@ fn any_number_of_backends() {
 }
 
 #[test]
-fn weights_and_what_takes_no_share() {
+fn shares_follow_weights_and_exclusions() {
     let mut frontends = everywhere(&pods(4));
     for v6 in FAMILIES {
         let backends = &mut frontends.get_mut(&tcp(v6)).expect("frontend").backends;
@@ -175,7 +175,7 @@ fn weights_and_what_takes_no_share() {
 }
 
 #[test]
-fn tables_change_under_way() {
+fn tables_change_during_traffic() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let steps = [pods(3), pods(5), pods(1), vec![At::Pod(9), At::Pod(8)], pods(3)];
     for (round, backends) in steps.into_iter().enumerate() {
@@ -194,7 +194,7 @@ fn tables_change_under_way() {
 }
 
 #[test]
-fn frontends_come_and_go() {
+fn frontends_are_added_and_removed() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let syn = Packet::tcp(false, (40000, PORT), SYN, b"").frame();
     let (first, second) = ((vip(false), 81, Protocol::Tcp), (vip(false), 82, Protocol::Tcp));

@@ -50,7 +50,7 @@ fn expected(desired: &DataPlane) -> BTreeMap<TransportAddr, bool> {
 }
 
 #[test]
-fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
+fn a_series_of_changes_equals_the_last_one() {
     let mut dice = Xorshift(42);
     let mut desired = held(Frontends::new());
     let mut kernel = Kernel::new(&desired);

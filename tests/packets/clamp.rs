@@ -78,7 +78,7 @@ fn wherever_it_stands_among_the_options() {
 }
 
 #[test]
-fn what_is_small_enough_or_says_nothing_stays() {
+fn a_small_or_missing_mss_is_unchanged() {
     let mut kernel = limited();
     for v6 in FAMILIES {
         for options in [&mss(limit(v6))[..], &mss(536), &mss(0), &[], &[4, 2, 1, 1]] {

@@ -46,7 +46,7 @@ fn both(v6: bool) -> [Packet; 2] {
 }
 
 #[test]
-fn what_a_peer_sent_is_delivered_as_an_agents() {
+fn a_peers_packet_is_delivered_as_forwarded() {
     for desired in [held, elsewhere, nowhere] {
         // The sender's choice of host counts.
         for backends in [vec![At::Pod(1)], vec![At::Pod(1), At::Peer]] {
@@ -79,7 +79,7 @@ fn what_a_peer_sent_is_delivered_as_an_agents() {
 }
 
 #[test]
-fn one_host_takes_what_another_sends() {
+fn encapsulation_round_trips_between_hosts() {
     let mut sender = elsewhere(everywhere(&[At::Peer]));
     let hop = kube_vip::plan::NextHop {
         mac: ROUTER,
@@ -117,7 +117,7 @@ fn one_host_takes_what_another_sends() {
 }
 
 #[test]
-fn strangers_are_refused() {
+fn unknown_senders_are_refused() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         for inner in both(v6) {
@@ -138,7 +138,7 @@ fn strangers_are_refused() {
 }
 
 #[test]
-fn a_peer_on_the_link_has_no_need_of_tunnels_and_nobody_gets_to_this_hosts_own_ports() {
+fn tunnels_from_link_peers_and_to_host_ports_are_refused() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     let on_a_link = {
         let mut desired = held(everywhere(&[At::Pod(1)]));
@@ -207,7 +207,7 @@ fn a_tunnel_ends_at_no_vip() {
 }
 
 #[test]
-fn what_nobody_knows_here_is_refused_as_an_agents() {
+fn an_unknown_flow_is_refused_as_forwarded() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let strange = marked(Packet::udp(v6, (SOURCE, SSH), b""));

@@ -60,7 +60,7 @@ fn every_host_delivers_owner_or_not() {
 }
 
 #[test]
-fn connections_go_on_when_the_last_backend_is_taken_away() {
+fn connections_survive_removal_of_the_last_backend() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         kernel.apply(&held(everywhere(&[At::Pod(1)])));
@@ -179,7 +179,7 @@ fn unknown_connections_leave_no_trace() {
 }
 
 #[test]
-fn tuples_are_told_apart() {
+fn tuples_are_distinguished() {
     // The same ports over TCP and UDP, at two VIPs' ports, from two clients.
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {

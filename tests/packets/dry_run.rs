@@ -149,7 +149,7 @@ fn verdict_of(said: &Outcome) -> Verdict {
 }
 
 #[test]
-fn a_dry_run_says_what_the_program_will_do_and_leaves_no_trace() {
+fn a_dry_run_predicts_the_verdict_without_side_effects() {
     let place = pins();
     let all = || everywhere(&[At::Pod(1), At::Host, At::Peer, SERVER]);
     let none = || everywhere(&[]);
@@ -164,7 +164,7 @@ fn a_dry_run_says_what_the_program_will_do_and_leaves_no_trace() {
 }
 
 #[test]
-fn what_clients_have_used_up_counts_in_a_dry_run() {
+fn a_dry_run_respects_used_rate_limits() {
     let place = pins().join("limited");
     fs::create_dir(&place).expect("a directory for pins");
     let mut desired = held(everywhere(&[At::Pod(1)]));
@@ -184,7 +184,7 @@ fn what_clients_have_used_up_counts_in_a_dry_run() {
 }
 
 #[test]
-fn a_place_without_maps_is_refused_and_stays_empty() {
+fn a_directory_without_maps_is_refused_and_stays_empty() {
     let place = pins().join("nothing");
     fs::create_dir(&place).expect("a directory for pins");
     let error = DryRun::load(&place, false).err().expect("there is nothing").to_string();

@@ -63,7 +63,7 @@ fn wrong_checksum_stays_wrong() {
 }
 
 #[test]
-fn nobody_but_the_owner_answers() {
+fn only_the_owner_answers() {
     for desired in [held, elsewhere, nowhere].map(|state| state(Frontends::new())) {
         let mut kernel = Kernel::new(&desired);
         for v6 in FAMILIES {
@@ -88,7 +88,7 @@ fn frames_to_many_are_not_answered() {
 }
 
 #[test]
-fn other_control_messages_are_no_echo() {
+fn other_icmp_types_get_no_echo_reply() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     for v6 in FAMILIES {
         // Replies, a code that requests do not have, an error; cut short before the checksum.

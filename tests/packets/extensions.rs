@@ -93,7 +93,7 @@ fn replies_leave_with_their_headers() {
 }
 
 #[test]
-fn resets_acknowledge_what_is_behind_the_headers() {
+fn resets_acknowledge_the_payload_behind_the_headers() {
     // The acknowledgment number verifies the computed payload length.
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for packet in &packets()[..2] {
@@ -140,7 +140,7 @@ fn errors_quote_all_headers() {
 }
 
 #[test]
-fn longer_chains_and_headers_cut_short_are_no_frontends() {
+fn long_chains_and_truncated_headers_match_no_frontend() {
     let chain = [&[(HOP_BY_HOP, 0)][..], &[(DESTINATION, 0); 5]].concat();
     let long = chained(&packets()[0], &chain);
     let cut = &chained(&packets()[0], &[(DESTINATION, 20)])[..70];

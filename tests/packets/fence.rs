@@ -44,7 +44,7 @@ fn in_the_vips_name() -> Vec<(Vec<u8>, Reason)> {
 }
 
 #[test]
-fn owner_speaks_for_the_vip() {
+fn the_owner_may_announce_the_vip() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     for (frame, _) in in_the_vips_name() {
         kernel.egress(&frame).untouched(&frame);
@@ -52,7 +52,7 @@ fn owner_speaks_for_the_vip() {
 }
 
 #[test]
-fn nobody_else_does() {
+fn a_non_owner_is_fenced() {
     for desired in [held, elsewhere, nowhere] {
         let mut kernel = Kernel::new(&desired(Frontends::new()));
         for (frame, reason) in in_the_vips_name() {
@@ -83,7 +83,7 @@ fn own_addresses_are_not_fenced() {
 }
 
 #[test]
-fn others_may_be_named_and_the_vip_asked_for() {
+fn other_addresses_and_requests_for_the_vip_pass() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
     let arp = [
         Arp::request((HOST, HOST4), VIP4),

@@ -113,7 +113,7 @@ fn peer_behind(hop: Option<(Mac, u32)>) -> DataPlane {
 }
 
 #[test]
-fn peer_without_a_known_way() {
+fn peer_without_a_next_hop() {
     let mut kernel = Kernel::new(&peer_behind(None));
     for packet in FAMILIES.into_iter().flat_map(packets) {
         kernel.xdp(&packet.frame()).dropped(&[Reason::NoNextHop]);
@@ -128,7 +128,7 @@ fn peer_without_a_known_way() {
 }
 
 #[test]
-fn no_frame_goes_back_where_it_came_from() {
+fn no_frame_returns_to_its_sender() {
     // The backend is where the client is, and so is the owner that would translate.
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for v6 in FAMILIES {
@@ -169,7 +169,7 @@ fn peer_on_another_uplink() {
 }
 
 #[test]
-fn way_to_a_peer_changes() {
+fn next_hop_of_a_peer_changes() {
     const NEW: Mac = Mac([2, 0, 0, 0, 0, 0x77]);
     let mut kernel = Kernel::new(&peer_behind(None));
     for v6 in FAMILIES {

@@ -194,7 +194,7 @@ fn refused_packets_are_refused_whole() {
 }
 
 #[test]
-fn the_owners_own_ports_get_theirs() {
+fn fragments_reach_the_owners_own_ports() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let pieces = frames(&cut(&Packet::udp(v6, (SOURCE, SSH), &[1; 64]), 24));
@@ -223,7 +223,7 @@ fn a_hosts_own_address_keeps_its_fragments() {
 }
 
 #[test]
-fn no_fragment_goes_back_where_it_came_from() {
+fn no_fragment_returns_to_its_sender() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for v6 in FAMILIES {
         let pieces = cut(&Packet::udp(v6, (SOURCE, PORT), &[1; 64]), 24);

@@ -18,7 +18,7 @@ fn guarded() -> DataPlane {
 }
 
 #[test]
-fn what_begins_at_another_port_ends_there() {
+fn new_flows_to_other_ports_are_dropped() {
     let mut kernel = Kernel::owning(&guarded());
     for v6 in FAMILIES {
         let ssh = |flags| Packet::tcp(v6, (40000, SSH), flags, b"");

@@ -55,7 +55,7 @@ fn syn(v6: bool) -> Packet {
 }
 
 #[test]
-fn tcp_client_proves_itself_by_what_it_acknowledges() {
+fn the_acknowledgement_number_confirms_a_tcp_client() {
     let at = At::Pod(1);
     let mut kernel = Kernel::owning(&held(everywhere(&[at])));
     for v6 in FAMILIES {
@@ -119,7 +119,7 @@ pub(crate) fn establish(kernel: &mut Kernel, v6: bool, at: At) {
 }
 
 #[test]
-fn a_handshake_goes_on_where_it_began_when_the_table_changes() {
+fn a_handshake_keeps_its_backend_when_the_table_changes() {
     let (here, there) = (At::Pod(1), At::Peer);
     let mut kernel = Kernel::owning(&held(everywhere(&[here])));
     kernel.wind_clock();
@@ -136,7 +136,7 @@ fn a_handshake_goes_on_where_it_began_when_the_table_changes() {
 }
 
 #[test]
-fn a_client_declines_what_its_backend_remembers_of_an_old_connection() {
+fn a_client_rejects_its_backends_stale_connection() {
     let (here, there) = (At::Pod(1), At::Peer);
     let mut kernel = Kernel::owning(&held(everywhere(&[there])));
     // The slot has a history, so most segments without a record might be elsewhere.

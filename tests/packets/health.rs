@@ -165,7 +165,7 @@ fn a_client_opens_as_many_connections_as_it_may() {
 }
 
 #[test]
-fn a_client_begins_as_many_datagram_flows_as_it_may() {
+fn new_udp_flows_are_rate_limited() {
     let mut frontends = everywhere(&[At::Pod(1)]);
     frontends.values_mut().for_each(|frontend| frontend.rate_limit = Some(5));
     let mut kernel = Kernel::new(&held(frontends));

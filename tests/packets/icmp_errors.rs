@@ -84,7 +84,7 @@ fn with_tcp_check_of(mut error: Vec<u8>, seen: &Packet, v6: bool) -> Vec<u8> {
 }
 
 #[test]
-fn errors_from_the_way_reach_the_backend() {
+fn errors_from_routers_reach_the_backend() {
     for at in [At::Host, At::Pod(1)] {
         let mut kernel = Kernel::owning(&held(everywhere(&[at])));
         for v6 in FAMILIES {

@@ -66,7 +66,7 @@ fn refused_in_one_small_frame() {
 }
 
 #[test]
-fn packets_shorter_than_they_say_are_not_answered() {
+fn truncated_packets_are_not_answered() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for v6 in FAMILIES {
         let frame = Packet::udp(v6, (SOURCE, PORT), &[7; 1000]).frame();
@@ -75,7 +75,7 @@ fn packets_shorter_than_they_say_are_not_answered() {
 }
 
 #[test]
-fn tags_come_off_and_on() {
+fn tags_are_removed_and_restored() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     let tag = |frame: &[u8]| [&frame[..12], &[0x81, 0, 0, 9], &frame[12..]].concat();
     for v6 in FAMILIES {

@@ -41,7 +41,7 @@ fn preloaded_programs_are_complete_and_follow_the_final_limits() {
 }
 
 #[test]
-fn connections_over_ipv6_take_memory_once_there_is_such_a_vip() {
+fn ipv6_flow_tables_are_allocated_with_the_first_ipv6_vip() {
     let place = pins().join(format!("kube-vip/later/v{LAYOUT_VERSION}/STRAYS6"));
     let strays = || {
         let map = Map::LruHashMap(MapData::from_pin(&place).expect("it is pinned"));

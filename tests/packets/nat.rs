@@ -82,7 +82,7 @@ fn goes_on(kernel: &mut Kernel, v6: bool, source: u16, port: u16) -> bool {
 }
 
 #[test]
-fn tcp_both_ways() {
+fn tcp_is_translated_in_both_directions() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         let there_and_back = [
@@ -113,7 +113,7 @@ fn tcp_both_ways() {
 }
 
 #[test]
-fn udp_both_ways() {
+fn udp_is_translated_in_both_directions() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         let mut bytes = 0;
@@ -130,7 +130,7 @@ fn udp_both_ways() {
 }
 
 #[test]
-fn checksums_that_come_out_as_zero_or_are_not_there() {
+fn zero_and_absent_checksums() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         // Sweep the checksum range by varying the last two bytes.
@@ -182,7 +182,7 @@ fn ttl_is_decremented_and_ends_at_one() {
 }
 
 #[test]
-fn what_is_used_does_not_become_idle() {
+fn active_flows_do_not_expire() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         kernel.set_clock(1000);
@@ -204,7 +204,7 @@ fn what_is_used_does_not_become_idle() {
 }
 
 #[test]
-fn a_new_syn_begins_anew_only_where_the_old_connection_has_ended() {
+fn a_syn_replaces_only_a_closed_connection() {
     let mut kernel = kernel();
     let fins = |kernel: &mut Kernel, v6, port| {
         let fin = tcp_from(v6, SOURCE, FIN | ACK, b"");
@@ -247,7 +247,7 @@ fn connections_stay_with_a_server_that_was_removed() {
 }
 
 #[test]
-fn udp_goes_by_the_table_again_once_it_was_idle() {
+fn an_idle_udp_flow_is_balanced_again() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         kernel.set_clock(1000);
@@ -292,7 +292,7 @@ fn other_hosts_hand_their_packets_to_the_owner() {
 }
 
 #[test]
-fn owner_takes_over_what_it_is_handed() {
+fn the_owner_translates_forwarded_packets() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         let handed = |packet: Packet| packet.link(PEER, HOST).ttl(MARK);
@@ -377,7 +377,7 @@ fn server_on_another_interface() {
 }
 
 #[test]
-fn middle_of_a_connection_nobody_knows() {
+fn mid_stream_packet_of_an_unknown_connection() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         for flags in [ACK, FIN | ACK, SYN | ACK] {

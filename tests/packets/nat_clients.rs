@@ -51,7 +51,7 @@ fn clients_on_the_backends_own_host() {
 }
 
 #[test]
-fn what_a_peers_kernel_has_sent_back_is_no_client_of_it() {
+fn a_packet_returned_by_a_peers_kernel_sets_no_client_next_hop() {
     // A new VIP that the peer does not know yet.
     let mut kernel = Kernel::owning(&owner(&[At::Peer]));
     for v6 in FAMILIES {

@@ -45,7 +45,7 @@ fn clients_with_the_same_port_get_different_ones() {
 }
 
 #[test]
-fn ports_of_services_are_nobodys_source() {
+fn service_ports_are_never_used_as_source_ports() {
     let mut desired = owner(&[SERVER]);
     for v6 in FAMILIES {
         desired

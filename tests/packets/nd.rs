@@ -102,7 +102,7 @@ fn owner_answers_solicitations_of_every_form() {
 }
 
 #[test]
-fn nobody_but_the_owner_answers() {
+fn only_the_owner_answers() {
     for desired in [held, elsewhere, nowhere].map(|state| state(Frontends::new())) {
         let mut kernel = Kernel::new(&desired);
         for request in [solicitation(&link_layer(1, CLIENT)), probe(&nonce())] {
@@ -178,7 +178,7 @@ fn claims(by: Mac) -> Vec<Packet> {
 }
 
 #[test]
-fn holder_may_speak_for_the_vip() {
+fn the_holder_may_announce_the_vip() {
     for desired in [elsewhere, nowhere].map(|state| state(Frontends::new())) {
         let mut kernel = Kernel::new(&desired);
         for message in claims(PEER) {

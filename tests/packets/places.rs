@@ -43,7 +43,7 @@ fn goes_to(kernel: &mut Kernel, v6: bool, port: u16) -> Option<At> {
 }
 
 #[test]
-fn frontends_that_share_a_place_are_told_apart() {
+fn frontends_that_share_a_bucket_are_distinguished() {
     for v6 in [false, true] {
         let [first, second] = twins(v6);
         let one = |number, at| (port(v6, number), frontend(v6, &[at]));
@@ -68,7 +68,7 @@ fn frontends_that_share_a_place_are_told_apart() {
 }
 
 #[test]
-fn another_port_at_a_frontends_place_is_none() {
+fn another_port_in_a_frontends_bucket_does_not_match() {
     for v6 in [false, true] {
         let [first, second] = twins(v6);
         let only = Frontends::from([(port(v6, first), frontend(v6, &[At::Pod(1)]))]);

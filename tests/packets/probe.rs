@@ -101,7 +101,7 @@ fn path_probes_are_answered_to_the_peer_that_they_name() {
 }
 
 #[test]
-fn answer_says_for_how_long_there_has_been_no_agent() {
+fn the_reply_has_the_time_without_an_agent() {
     let mut kernel = Kernel::new(&held(everywhere(&[])));
     // The clock was never set, so the age equals the uptime.
     let up = std::fs::read_to_string("/proc/uptime").expect("uptime");

@@ -41,7 +41,7 @@ fn first(v6: bool, source: u16) -> [Packet; 2] {
 }
 
 #[test]
-fn only_clients_inside_begin_flows() {
+fn only_allowed_clients_open_flows() {
     let mut kernel = Kernel::new(&held(everywhere(&[At::Pod(1)])));
     let lists = INSIDE.map(|it| (it, true)).into_iter().chain(OUTSIDE.map(|it| (it, false)));
     // Use a new source port each time, so that no flow exists yet.
@@ -69,7 +69,7 @@ fn only_clients_inside_begin_flows() {
 }
 
 #[test]
-fn who_may_use_one_port_may_not_use_another() {
+fn ranges_apply_per_port() {
     let mut frontends = only(OUTSIDE[0], everywhere(&[At::Pod(1)]));
     for v6 in FAMILIES {
         let (address, _, protocol) = tcp(v6);
@@ -86,7 +86,7 @@ fn who_may_use_one_port_may_not_use_another() {
 }
 
 #[test]
-fn what_is_open_goes_on_when_the_ranges_change() {
+fn open_flows_survive_a_change_of_ranges() {
     let with = |ranges| held(only(ranges, everywhere(&[At::Pod(1)])));
     let mut kernel = Kernel::new(&with(INSIDE[0]));
     for v6 in FAMILIES {
@@ -113,7 +113,7 @@ fn what_is_open_goes_on_when_the_ranges_change() {
 }
 
 #[test]
-fn translated_flows_begin_inside_too() {
+fn ranges_apply_to_nat_flows() {
     let with = |ranges| held(only(ranges, everywhere(&[nat::SERVER])));
     let mut kernel = Kernel::owning(&with(INSIDE[1]));
     for v6 in FAMILIES {

@@ -50,7 +50,7 @@ fn refused(kernel: &mut Kernel, frame: &[u8]) {
 }
 
 #[test]
-fn a_stray_goes_to_the_host_that_has_it() {
+fn a_stray_is_forwarded_to_its_host() {
     let desired = here();
     let mut kernel = Kernel::new(&desired);
     let (records, third) = (kernel.records(), kernel.node(&desired, "third"));
@@ -89,7 +89,7 @@ fn a_stray_of_a_host_that_is_gone_is_none() {
 }
 
 #[test]
-fn what_a_host_was_told_goes_before_what_it_remembers() {
+fn replicated_records_precede_slot_history() {
     let before = elsewhere(everywhere(&[At::Peer]));
     let desired = here();
     let mut kernel = Kernel::new(&before);
@@ -161,7 +161,7 @@ fn owning(desired: &DataPlane) -> Kernel {
 }
 
 #[test]
-fn what_another_host_translated_goes_on_here() {
+fn a_replicated_nat_flow_continues() {
     for first_is_reply in [false, true] {
         let mut kernel = owning(&owner(&[SERVER]));
         let records = kernel.records();
@@ -187,7 +187,7 @@ fn what_another_host_translated_goes_on_here() {
 }
 
 #[test]
-fn a_client_that_only_listens_is_found_again_when_it_speaks() {
+fn a_silent_client_is_located_again_when_it_sends() {
     let mut kernel = owning(&owner(&[SERVER]));
     let records = kernel.records();
     for v6 in FAMILIES {
@@ -249,7 +249,7 @@ fn key_of(v6: bool, source: u16) -> Key {
 }
 
 #[test]
-fn steps_of_a_translated_connection_are_told() {
+fn nat_state_changes_are_replicated() {
     let mut desired = owner(&[SERVER]);
     let mut silent = owning(&desired);
     desired.replicates = true;
@@ -286,7 +286,7 @@ fn steps_of_a_translated_connection_are_told() {
 }
 
 #[test]
-fn what_there_is_no_room_to_tell_is_counted_and_goes_all_the_same() {
+fn a_full_ring_buffer_is_counted_and_drops_no_packet() {
     let mut desired = owner(&[SERVER]);
     desired.replicates = true;
     let mut kernel = owning(&desired);
@@ -306,7 +306,7 @@ fn what_there_is_no_room_to_tell_is_counted_and_goes_all_the_same() {
 }
 
 #[test]
-fn a_new_owner_waits_to_be_told() {
+fn a_new_owner_waits_for_replication() {
     let mut desired = owner(&[SERVER]);
     desired.replicates = true;
     let mut kernel = Kernel::new(&desired);

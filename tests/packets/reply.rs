@@ -106,7 +106,7 @@ fn replies_are_counted() {
 }
 
 #[test]
-fn what_is_no_reply_leaves_as_it_is() {
+fn other_packets_leave_unchanged() {
     let at = At::Pod(1);
     let mut kernel = Kernel::owning(&held(everywhere(&[at])));
     for v6 in FAMILIES {

@@ -132,7 +132,7 @@ pub(crate) fn invalid_sources(v6: bool) -> Vec<IpAddr> {
 }
 
 #[test]
-fn what_must_not_be_answered_is_dropped() {
+fn packets_that_allow_no_reset_are_dropped() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for v6 in FAMILIES {
         for port in [SSH, PORT] {

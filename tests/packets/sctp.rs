@@ -94,7 +94,7 @@ fn without_a_backend_unreachable() {
 }
 
 #[test]
-fn cut_short_it_is_no_frontends() {
+fn a_truncated_packet_matches_no_frontend() {
     let mut kernel = Kernel::owning(&held(frontends(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let frame = sctp(v6, (SOURCE, TARGET), INIT).frame();

@@ -67,7 +67,7 @@ fn hosts_before_are_tried_in_turn_and_then_it_is_refused() {
 }
 
 #[test]
-fn what_is_known_stays() {
+fn known_flows_stay() {
     let mut kernel = Kernel::new(&all_at(At::Peer));
     kernel.apply(&all_at(HERE));
     for v6 in FAMILIES {
@@ -80,7 +80,7 @@ fn what_is_known_stays() {
 }
 
 #[test]
-fn a_host_that_has_lost_the_slot_keeps_its_flows_and_sends_strangers_on() {
+fn a_host_that_lost_the_slot_keeps_its_flows_and_forwards_unknown_ones() {
     let mut kernel = Kernel::new(&all_at(HERE));
     for v6 in FAMILIES {
         establish(&mut kernel, v6, HERE);
@@ -103,7 +103,7 @@ fn a_host_that_has_lost_the_slot_keeps_its_flows_and_sends_strangers_on() {
 }
 
 #[test]
-fn while_tables_settle_nobody_is_reset() {
+fn no_reset_is_sent_while_tables_settle() {
     let mut kernel = Kernel::new(&all_at(At::Peer));
     kernel.apply(&all_at(HERE));
     for v6 in FAMILIES {
@@ -123,7 +123,7 @@ fn while_tables_settle_nobody_is_reset() {
 }
 
 #[test]
-fn a_host_that_was_cut_off_resets_nobody() {
+fn an_isolated_host_sends_no_reset() {
     let mut kernel = Kernel::new(&DataPlane { cut_off: true, ..all_at(HERE) });
     let packets = FAMILIES.map(|v6| from(segment(v6), PEER, LAST).frame());
     for packet in &packets {
@@ -152,7 +152,7 @@ fn hosts_that_are_gone_are_forgotten() {
 }
 
 #[test]
-fn without_history_the_table_of_the_others_is_what_was_before() {
+fn without_history_the_previous_table_is_that_of_the_other_hosts() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer, HERE])));
     for v6 in FAMILIES {
         let mut counts = [0; 2];
@@ -181,7 +181,7 @@ fn frames_flooded_by_a_switch_are_left_to_their_receiver() {
 }
 
 #[test]
-fn a_new_flow_goes_on_to_where_a_backend_is() {
+fn a_new_flow_is_forwarded_to_a_host_with_a_backend() {
     let mut kernel = Kernel::new(&all_at(THERE));
     for v6 in FAMILIES {
         let first =
@@ -225,7 +225,7 @@ fn a_backend_that_ends_serves_whom_a_host_sends_that_does_not_know_it_yet() {
 }
 
 #[test]
-fn the_record_of_what_has_ended_is_no_other_connections() {
+fn a_closed_flows_record_does_not_capture_a_new_connection() {
     let mut kernel = Kernel::new(&all_at(HERE));
     for v6 in FAMILIES {
         let tcp = |flags| Packet::tcp(v6, (SOURCE, PORT), flags, b"");
@@ -254,7 +254,7 @@ fn the_record_of_what_has_ended_is_no_other_connections() {
 }
 
 #[test]
-fn what_a_client_has_lost_here_is_not_the_connection_it_opens_elsewhere() {
+fn a_stale_local_record_does_not_capture_a_connection_to_another_host() {
     let mut kernel = Kernel::new(&all_at(HERE));
     for v6 in FAMILIES {
         let tcp = |flags| Packet::tcp(v6, (SOURCE, PORT), flags, b"");

@@ -115,7 +115,7 @@ fn clients_behind_the_same_router_are_served() {
 }
 
 #[test]
-fn each_family_has_its_own_way() {
+fn each_family_has_its_own_path() {
     let mut desired = elsewhere(everywhere(&[At::Peer]));
     let peer = desired.nodes.get_mut("peer").expect("peer");
     peer.hop6 = behind_router(IFINDEX, MTU);
@@ -131,7 +131,7 @@ fn each_family_has_its_own_way() {
 }
 
 #[test]
-fn what_came_out_of_its_tunnel_goes_back_once_at_most() {
+fn a_decapsulated_packet_is_tunnelled_back_at_most_once() {
     let mut kernel = Kernel::new(&routed(elsewhere(everywhere(&[At::Peer])), IFINDEX, MTU));
     for packet in FAMILIES.into_iter().flat_map(packets) {
         let last = MARK + kube_vip_common::mark::LAST;
@@ -143,7 +143,7 @@ fn what_came_out_of_its_tunnel_goes_back_once_at_most() {
 }
 
 #[test]
-fn too_big_is_answered_with_what_fits() {
+fn too_big_reports_the_usable_mtu() {
     for mtu in [1280, 1400, 1500, 3000] {
         let mut kernel = Kernel::new(&routed(held(everywhere(&[At::Peer])), IFINDEX, mtu));
         for v6 in FAMILIES {
@@ -167,7 +167,7 @@ fn too_big_is_answered_with_what_fits() {
 }
 
 #[test]
-fn too_big_is_not_answered_to_everybody() {
+fn too_big_is_not_sent_to_every_source() {
     let mut kernel = Kernel::new(&routed(held(everywhere(&[At::Peer])), IFINDEX, MTU));
     for v6 in FAMILIES {
         let packet = Packet::udp(v6, (SOURCE, PORT), &[0; 1472]);
@@ -179,7 +179,7 @@ fn too_big_is_not_answered_to_everybody() {
 }
 
 #[test]
-fn what_arrived_is_counted() {
+fn received_bytes_are_counted() {
     let mut kernel = Kernel::new(&routed(elsewhere(everywhere(&[At::Peer])), IFINDEX, MTU));
     for v6 in FAMILIES {
         let frame = Packet::udp(v6, (SOURCE, PORT), b"hello").frame();

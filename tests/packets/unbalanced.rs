@@ -40,7 +40,7 @@ fn fragments(v6: bool, port: u16) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn owner_passes_up_what_has_no_frontend() {
+fn the_owner_passes_packets_without_a_frontend() {
     for owned in [true, false] {
         let desired = held(everywhere(&[At::Pod(1)]));
         let mut kernel = if owned { Kernel::owning(&desired) } else { Kernel::new(&desired) };
@@ -132,7 +132,7 @@ fn control_messages_end_where_the_vip_is_not_held() {
 }
 
 #[test]
-fn own_addresses_pass_what_has_no_frontend() {
+fn host_addresses_pass_packets_without_a_frontend() {
     let mut kernel = Kernel::new(&own_addresses(everywhere(&[At::Pod(1)])));
     for frame in FAMILIES.into_iter().flat_map(others) {
         kernel.xdp(&frame).untouched(&frame);

@@ -77,7 +77,7 @@ fn udp_to_a_frontend_without_a_backend() {
 }
 
 #[test]
-fn what_must_not_be_answered_is_dropped() {
+fn packets_that_allow_no_error_are_dropped() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for v6 in FAMILIES {
         for port in [SSH, PORT] {
@@ -95,7 +95,7 @@ fn what_must_not_be_answered_is_dropped() {
 }
 
 #[test]
-fn a_flood_is_told_no_more_than_linux_would() {
+fn errors_are_rate_limited_as_in_linux() {
     let mut kernel = Kernel::new(&elsewhere(Frontends::new()));
     let request = Packet::udp(false, (40000, SSH), b"hello").frame();
     let began = std::time::Instant::now();

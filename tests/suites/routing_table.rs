@@ -83,7 +83,7 @@ fn bird_announces_the_control_plane_while_its_api_server_is_well() -> Result<()>
 }
 
 #[test]
-fn a_removed_route_comes_back_a_right_one_is_never_touched_and_a_stale_one_goes() -> Result<()> {
+fn routes_are_restored_kept_or_removed_as_needed() -> Result<()> {
     let lab = Routed::lab(1)?;
     let (node, foreign) = (lab.host("n1"), IpAddr::from([10, 99, 0, 9]));
     node.shell("ip route add 10.99.0.9 dev eth0 table 198 proto 248")?;
@@ -123,7 +123,7 @@ fn a_removed_route_comes_back_a_right_one_is_never_touched_and_a_stale_one_goes(
 }
 
 #[test]
-fn table_type_and_reassertion_are_as_the_settings_say() -> Result<()> {
+fn table_type_and_reassertion_follow_the_settings() -> Result<()> {
     let lab = Routed::lab(1)?;
     let (node, more) = (
         lab.host("n1"),

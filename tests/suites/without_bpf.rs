@@ -135,7 +135,7 @@ fn labels_and_failover(cluster: &mut Services) -> Result<()> {
 }
 
 #[test]
-fn an_owner_that_policy_local_cuts_off_says_so() -> Result<()> {
+fn an_owner_cut_off_by_policy_local_is_reported() -> Result<()> {
     let test = |cluster: &mut Services| {
         let owner = eventually(TIMEOUT, "a holder", || {
             cluster.server.holder("plndr-svcs-lock")?.context("none")

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_declared_comes_in_the_order_of_names() {
+    fn declarations_are_sorted_by_name() {
         // Two pointers refer to one name, and one to the other.
         for (pointers, structs) in [
             ([4, 5, 6], ["sock", "keys", "sock"]),

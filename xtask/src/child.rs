@@ -211,21 +211,21 @@ mod tests {
     }
 
     #[test]
-    fn the_way_to_the_registry_stays() {
+    fn registry_settings_are_kept() {
         for name in ["CARGO_HOME", "CARGO_HTTP_CAINFO", "CARGO_REGISTRIES_MINE_INDEX", "PATH"] {
             assert!(!belongs_to_a_toolchain(name), "{name}");
         }
     }
 
     #[test]
-    fn our_own_builds_keep_what_the_developer_chose() {
+    fn workspace_builds_keep_the_developers_settings() {
         assert!(describes_our_package("CARGO_PKG_VERSION"));
         assert!(!describes_our_package("CARGO_PROFILE_DEV_DEBUG"));
         assert!(!describes_our_package("RUSTFLAGS"));
     }
 
     #[test]
-    fn the_library_path_loses_what_cargo_added() {
+    fn the_library_path_loses_cargos_entries() {
         let ours = [PathBuf::from("/repo/target")];
         let value = "/repo/target/debug/deps:/h/.rustup/toolchains/stable/lib:/opt/lib".into();
         assert_eq!(without_ours(&value, &ours), Some("/opt/lib".into()));

@@ -12,7 +12,7 @@ use crate::{child, kubernetes, paths};
 pub(crate) const TESTS: &str = "cluster::";
 
 /// The only cluster test in a default run.
-pub(crate) const ALWAYS: &str = "cluster::making::begins_as_the_readme_says";
+pub(crate) const ALWAYS: &str = "cluster::making::the_readme_creates_the_first_node";
 
 const PROGRAMS: [Program; 3] = [
     Program { name: "containerd", package: "containerd", why: "runs containers on the nodes" },
@@ -76,7 +76,7 @@ mod tests {
     use super::are_requested;
 
     #[test]
-    fn clusters_are_made_for_who_asks() {
+    fn clusters_run_on_request() {
         let asked = |words: &str| {
             are_requested(&words.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
         };

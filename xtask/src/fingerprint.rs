@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn names_what_changed() {
+    fn names_the_changed_inputs() {
         let mut old = Fingerprint::default();
         old.value("a", "1");
         old.value("b", "1");

@@ -81,7 +81,7 @@ todo = "warn"
     }
 
     #[test]
-    fn ours_are_equal() {
+    fn both_workspaces_have_equal_tables() {
         let user_space = include_str!("../../Cargo.toml");
         let kernel = include_str!("../../kube-vip-ebpf/Cargo.toml");
         assert_eq!(differences(user_space, kernel), Vec::<String>::new());

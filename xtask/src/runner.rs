@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needed_the_processors_is_read_behind_any_name() {
+    fn cpu_time_is_parsed_behind_any_command_name() {
         let stat = "12 (a) b) Z 1 2 3 4 5 6 7 8 9 10 100 20 3 7 20 0";
         assert_eq!(state(stat), Some(('Z', Duration::from_millis(1300))));
         assert_eq!(state(""), None);

@@ -229,21 +229,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_wins() {
+    fn the_requested_toolchain_wins() {
         let both = [Kind::Prebuilt, Kind::Nightly];
         assert_eq!(chosen(Some(Kind::Nightly), &both, true), "Nightly");
         assert_eq!(chosen(Some(Kind::Prebuilt), &both, true), "Prebuilt");
     }
 
     #[test]
-    fn what_is_asked_for_and_missing_is_not_replaced_by_the_other() {
+    fn a_missing_requested_toolchain_is_not_substituted() {
         assert_eq!(chosen(Some(Kind::Nightly), &[Kind::Prebuilt], true), "stop");
         assert_eq!(chosen(Some(Kind::Prebuilt), &[Kind::Nightly], true), "install");
         assert_eq!(chosen(Some(Kind::Prebuilt), &[Kind::Nightly], false), "stop");
     }
 
     #[test]
-    fn what_is_there_is_used_before_anything_is_installed() {
+    fn an_existing_toolchain_is_preferred_to_installation() {
         assert_eq!(chosen(None, &[Kind::Prebuilt, Kind::Nightly], true), "Prebuilt");
         assert_eq!(chosen(None, &[Kind::Nightly], true), "Nightly");
         assert_eq!(chosen(None, &[], true), "install");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stop_names_both_ways() {
+    fn the_error_names_both_options() {
         let message = install_instructions(None);
         assert!(message.contains("libstd-rust-web-dev-bpf") && message.contains("rust-src"));
     }

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_told_from_pushes_jumps_and_returns() {
+    fn calls_are_distinguished_from_pushes_jumps_and_returns() {
         let mut trace = Trace::default();
         for (name, stack) in [
             ("first", 1000),

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_faster_interval_is_polled_for_and_the_slower_wish_counts() {
+    fn a_faster_interval_is_polled_for_and_the_slower_request_wins() {
         let receive = Duration::from_millis(400);
         let mut pair = Pair::up(Timers { receive, ..Timers::default() });
         let of = |from| pair.sent.iter().filter(move |it| it.0 == from).map(|it| it.2);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_fails_in_one_direction_is_down_at_both_ends_and_comes_back() {
+    fn a_one_way_failure_is_down_at_both_ends_and_recovers() {
         let mut pair = Pair::up(Timers::default());
         pair.run(5000);
         pair.arrives[1] = false;
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planned_end_is_no_failure() {
+    fn a_planned_shutdown_is_not_a_failure() {
         let mut pair = Pair::up(Timers::default());
         pair.ends[0].shut_down();
         pair.run(2);

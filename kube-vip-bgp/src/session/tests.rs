@@ -206,7 +206,7 @@ proptest! {
 }
 
 #[test]
-fn the_open_says_what_the_settings_say() {
+fn the_open_message_matches_the_settings() {
     let restart = Some(Restart { time: Duration::from_secs(20), restarted: true });
     let mut link = Link::new(Settings { restart, over_ipv6: false, ..settings() }, HOPS);
     link.read();
@@ -279,7 +279,7 @@ fn ten_thousand_routes_take_few_messages_and_a_change_takes_one() {
 }
 
 #[test]
-fn routes_wait_for_a_next_hop_and_say_so() {
+fn routes_without_a_next_hop_wait_and_are_reported() {
     let mut link = Link::established(settings(), NextHops { v6: None, ..HOPS }, &open());
     let routes = plain(&["10.0.0.9", "fd00::9"]);
     link.offer(&routes);
@@ -327,7 +327,7 @@ fn nothing_is_sent_while_undecided_or_held_down_and_all_again_on_request() {
 }
 
 #[test]
-fn keepalives_go_on_under_a_flood_of_routes_which_costs_no_memory() {
+fn a_flood_of_routes_stops_no_keepalive_and_uses_no_memory() {
     let mut link = Link::usual();
     let flood = message(2, &[0; 3000]).repeat(20);
     for _ in 0..300 {

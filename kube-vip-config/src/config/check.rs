@@ -120,7 +120,7 @@ mod tests {
     type Edit = (&'static str, &'static str, fn(&mut Config, &str));
 
     #[test]
-    fn a_configuration_fares_as_the_file_that_says_the_same() {
+    fn a_configuration_is_validated_like_the_equivalent_file() {
         let vip = |config: &mut Config, new: &str| {
             config.vips = [(new.parse().unwrap(), Vip::default())].into_iter().collect();
         };

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_host_cannot_serve_is_taken_out_and_the_rest_stays() {
+    fn only_unservable_addresses_are_removed() {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n\
                     loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.2}]}]\n";
         let mut config = Config::parse(text, "test", "a").unwrap();

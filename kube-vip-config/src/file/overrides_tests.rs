@@ -89,7 +89,7 @@ fn variables_override_a_file() {
 }
 
 #[test]
-fn a_mistake_is_told_by_the_name_of_its_variable() {
+fn an_error_names_its_variable() {
     for (name, text, said) in [
         (
             "vip_address",
@@ -128,7 +128,7 @@ fn a_mistake_is_told_by_the_name_of_its_variable() {
 }
 
 #[test]
-fn what_belongs_to_kubernetes_and_others_is_named() {
+fn settings_of_other_modes_are_reported() {
     let set = variables(&[
         ("vip_leaderelection", "true"),
         ("bgp_as", "65000"),
@@ -144,7 +144,7 @@ fn what_belongs_to_kubernetes_and_others_is_named() {
 }
 
 #[test]
-fn virtual_ips_are_left_to_somebody_else_by_a_single_node_only() {
+fn disabling_vips_requires_a_single_node() {
     let off = given(&[("--disableVIP", Key::NoVip, "true")]);
     let error = parse(&format!("{FILE}singleNode: true\n"), &off).unwrap_err();
     assert!(error.contains("bindToVip"), "{error}");
@@ -156,7 +156,7 @@ fn virtual_ips_are_left_to_somebody_else_by_a_single_node_only() {
 }
 
 #[test]
-fn a_file_made_from_flags_says_the_same() {
+fn a_rendered_file_matches_its_flags() {
     let set = variables(&WHOLE);
     let text = set.render().unwrap();
     let mut config =

@@ -427,7 +427,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_written_is_read_back(config in config()) {
+    fn configurations_round_trip(config in config()) {
         let text = render(&config);
         let mut read = parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         read.notices.clear();

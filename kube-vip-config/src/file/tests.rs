@@ -48,7 +48,7 @@ fn http(backends: &str) -> String {
 }
 
 #[test]
-fn the_sample_is_what_it_says() {
+fn the_sample_parses_as_documented() {
     let config = good(SAMPLE);
     assert_eq!(config.notices, Vec::<String>::new());
     assert_eq!(config.instance, "default");
@@ -151,7 +151,7 @@ fn defaults_are_the_documented_ones() {
 }
 
 #[test]
-fn dual_stack_is_written_in_several_ways() {
+fn dual_stack_has_several_notations() {
     let both: Vec<IpAddr> = ["10.0.0.100", "fd00::100"].map(|ip| ip.parse().unwrap()).into();
     for vip in [
         "10.0.0.100,fd00::100",
@@ -252,7 +252,7 @@ fn keys_without_effect_are_named_once_and_their_values_never() {
 }
 
 #[test]
-fn hosts_with_peers_agree_among_themselves_unless_told_otherwise() {
+fn hosts_with_peers_default_to_the_quorum() {
     let alone = head("remotePeers:\n- {id: b, address: 10.0.0.2}\n", "");
     let by_quorum = |text: &str| matches!(good(text).election, Election::Quorum(_));
     assert!(by_quorum(HEAD) && by_quorum(&with("election: quorum")));
@@ -261,7 +261,7 @@ fn hosts_with_peers_agree_among_themselves_unless_told_otherwise() {
 }
 
 #[test]
-fn hosts_that_are_too_few_are_told_what_they_lose() {
+fn too_few_hosts_cause_a_warning() {
     let notices = |text: &str| parse(text).expect(text).notices;
     let two = notices(HEAD);
     assert!(matches!(&two[..], [line] if line.starts_with(TWO_HOSTS_WARNING)), "{two:?}");
@@ -290,7 +290,7 @@ fn vips_prefer_hosts_in_the_order_that_is_written() {
 }
 
 #[test]
-fn what_only_the_hosts_own_election_needs_is_named_without_it() {
+fn quorum_settings_are_reported_without_a_quorum() {
     let quorum = "secretFile: /x\nquorum: {weight: 2}\n";
     let keys = |text: String| -> Vec<String> {
         let notices = good(&text).notices.into_iter();
@@ -326,7 +326,7 @@ fn http_backends_are_urls() {
 }
 
 #[test]
-fn every_mistake_is_named_with_its_value_and_the_way_out() {
+fn every_error_names_its_value_and_remedy() {
     let web = "loadBalancers[0]";
     let cases: Vec<(String, String)> = vec![
         // Keys.
@@ -547,7 +547,7 @@ fn a_table_smaller_than_its_backends_is_refused() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_refused_with_their_line() {
+fn invalid_encoding_is_refused_with_its_line() {
     let error = Config::parse_bytes(b"vip: 10.0.0.1\nid: \xff\n", "f", "host").unwrap_err();
     assert_eq!(error.to_string(), "f, line 2: byte 0xff is not UTF-8 text; save the file as UTF-8");
     let huge = vec![b' '; MAX_FILE_BYTES + 1];
@@ -595,7 +595,7 @@ fn ten_thousand_load_balancers_fit() {
 }
 
 #[test]
-fn backends_are_checked_unless_told_otherwise() {
+fn backends_are_checked_by_default() {
     let of = |inner: &str| good(&balancer(inner)).load_balancers.remove(0);
     let tcp = of("").health_check.expect("TCP is checked");
     assert_eq!(tcp.probe, Probe::Tcp);
@@ -618,7 +618,7 @@ fn backends_are_checked_unless_told_otherwise() {
 }
 
 #[test]
-fn what_is_wrong_with_a_check_is_named() {
+fn invalid_health_checks_are_reported() {
     for (check, expected) in [
         ("{type: icmp}", "type: \"icmp\" is invalid: expected tcp, http, https or none"),
         ("{path: /x}", "path: only valid for type http and https"),
@@ -652,7 +652,7 @@ fn what_is_wrong_with_a_check_is_named() {
 }
 
 #[test]
-fn who_may_use_a_load_balancer_is_a_list_of_networks() {
+fn source_ranges_are_a_list_of_networks() {
     let of = |ranges: &str| {
         let ranges = good(&balancer(&format!("sourceRanges: {ranges}"))).load_balancers[0]
             .source_ranges
@@ -679,7 +679,7 @@ fn who_may_use_a_load_balancer_is_a_list_of_networks() {
 }
 
 #[test]
-fn whose_sockets_are_led_is_a_word_and_a_path() {
+fn local_clients_and_cgroup_root_are_parsed() {
     for (word, whose) in
         [("host", LocalClients::Host), ("all", LocalClients::All), ("none", LocalClients::None)]
     {

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_looks_like_what_people_know() {
+    fn output_has_the_conventional_layout() {
         let list = json!([{ "name": "x", "list": ["ALL"] }, { "name": "y" }]);
         let value = json!({
             "spec": { "b": list, "a": {}, "on": true },
@@ -170,7 +170,7 @@ spec:
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(
+        fn output_round_trips(
             texts in prop::collection::vec(".{0,12}|[-+.:0-9a-fx ]{0,8}", 1..4),
         ) {
             let pair = |text: &String| (text.clone(), Value::from(text.as_str()));

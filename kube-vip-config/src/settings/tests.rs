@@ -48,7 +48,7 @@ fn file(setting: &Setting, text: &str) -> Option<File> {
 }
 
 #[test]
-fn each_setting_is_read_from_each_place_and_the_nearer_one_counts() {
+fn each_setting_is_read_from_every_source_by_precedence() {
     for setting in all() {
         let [by_file, by_flag, by_variable] = samples(setting);
         let gate = setting.gate.map(|gate| (gate.to_owned(), "true".to_owned()));
@@ -388,7 +388,7 @@ fn a_name_may_stand_for_the_virtual_ip() {
 }
 
 #[test]
-fn what_does_not_fit_together_is_refused() {
+fn conflicting_settings_are_refused() {
     assert!(variables(&VALID).manager().is_ok());
     for (name, text, expected) in [
         ("vip_arp", "false", "vip_arp: no announcement mode is enabled"),

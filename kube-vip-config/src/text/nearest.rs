@@ -16,7 +16,7 @@ mod tests {
     use super::nearest;
 
     #[test]
-    fn finds_what_was_meant() {
+    fn finds_the_intended_word() {
         let known = ["name", "type", "port", "bindToVip", "backendPort", "backends", "vip"];
         for (word, meant) in [
             ("prot", Some("port")),

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_looks_like_a_number_stays_text_where_digits_would_be_lost() {
+    fn numeric_text_stays_text_if_digits_would_be_lost() {
         for text in ["007", "1_000", "1:20", "yes", "fd00::1", "'12'"] {
             let node = parse(text).expect("valid");
             assert!(matches!(node.value, Value::Text(_)), "{text}: {:?}", node.value);

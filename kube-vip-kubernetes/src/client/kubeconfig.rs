@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_control_plane_goes_to_its_own_server_and_not_by_way_of_the_vip() {
+    fn a_control_plane_uses_its_local_server_instead_of_the_vip() {
         let there = there(&[ADMIN], true);
         let cases = [
             (None, false, Server::Alias { port: 6444 }),
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn only_kubeadms_administrator_has_somebody_with_all_rights_beside_him() {
+    fn only_kubeadms_admin_conf_has_a_super_admin_fallback() {
         let of = |path: &str| KubeContext {
             credentials: Credentials::File(path.into()),
             server: Server::Alias { port: 6443 },

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_too_long_is_not_read() {
+    async fn an_oversized_response_is_not_read() {
         let body = || Box::new(Full::from("12345").map_err(BoxError::from)) as Box<DynBody>;
         let read = bounded(body(), 5).collect().await.unwrap();
         assert_eq!(read.to_bytes(), "12345");

@@ -66,7 +66,7 @@ fn the_oldest_key_owns_until_its_lease_could_end() {
 }
 
 #[test]
-fn without_etcd_an_owner_goes_on_to_its_end_and_comes_back_with_the_first_answer() {
+fn without_etcd_ownership_lasts_until_its_deadline_and_resumes_with_the_first_reply() {
     let (mut it, term) = owner();
     let mut now = at(1.0);
     while now < term.until {
@@ -84,7 +84,7 @@ fn without_etcd_an_owner_goes_on_to_its_end_and_comes_back_with_the_first_answer
 }
 
 #[test]
-fn whoever_owned_without_a_fence_gets_time_to_notice() {
+fn an_unfenced_owner_gets_a_grace_period() {
     for (fenced, owns) in [(true, 3.0), (false, 18.0)] {
         let (mut it, actions) = entered(entry(2, "n2", fenced));
         assert_eq!(actions.len(), 2, "{actions:?}");
@@ -107,7 +107,7 @@ fn whoever_owned_without_a_fence_gets_time_to_notice() {
 }
 
 #[test]
-fn one_that_cannot_own_is_silent_before_it_leaves() {
+fn an_ineligible_owner_stops_answering_before_it_resigns() {
     let (mut it, _) = owner();
     let actions = it.step(at(1.0), Event::Fit(false));
     let [Action::Withdraw, Action::Ask(Request::Leave(old))] = actions[..] else {
@@ -125,7 +125,7 @@ fn one_that_cannot_own_is_silent_before_it_leaves() {
 }
 
 #[test]
-fn a_key_that_somebody_has_deleted_is_made_again_and_owns_nothing_meanwhile() {
+fn a_deleted_key_is_recreated_and_grants_nothing_meanwhile() {
     let (mut it, _) = owner();
     it.step(at(2.4), Event::Wake);
     let actions = it.step(at(2.5), Event::Answered(entry(7, "n2", true)));

@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_written_beside_what_it_is_about() {
+    fn an_event_is_in_the_namespace_of_its_subject() {
         let name = Name { namespace: "shop".into(), name: "web".into() };
         let service = Subject::Service { name, uid: "1-2".into() };
         for (about, place, regarding) in [

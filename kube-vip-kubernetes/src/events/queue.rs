@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn one_namespace_that_says_much_keeps_no_other_from_telling() {
+    fn a_noisy_namespace_does_not_starve_others() {
         let (mut queue, now) = (Queue::new(), Instant::now());
         let taken = (0..1000).filter(|it| queue.put(event("a", &it.to_string(), *it), now));
         assert_eq!(taken.count(), MAX_QUEUED);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_all_the_time_is_told_now_and_then_and_at_the_end() {
+    fn frequent_events_are_throttled_and_the_last_is_kept() {
         let (mut queue, start) = (Queue::new(), Instant::now());
         let second = Duration::from_secs(1);
         let mut all = Vec::new();

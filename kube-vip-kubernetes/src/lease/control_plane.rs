@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_understood() {
+    fn the_annotation_round_trips() {
         let all: [IpAddr; 2] = ["10.0.0.100", "fd00::100"].map(|it| it.parse().unwrap());
         let mut lease = Lease::default();
         assert_eq!(parse_addresses(&lease).count(), 0);

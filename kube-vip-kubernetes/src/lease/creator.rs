@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_that_another_program_has_made_is_told_from_ours() {
+    fn a_foreign_lease_is_distinguished_from_ours() {
         for (holder, managers, expected) in [
             ("n1", &["unknown"][..], None),
             ("", &["unknown"], None),

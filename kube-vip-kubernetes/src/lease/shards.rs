@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_has_the_name_that_there_would_be_alone() {
+    fn the_first_shard_keeps_the_unsharded_name() {
         let names: Vec<_> = several(3).names().map(|name| name.to_string()).collect();
         assert_eq!(names, ["a/lock", "a/lock-2-of-3", "a/lock-3-of-3"]);
         let numbers = ["lock-2-of-3", "lock", "lock-a-of-3", "other-2-of-3", "lock-2-of-"];
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_first_says_counts_for_its_tenure_only() {
+    fn the_first_shards_count_applies_only_to_its_term() {
         let mut first = lease("lock", "n1", 7, Some(8));
         assert_eq!(shard_count(&first), 8);
         first.spec.as_mut().unwrap().lease_transitions = Some(8);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_answers_beside_one_who_counts_differently() {
+    fn hosts_with_different_shard_counts_never_both_answer() {
         let of = |first| [lease("lock", "n1", 7, first), lease("lock-2-of-3", "n2", 0, None)];
         assert_eq!(judged(3, &of(Some(3))), None);
         let text = |text: &str| Some(text.to_owned());
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_held_by_nobody_alive_is_waited_for_once() {
+    fn a_shard_with_a_dead_holder_is_awaited_once() {
         let mut inspector = ShardChecker::new(several(1), Access::default(), Duration::ZERO);
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let held = [lease("lock-2-of-3", "n2", 0, None)];

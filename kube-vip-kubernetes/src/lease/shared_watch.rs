@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn each_follower_hears_of_its_own_lease() {
+    fn each_subscriber_receives_its_own_lease() {
         let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
         let (mut a, mut b) = (followed.follow("a"), followed.follow("b"));
         let mut take = |event| followed.apply(&mut listed, event);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_late_hears_what_is_kept_and_has_to_ask_for_the_rest() {
+    fn a_late_subscriber_gets_cached_leases_and_must_read_the_rest() {
         let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
         let mut early = followed.follow("a");
         assert_eq!(
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_follows_is_not_kept() {
+    fn leases_without_subscribers_are_not_cached() {
         let followed = Subscriptions::default();
         drop(followed.follow("a"));
         let again = followed.follow("a");

@@ -55,7 +55,7 @@ fn owner() -> (Candidate, Record) {
 }
 
 #[test]
-fn makes_a_lease_that_is_not_there() {
+fn creates_a_missing_lease() {
     let mut it = candidate();
     it.step(at(0.0), Event::Wake);
     it.step(at(0.1), Event::Answered(Answer::Is(ObservedLease { lease: None })));
@@ -66,7 +66,7 @@ fn makes_a_lease_that_is_not_there() {
 }
 
 #[test]
-fn who_is_told_does_not_ask() {
+fn a_watching_candidate_does_not_poll() {
     let mut it = candidate().told_by(at(2.0).boot);
     assert_eq!((it.step(at(0.0), Event::Wake), it.wake()), (vec![], at(2.0).boot));
     let mut alone = it.clone();
@@ -84,7 +84,7 @@ fn who_is_told_does_not_ask() {
 }
 
 #[test]
-fn an_owner_counts_from_before_it_asked() {
+fn the_deadline_counts_from_before_the_request() {
     let (it, record) = owner();
     assert_eq!(record.transitions, 4, "one more than before");
     assert_eq!(it.standing(at(14.7).boot), Standing::Owner { epoch: 4 });
@@ -93,7 +93,7 @@ fn an_owner_counts_from_before_it_asked() {
 }
 
 #[test]
-fn waits_as_long_as_the_record_says_from_when_it_was_seen() {
+fn waits_for_the_recorded_duration_from_its_observation() {
     let mut it = candidate();
     let record = Record { seconds: 40, ..held_by("n2") };
     it.step(at(0.0), Event::Wake);
@@ -143,7 +143,7 @@ fn a_lease_that_was_given_back_at_the_time_of_its_taking_is_held_all_the_same() 
 }
 
 #[test]
-fn one_that_waits_lets_others_come_first() {
+fn a_delayed_candidate_yields_to_others() {
     let mut it = candidate();
     it.step(at(0.0), Event::Waits(true));
     it.step(at(0.1), Event::Answered(Answer::Is(sight(1, &held_by("n2")))));
@@ -239,7 +239,7 @@ fn its_own_delayed_write_is_not_a_namesake() {
 
 /// Simulates `kubectl edit`, which leaves `renewTime` unchanged.
 #[test]
-fn an_owner_puts_right_what_was_edited_under_it() {
+fn an_owner_repairs_an_edited_lease() {
     for (edited, silent) in [
         (Record { seconds: u32::MAX, ..Record::default() }, false),
         (Record { seconds: 1, ..Record::default() }, true),
@@ -289,7 +289,7 @@ fn no_word_in_a_lease_keeps_the_address_away_for_good() {
 }
 
 #[test]
-fn an_agent_that_was_started_again_goes_on_at_once() {
+fn a_restarted_agent_resumes_at_once() {
     let mut it = candidate();
     it.step(at(0.0), Event::Wake);
     let actions = it.step(at(0.1), Event::Answered(Answer::Is(sight(1, &held_by("n1")))));
@@ -298,7 +298,7 @@ fn an_agent_that_was_started_again_goes_on_at_once() {
 }
 
 #[test]
-fn its_own_echo_is_nobody_else() {
+fn its_own_write_is_not_taken_for_another_holder() {
     let (mut it, record) = owner();
     let renewed = it.step(at(3.0), Event::Wake);
     written(&renewed);
@@ -311,7 +311,7 @@ fn its_own_echo_is_nobody_else() {
 }
 
 #[test]
-fn what_the_watch_tells_late_deposes_nobody() {
+fn a_late_watch_event_does_not_depose_the_owner() {
     let (mut it, _) = owner();
     assert_eq!(it.step(at(1.0), Event::Heard(sight(1, &held_by("n2")))), look());
     assert!(matches!(it.standing(at(1.0).boot), Standing::Owner { .. }));
@@ -352,7 +352,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn whatever_happens_no_term_is_longer_than_others_wait(
+    fn no_term_outlasts_the_wait_of_other_candidates(
         events in prop::collection::vec((0..5000u64, event()), 1..80)
     ) {
         let mut it = candidate();

@@ -96,7 +96,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn networks_come_before_ranges_and_a_namespaces_own_before_those_for_all() {
+    fn networks_precede_ranges_and_namespace_pools_precede_global_ones() {
         let all = [
             ("cidr-shop", "10.0.1.0/24"),
             ("cidr-global", "10.0.2.0/24"),
@@ -122,7 +122,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_said_for_a_namespace_counts_more_than_what_is_said_for_all() {
+    fn namespace_settings_override_global_ones() {
         let pools = pools(&[
             ("allow-share-global", "true"),
             ("allow-share-shop", "false"),

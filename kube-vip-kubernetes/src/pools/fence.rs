@@ -54,7 +54,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn nothing_begins_that_could_end_after_the_term() {
+    fn no_request_starts_that_could_outlast_the_term() {
         let gate = AllocatorFence::new(|| SECOND * 100);
         assert!(!gate.has_time(1, SECOND));
         gate.offer(Term { epoch: 1, until: SECOND * 105 }).unwrap();

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pool_is_named_with_the_way_out() {
+    fn an_invalid_pool_is_reported_with_a_remedy() {
         for (text, expected) in [
             ("10.0.0.0/24,10.0.1/24", "invalid entry \"10.0.1/24\": expected a CIDR like"),
             ("10.0.0.1-", "invalid entry \"10.0.0.1-\""),

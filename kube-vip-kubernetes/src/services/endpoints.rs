@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_ends_serves_those_it_has() {
+    fn a_terminating_endpoint_keeps_its_connections() {
         for (conditions, expected) in [
             (json!({}), Some(1)),
             (conditions(true, true, false), Some(1)),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_understood_says_why() {
+    fn invalid_slices_name_the_cause() {
         let pod = [("10.1.1.2", json!({}))];
         let ports =
             |number: i64| json!([{ "name": "a", "port": 80 }, { "name": "b", "port": number }]);

@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_load_balancer_does_not_matter() {
+    fn other_service_types_are_ignored() {
         let read = |object| Service::read(&serde_json::from_value(object).unwrap());
         let mut object = json!({
             "metadata": { "name": "web", "namespace": "shop", "uid": "1-2", "annotations": {

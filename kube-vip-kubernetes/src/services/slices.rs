@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_list_says_whether_anything_has_changed_but_not_what() {
+    fn a_relist_reports_a_change_without_details() {
         let list = |ports| {
             let mut slices = Slices::default();
             let (name, cached) = labelled("a", "1", ports);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_service_asks_for_is_not_kept_until_one_does() {
+    fn slices_are_kept_only_for_known_services() {
         let mut slices = Slices::default();
         let set = |slices: &mut Slices, services: &Services| {
             for service in ["a", "b"] {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_namespace_has_is_bounded_and_its_own_trouble() {
+    fn slice_limits_and_errors_are_per_namespace() {
         let services = asking(&[("a", &["0"]), ("b", &["0"])]);
         let mut slices = Slices::default();
         let backend = |number: u32| Backend {

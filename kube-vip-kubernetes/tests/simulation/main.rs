@@ -119,7 +119,7 @@ fn a_lease_that_is_deleted_while_its_owner_is_cut_off_has_no_second_one() {
 
 /// After a long pause, client-go releases a Lease that it has already lost.
 #[test]
-fn nobody_goes_by_a_release_of_what_another_holds() {
+fn a_release_by_a_non_holder_is_ignored() {
     let mut wronged = 0;
     for seed in 1..=300 {
         let mut rng = Rng(seed);

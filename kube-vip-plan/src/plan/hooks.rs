@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn one_uplink_at_tc_moves_all_there() {
+    fn one_uplink_at_tc_moves_all_to_tc() {
         let uplinks = choose(Auto, 2, &[("eth0", card("ice")), ("br0", device("bridge"))]);
         assert_tc(&uplinks["eth0"], "br0 uses TC");
     }

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_is_understood() {
+    fn the_list_round_trips() {
         let served = Served::new(vips(3).chain(["fd00::100".parse().unwrap()])).unwrap();
         let heard = Served::read(&served.bytes());
         assert_eq!(heard, served);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_fit_are_not_told_of() {
+    fn an_oversized_list_is_omitted() {
         assert!(Served::new(vips(MAX_VIPS as u8)).is_some());
         assert_eq!(Served::new(vips(MAX_VIPS as u8 + 1)), None);
     }

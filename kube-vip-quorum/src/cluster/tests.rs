@@ -47,7 +47,7 @@ fn assignment_follows_the_one_it_names() {
 }
 
 #[test]
-fn host_with_a_new_number_takes_the_place_of_the_old_one() {
+fn a_host_with_a_new_id_replaces_its_old_entry() {
     let mut cluster = cluster();
     cluster.apply(&Command::Host { node: 7, host: host("n2") }).unwrap();
     assert_eq!(cluster.named("n2").map(|(node, _)| node), Some(7));
@@ -55,7 +55,7 @@ fn host_with_a_new_number_takes_the_place_of_the_old_one() {
 }
 
 #[test]
-fn vip_that_comes_back_gets_a_later_epoch() {
+fn a_readded_vip_gets_a_later_epoch() {
     let mut cluster = cluster();
     cluster.apply(&Command::Assign { vip: vip(1), after: 0, to: 1 }).unwrap();
     let vips = cluster.vips.clone();

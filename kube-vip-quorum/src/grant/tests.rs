@@ -103,7 +103,7 @@ proptest! {
 }
 
 #[test]
-fn ledger_takes_no_acknowledgement_of_what_was_not_sent() {
+fn the_ledger_rejects_unsolicited_acknowledgements() {
     let mut ledger = Acknowledgements::new(voters(&[&[1, 2, 3]]));
     ledger.acknowledged(1, at(1));
     ledger.sending(at(10));
@@ -137,7 +137,7 @@ fn voter_withholds_after_its_start_and_after_each_acknowledgement() {
 }
 
 #[test]
-fn voter_that_ran_with_longer_leases_withholds_for_those_after_its_start() {
+fn a_restarted_voter_waits_for_its_earlier_longer_lease() {
     let voter = Voter::new(&Timing::default(), Duration::from_millis(990), at(0));
     assert_eq!(voter.until(), at(1010));
 }
@@ -162,7 +162,7 @@ fn candidate_acknowledges_nothing_more() {
 }
 
 #[test]
-fn leader_that_is_to_stand_once_more_goes_on_acknowledging_itself() {
+fn a_leader_awaiting_reelection_keeps_acknowledging_itself() {
     let mut voter = Voter::new(&Timing::default(), Duration::ZERO, at(0));
     let own = tenure_id(1);
     assert!(!voter.stands(own.leader, Some(own)));
@@ -210,7 +210,7 @@ fn dead_owner_is_replaced_when_its_grant_has_run_out_on_every_clock() {
 }
 
 #[test]
-fn proposal_that_was_refused_is_planned_anew() {
+fn a_refused_proposal_is_replanned() {
     let mut cluster = cluster();
     let mut tenure = tenure(LeadershipOrigin::Elected { after: Some(2) });
     tenure.move_to(vip(), "n3", &cluster, at(1000)).unwrap();
@@ -320,7 +320,7 @@ fn answer(remaining: u64) -> GrantResponse {
 }
 
 #[test]
-fn holder_counts_from_when_it_asked_and_takes_drift_off() {
+fn the_holder_counts_from_its_request_minus_drift() {
     let mut holder = Holder::new(2);
     let cluster = cluster();
     let leases = holder.answered(at(100), &answer(100), &cluster, at(150));
@@ -339,7 +339,7 @@ fn holder_counts_from_when_it_asked_and_takes_drift_off() {
 }
 
 #[test]
-fn holder_extends_only_what_it_has_applied() {
+fn the_holder_extends_only_applied_grants() {
     let mut holder = Holder::new(2);
     assert_eq!(holder.answered(at(100), &answer(100), &Cluster::default(), at(101)), []);
     let mut later = cluster();
@@ -350,7 +350,7 @@ fn holder_extends_only_what_it_has_applied() {
 }
 
 #[test]
-fn what_is_given_back_is_never_extended_again() {
+fn a_released_grant_is_never_extended() {
     let mut holder = Holder::new(2);
     let cluster = cluster();
     let lease = holder.answered(at(100), &answer(100), &cluster, at(101))[0];
@@ -367,7 +367,7 @@ fn what_is_given_back_is_never_extended_again() {
 }
 
 #[test]
-fn what_the_log_gives_to_others_ends() {
+fn a_reassigned_grant_ends() {
     let mut holder = Holder::new(2);
     let mut cluster = cluster();
     let lease = holder.answered(at(100), &answer(100), &cluster, at(101))[0];

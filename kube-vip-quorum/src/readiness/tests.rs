@@ -38,7 +38,7 @@ fn more_than_half_have_to_see_it_down() {
 }
 
 #[test]
-fn no_number_is_too_high_to_be_heard_twice() {
+fn the_highest_sequence_number_can_be_repeated() {
     let mut aggregator = HealthAggregator::new(LEADER);
     let news = HealthReport { until: u64::MAX, newest: u64::MAX, ..HealthReport::default() };
     assert_eq!([(); 2].map(|()| aggregator.take(1, &news)), [u64::MAX; 2]);
@@ -115,7 +115,7 @@ fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
 }
 
 #[test]
-fn a_host_that_starts_anew_is_unsure_and_is_heard() {
+fn a_restarted_host_reports_undecided_results() {
     let mut hosts = Hosts::new(2);
     for node in [1, 2] {
         hosts.see(node, &[("a", CheckResult::Down)]);
@@ -151,7 +151,7 @@ fn late_questions_of_before_and_after_a_restart_bring_nothing_back() {
 }
 
 #[test]
-fn answers_that_overtake_each_other_have_nothing_told_again() {
+fn reordered_responses_cause_no_resend() {
     let (mut reporter, mut aggregator) = (HealthReporter::new(1), HealthAggregator::new(LEADER));
     reporter.see(&sights(&[("a", CheckResult::Up)]));
     let first = reporter.news(LEADER);
@@ -165,7 +165,7 @@ fn answers_that_overtake_each_other_have_nothing_told_again() {
 }
 
 #[test]
-fn ten_thousand_backends_are_told_in_small_messages() {
+fn ten_thousand_backends_are_reported_in_small_messages() {
     let names: Vec<_> =
         (0..10_000).map(|n| format!("tcp://10.0.{}.{}:80", n / 256, n % 256)).collect();
     let all = |sight| names.iter().map(|name| (name.clone(), sight)).collect();
@@ -214,7 +214,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn whatever_is_lost_or_overtaken_the_leader_comes_to_know_what_the_host_sees(
+    fn the_leader_converges_despite_loss_and_reordering(
         steps in prop::collection::vec(step(), 0..60),
     ) {
         let (mut reporter, mut aggregator) = (HealthReporter::new(1), HealthAggregator::new(LEADER));

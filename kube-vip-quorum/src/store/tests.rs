@@ -97,7 +97,7 @@ async fn everything_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn leader_that_starts_anew_has_to_be_elected_again() {
+async fn a_restarted_leader_must_be_reelected() {
     let directory = Temporary::new();
     let store = directory.open().unwrap();
     let node = store.node();
@@ -232,7 +232,7 @@ async fn closed_directory_is_free_and_no_longer_written() {
 }
 
 #[test]
-fn errors_name_the_path_and_the_way_out() {
+fn errors_name_the_path_and_remedy() {
     let directory = Temporary::new();
     fs::write(&directory.0, "a file").unwrap();
     let error = directory.open().unwrap_err().to_string();

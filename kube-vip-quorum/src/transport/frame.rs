@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn invalid_frames_are_refused() {
         let cases: [(&[u8], FrameError); 4] = [
             (b"", FrameError::Flag),
             (b"\x02\x00\x01\x00\x00\x00\x00\x00\x00\x00", FrameError::Flag),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn length_is_bounded_both_ways() {
+    fn length_is_limited_in_both_directions() {
         let long =
             Message { kind: Kind::Request, number: 0, body: vec![0; MAX_MESSAGE - HEADER + 1] };
         assert_eq!(long.chunks(), Err(FrameError::TooLong));

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_makes_room_for_its_like_and_for_nobody_else() {
+    fn the_oldest_handshake_is_evicted_only_for_its_own_kind() {
         let limits = Limits { half_open_each: 2, half_open_strangers: 3, ..Limits::default() };
         let gate = Arc::new(HandshakeLimiter::new(limits));
         let address = |n: u8| IpAddr::from([10, 0, 0, n]);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_do_not_go_together_say_why() {
+    fn incompatible_hosts_name_the_cause() {
         let ours = hello(1, "n1", Some(7), (2, 4));
         let slow = Hello { lease: 1_000_000, ..hello(2, "n2", Some(7), (2, 4)) };
         let cases = [

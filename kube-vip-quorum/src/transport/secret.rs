@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_says_what_is_wrong_and_not_what_was_written() {
+    fn errors_name_the_problem_without_the_secret() {
         let cases = [
             ("  ", "secret: empty; "),
             ("correct horse", "secret: invalid character ' ' at position 8"),

@@ -98,7 +98,7 @@ async fn requests_are_answered_on_every_lane() {
 }
 
 #[tokio::test]
-async fn what_is_somebody_elses_goes_aside_and_holds_nothing_up() {
+async fn application_messages_do_not_block_the_connection() {
     let protection = secret();
     let (server, handler) = server(&protection, Limits::default(), hello(1)).await;
     let client = Arc::new(client(server.address(), &protection, hello(2)));
@@ -152,7 +152,7 @@ async fn wrong_secret_is_named_and_reaches_no_handler() {
 }
 
 #[tokio::test]
-async fn hosts_that_do_not_go_together_both_say_so() {
+async fn both_hosts_report_an_incompatibility() {
     let protection = secret();
     let later = Versions { oldest: 8, newest: 9 };
     let (server, handler) =
@@ -165,7 +165,7 @@ async fn hosts_that_do_not_go_together_both_say_so() {
 }
 
 #[tokio::test]
-async fn other_host_than_the_one_that_was_meant_is_not_spoken_to() {
+async fn an_unexpected_peer_is_rejected() {
     let protection = secret();
     let (server, handler) = server(&protection, Limits::default(), hello(1)).await;
     let own = || hello(2);
@@ -227,7 +227,7 @@ async fn refuse_replay(ours: &Protection, theirs: &Protection) {
 
 /// An eavesdropper can replay the first handshake message.
 #[tokio::test]
-async fn replayed_handshake_that_says_nothing_more_ends_in_time() {
+async fn a_replayed_handshake_times_out() {
     for [ours, theirs] in [shared(secret()), keys()] {
         let limits = Limits { handshake: Duration::from_millis(300), ..Limits::default() };
         let (server, handler) = server(&ours, limits, hello(1)).await;
@@ -381,7 +381,7 @@ async fn silent_request_runs_into_its_timeout_and_the_next_is_answered() {
 }
 
 #[tokio::test]
-async fn client_connects_anew_to_a_peer_that_comes_back() {
+async fn a_client_reconnects_to_a_restarted_peer() {
     let protection = secret();
     let (mut server, _) = server(&protection, Limits::default(), hello(1)).await;
     let address = server.address();

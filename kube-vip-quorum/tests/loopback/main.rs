@@ -282,7 +282,7 @@ async fn cluster_survives_the_restart_of_all_hosts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_that_has_lost_its_disk_comes_back_under_another_number() {
+async fn a_host_that_lost_its_disk_rejoins_with_a_new_id() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -304,7 +304,7 @@ async fn host_that_has_lost_its_disk_comes_back_under_another_number() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_with_another_secret_stays_outside_and_says_why() {
+async fn a_host_with_another_secret_is_refused_with_the_cause() {
     let mut hosts = Hosts::new(3, 1);
     hosts.settings("n3").protection = Protection::Secret(Secret::random().unwrap().into());
     hosts.start_all().await;
@@ -319,7 +319,7 @@ async fn host_with_another_secret_stays_outside_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_with_another_lease_stays_outside_and_says_why() {
+async fn a_host_with_another_lease_is_refused_with_the_cause() {
     let mut hosts = Hosts::new(2, 1);
     hosts.settings("n2").timing.lease = Duration::from_secs(1);
     hosts.start_all().await;
@@ -381,7 +381,7 @@ async fn removed_host_stays_outside_until_it_is_let_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hosts_go_on_to_another_secret_one_after_the_other_and_nobody_notices() {
+async fn secret_rotation_causes_no_interruption() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -468,7 +468,7 @@ async fn address_that_is_taken_stops_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_that_is_heard_is_not_retired_and_a_silent_one_may_come_back() {
+async fn a_live_host_is_not_retired_and_a_silent_one_may_rejoin() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -486,7 +486,7 @@ async fn host_that_is_heard_is_not_retired_and_a_silent_one_may_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_begins_no_cluster_while_somebody_else_owns_a_vip() {
+async fn no_cluster_is_bootstrapped_while_a_vip_has_an_owner() {
     let mut hosts = Hosts::new(2, 1);
     let owned = Arc::new(AtomicBool::new(true));
     let asked = Arc::clone(&owned);
@@ -520,7 +520,7 @@ async fn host_that_needs_all_to_agree_waits_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_of_one_gives_way_to_one_that_owns_and_to_no_other() {
+async fn a_single_member_cluster_merges_only_into_one_that_owns_a_vip() {
     let mut hosts = Hosts::new(2, 2);
     let owned = Arc::new(AtomicBool::new(false));
     let asked = Arc::clone(&owned);

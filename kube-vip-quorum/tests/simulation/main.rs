@@ -114,7 +114,7 @@ fn succession(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
 }
 
 #[test]
-fn a_named_successor_waits_for_what_its_predecessor_granted() {
+fn a_named_successor_waits_for_its_predecessors_grants() {
     let broken = Some(Mutation::SuccessorMovesAtOnce);
     for seed in 1..=300 {
         succession(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_first_owner_minds_who_answers() {
+    fn only_a_first_owner_checks_for_conflicts() {
         let owner = VipRole::Owner { epoch: 1 };
         let somebody = || Some(ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 9])));
         assert_eq!(evaluate(None, owner, 1), (false, true), "not known yet");

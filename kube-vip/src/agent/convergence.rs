@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_lasts_a_moment_beyond_the_first_way_back() {
+    fn isolation_outlasts_the_first_recovered_path_briefly() {
         let (mut convergence, start) = (Convergence::default(), Instant::now());
         let seen = [(0, false), (1, true), (60, true), (61, false), (63, false), (64, false)].map(
             |(second, lost)| convergence.is_cut_off(lost, start + Duration::from_secs(second)),

@@ -126,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_revision_comes_to_the_same_as_pruning_all(
+        fn incremental_pruning_equals_full_pruning(
             changes in vec((0..4_usize, proptest::option::of((
                 1..6_u8,
                 proptest::sample::select(vec!["", "", "", "auto", "eth0", "eth1", "eth9"]),

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_packet_is_refused_with_the_way_out() {
+    fn an_invalid_packet_is_refused_with_a_remedy() {
         for (protocol, client, vip, expected) in [
             (Protocol::Tcp, "10.0.0.7", "10.0.0.100:80", "e.g. 10.0.0.7:40000"),
             (Protocol::Tcp, "fd00::7", "[fd00::100]:80", "e.g. [fd00::7]:40000"),

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_takes_part_is_told_line_by_line() {
+    fn members_are_listed_one_per_line() {
         let host = |id: &str, role, drained| QuorumHostStatus {
             witness: false,
             id: id.to_owned(),

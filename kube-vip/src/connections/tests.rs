@@ -140,7 +140,7 @@ fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
 }
 
 #[test]
-fn a_handshake_in_flight_is_no_failure() {
+fn a_handshake_in_flight_is_not_a_failure() {
     let (signs, totals) = count(&[[5, 0, 0, 0], [0, 5, 0, 0], [0, 0, 5, 0]]);
     assert_eq!((signs, totals), (vec![None, Some(Sign::Answers), None], [5, 0, 0, 0]));
 }

@@ -97,13 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn without_link_a_host_owns_nothing_unless_it_is_told_to() {
+    fn a_host_without_carrier_is_ineligible_by_default() {
         let told = [(0, true, false), (1, false, false), (60, false, false), (61, true, false)];
         assert_eq!(story(LinkDownPolicy::default(), &told), [true, false, false, true]);
     }
 
     #[test]
-    fn a_short_loss_is_borne_and_each_one_counts_anew() {
+    fn short_losses_are_tolerated_separately() {
         let unlinked = LinkDownPolicy { patience: Duration::from_secs(30), alone: false };
         let told = [
             (0, true, false),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_on_its_own_owns_without_link_and_others_come_first() {
+    fn a_single_host_stays_eligible_without_carrier_at_lower_priority() {
         let unlinked = LinkDownPolicy { patience: Duration::ZERO, alone: true };
         let told = [(0, false, false), (2, false, false), (3, false, false), (9, false, true)];
         assert_eq!(story(unlinked, &told), [false, false, true, false]);

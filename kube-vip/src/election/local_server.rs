@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_whose_server_goes_down_lets_others_try_once() {
+    fn an_owner_with_a_failed_server_offers_its_vip_once() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let health = |sure, up| Health { up, sure, since: start, error: None };
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_owns_nothing_lets_others_come_first_while_its_server_is_down() {
+    fn a_non_owner_with_a_failed_server_has_lower_priority() {
         let now = Instant::now();
         let health = |up| Health { up, sure: true, since: now, error: None };
         let mut server = LocalServer::default();

@@ -171,7 +171,7 @@ mod tests {
         }
 
         #[test]
-        fn what_a_lost_host_had_goes_to_the_others_and_nothing_else_moves(
+        fn only_the_shards_of_a_lost_host_move(
             mut holders in holders(),
             able in able().prop_filter("at least one host remains", |able| able.len() > 1),
             lost in any::<prop::sample::Index>(),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_spared_gives_up_what_others_can_take() {
+    fn a_spared_host_releases_the_shards_that_others_can_take() {
         let leases = [("a", Some("n1")), ("b", None)];
         let others = BTreeSet::from(["n2"]);
         assert_eq!(
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_of_a_service_goes_to_a_host_near_it() {
+    fn a_service_lease_prefers_a_host_near_the_service() {
         let (able, near) = (BTreeSet::from(["n1", "n2"]), BTreeSet::from(["n2".to_owned()]));
         let of = |host, near| of_own(host, &able, ("a", Some("n1")), near);
         assert_eq!(

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn time_goes_on() {
+    fn time_advances() {
         let first = boot_time();
         assert!(boot_time() >= first && first > 0);
     }

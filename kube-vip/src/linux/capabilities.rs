@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_with_users_of_its_own_is_known() {
+    fn a_user_namespace_is_detected() {
         assert!(is_initial_user_namespace("         0          0 4294967295\n"));
         assert!(!is_initial_user_namespace("         0     100000      65536\n"));
         assert!(!is_initial_user_namespace("         0          0          1\n"));

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_given_up_is_gone_and_what_is_needed_is_not() {
+    fn only_unneeded_privileges_are_dropped() {
         let before = caps::read(None, CapSet::Permitted).unwrap();
         // Capabilities are per thread.
         let after = std::thread::spawn(|| {

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_is_for_root_alone_and_so_becomes_what_was_there() {
+    fn new_and_existing_directories_are_private_to_root() {
         let dir = TempDir::new();
         let (inner, old) = (dir.path().join("a/b"), dir.path().join("old"));
         make(&inner).unwrap();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_with_a_read_only_root_has_a_place_too() {
+    fn a_read_only_root_has_a_fallback_directory() {
         assert_eq!(choose(|_| false), DEFAULT_RUN_DIR);
         assert_eq!(choose(|place| place.starts_with("/run")), SHARED_MEMORY);
         // If neither is writable, the error should name the default.

@@ -50,7 +50,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn what_is_written_is_for_root_alone_whatever_was_there() {
+    fn a_written_file_is_always_private_to_root() {
         let dir = TempDir::new();
         let path = dir.path().join("secret");
         for text in ["one", "two"] {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_file_that_others_can_read_is_named_with_the_way_out() {
+    fn a_readable_file_is_reported_with_a_remedy() {
         let dir = TempDir::new();
         let (inner, group) = (dir.path().join("inner"), Some(12345));
         let path = inner.join("secret");

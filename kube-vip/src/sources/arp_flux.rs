@@ -131,7 +131,7 @@ mod tests {
     use crate::testing::link;
 
     #[test]
-    fn only_interfaces_that_clients_could_mistake_for_the_uplink_are_asked_about() {
+    fn only_interfaces_that_could_answer_for_the_uplink_are_probed() {
         let kind = |kind: &str, link| Link { kind: kind.to_owned(), carrier: true, ..link };
         let (eth0, mv0) = (kind("", link(1, &["10.1.0.1/24"])), link(2, &["10.0.0.1/24"]));
         let links = [

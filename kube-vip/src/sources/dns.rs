@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn all_nodes_choose_the_same_whatever_the_order() {
+    fn the_chosen_address_is_independent_of_order() {
         let all = ["fd00::9", "10.0.0.20", "10.0.0.9", "fd00::8"];
         for (mode, of, expected) in [
             (DnsMode::First, &all[..], &["10.0.0.9"][..]),
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_of_this_host_alone_leads_nowhere() {
+    async fn a_host_local_name_resolves_to_nothing() {
         let error = look_up("localhost", DnsMode::First).await.unwrap_err();
         assert!(error.contains("127.0.0.1"), "{error}");
     }

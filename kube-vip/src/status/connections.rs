@@ -74,7 +74,7 @@ mod tests {
     use super::Connections;
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_has_rested_longest_makes_room() {
+    async fn the_longest_idle_connection_is_evicted() {
         let mut connections = Connections::new(3);
         let mut ends = Vec::new();
         for number in 0..4 {

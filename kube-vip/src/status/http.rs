@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn health_pages_say_what_is_wrong_in_one_line() {
+    async fn health_pages_name_the_problem_in_one_line() {
         let line = |text: &str| Some(text.to_owned());
         let well = AgentHealth::default();
         let unready = AgentHealth { unready: line("no leader"), ..AgentHealth::default() };
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn this_host_is_told_more_than_others_where_that_is_asked_for() {
+    async fn details_can_be_limited_to_local_clients() {
         let (questions, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
         tokio::spawn(async move {
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_connects_and_says_nothing_keeps_nobody_out() {
+    async fn idle_connections_block_no_client() {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         let (questions, _asked) = mpsc::channel(1);

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_lets_go_of_what_is_no_longer_named() {
+    fn a_change_releases_removed_vips() {
         let dir = TempDir::new();
         let [first, second] = ips(["10.0.0.1", "10.0.0.2"]);
         let mut ours = VipLocks::acquire(dir.path(), "a", [first]).unwrap();
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_left_by_a_dead_agent_is_no_obstacle() {
+    fn a_stale_lock_file_is_reused() {
         let dir = TempDir::new();
         fs::write(dir.path().join("a.lock"), "a 4000000000 and a long line of old words\n")
             .unwrap();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn another_users_lock_on_a_file_of_before_is_no_obstacle() {
+    fn another_users_lock_on_an_old_file_is_ignored() {
         let dir = TempDir::new();
         let path = dir.path().join("a.lock");
         fs::write(&path, "a 4000000000\n").unwrap();

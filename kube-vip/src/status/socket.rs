@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_connects_is_told() {
+    async fn every_client_gets_the_status() {
         let dir = TempDir::new();
         let socket = AgentSocket::bind(&dir.path().join("run"), "a").await.unwrap();
         let dir = dir.path().join("run");
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_absent_agent_is_told_with_the_way_out() {
+    async fn an_absent_agent_is_reported_with_a_remedy() {
         let dir = TempDir::new();
         let here = dir.path().display().to_string();
         let error = fetch_async(dir.path(), "default").await.unwrap_err().to_string();
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_that_breaks_off_is_told() {
+    async fn a_truncated_response_is_reported() {
         let dir = TempDir::new();
         let listener = UnixListener::bind(dir.path().join("a.sock")).unwrap();
         tokio::spawn(async move {
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_order_holds_up_nobody_and_is_answered() {
+    async fn a_command_is_answered_without_blocking_others() {
         let dir = TempDir::new();
         let socket = AgentSocket::bind(dir.path(), "a").await.unwrap();
         let order = |dir: PathBuf| {

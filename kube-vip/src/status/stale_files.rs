@@ -75,7 +75,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn what_a_dead_instance_left_goes_and_nothing_else() {
+    fn only_the_files_of_a_dead_instance_are_removed() {
         let dir = TempDir::new();
         for (name, text) in [
             ("a.sock", ""),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_has_nothing_in_it() {
+    fn a_missing_directory_is_empty() {
         let missing = Path::new("/nonexistent/kube-vip");
         assert!(left_instances(missing).unwrap().is_empty());
         assert!(remove_left(missing, "a").unwrap().is_empty());

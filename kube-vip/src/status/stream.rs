@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_no_status() {
+    fn a_refusal_is_not_parsed_as_a_status() {
         let refused = serde_json::to_vec(&Answer::Refused("not yet".to_owned())).unwrap();
         let mut printed = Vec::new();
         assert_eq!(copy(&refused[..], &mut printed).unwrap(), Err("not yet".to_owned()));

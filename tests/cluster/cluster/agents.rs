@@ -12,7 +12,7 @@ use super::shared::{NODES, on_cluster};
 const MAX_OUTAGE: Duration = Duration::from_secs(2);
 
 #[test]
-fn a_killed_one_is_started_again_and_hardly_anybody_notices() -> Result<()> {
+fn a_killed_agent_restarts_with_little_disruption() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let owner = site.holder("n1")?;
@@ -31,7 +31,7 @@ fn a_killed_one_is_started_again_and_hardly_anybody_notices() -> Result<()> {
 }
 
 #[test]
-fn another_image_comes_node_by_node() -> Result<()> {
+fn a_new_image_rolls_out_node_by_node() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let clients = site.watch()?;
@@ -66,7 +66,7 @@ fn a_frozen_one_is_replaced() -> Result<()> {
 
 /// Deleting a mirror Pod does not stop the static Pod.
 #[test]
-fn a_deleted_static_pod_is_there_again() -> Result<()> {
+fn a_deleted_static_pod_is_recreated() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let owner = site.holder("n1")?;

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 const MAX_FAILURES: usize = 3;
 
 #[test]
-fn one_that_ends_costs_few_of_them() -> Result<()> {
+fn a_stopping_server_fails_few_requests() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let owner = site.holder("n1")?;

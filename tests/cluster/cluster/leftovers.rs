@@ -48,7 +48,7 @@ fn a_node_whose_agent_is_gone_still_reaches_the_address_when_the_owner_changes()
 }
 
 #[test]
-fn an_agent_without_kernel_programs_follows_one_that_had_them() -> Result<()> {
+fn an_agent_without_ebpf_replaces_one_with_it() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let manifest = site.other_manifest("n3", "--noBPF")?;

@@ -11,7 +11,7 @@ use crate::rig::{ElectionMethod, Site};
 const MAX_JOIN_OUTAGE: Duration = Duration::from_secs(5);
 
 #[test]
-fn begins_as_the_readme_says() -> Result<()> {
+fn the_readme_creates_the_first_node() -> Result<()> {
     alone(|| {
         let mut site = Site::new()?;
         site.init(ElectionMethod::Lease)?;
@@ -49,7 +49,7 @@ fn use_kubectl_plugin(site: &Site) -> Result<()> {
 }
 
 #[test]
-fn grows_from_the_first_node_to_three_as_the_readme_says() -> Result<()> {
+fn the_readme_grows_a_cluster_to_three_nodes() -> Result<()> {
     on_cluster(|shared| {
         shared.growth.expect_outage_below(MAX_JOIN_OUTAGE)?;
         let path = "jsonpath={.items[*].metadata.name}";
@@ -91,7 +91,7 @@ fn grows_by_election_among_the_nodes_as_documented() -> Result<()> {
 /// This kubeadm grants `admin.conf` its RBAC permissions through the VIP, but the agent needs those permissions to
 /// acquire the VIP.
 #[test]
-fn begins_with_the_kubeadm_of_the_oldest_release() -> Result<()> {
+fn the_oldest_kubeadm_creates_the_first_node() -> Result<()> {
     alone(|| {
         let mut site = Site::earlier()?;
         site.init(ElectionMethod::Lease)?;

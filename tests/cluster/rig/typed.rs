@@ -55,7 +55,7 @@ mod tests {
     use super::{daemon_set, first_node, other_manifest, services};
 
     #[test]
-    fn what_is_typed_is_what_is_documented() {
+    fn commands_match_the_documentation() {
         let first = first_node("README.md", "--leaderElection ", "10.0.0.1").unwrap();
         assert!(first.contains("--control-plane-endpoint 10.0.0.1:6443"), "{first}");
         let other = other_manifest(&first).unwrap();

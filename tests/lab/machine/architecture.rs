@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernels_name_says_for_what_it_is() {
+    fn a_kernel_name_gives_its_architecture() {
         for (name, expected) in [
             ("6.1", Architecture::Amd64),
             ("6.12-arm64", Architecture::Arm64),

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_come_before_what_is_in_them_and_once() {
+    fn directories_precede_their_files_and_appear_once() {
         let mut archive = Archive::default();
         archive.file(Path::new("/a/b/c"), b"12345");
         archive.file(Path::new("/a/d"), b"");

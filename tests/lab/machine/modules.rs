@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_module_needs_comes_first() {
+    fn dependencies_load_first() {
         let directory = std::env::temp_dir().join(format!("modules-{}", std::process::id()));
         fs::create_dir_all(directory.join("net")).unwrap();
         let write = |name: &str, needs: &str| {

@@ -42,7 +42,7 @@ fn datagram(length: usize, seed: usize) -> Vec<u8> {
 }
 
 #[test]
-fn large_datagrams_arrive_in_fragments_both_ways() -> Result<()> {
+fn fragmented_datagrams_pass_in_both_directions() -> Result<()> {
     Cluster::run(3, dns, |cluster| {
         for vip in VIPS {
             let mut seen = std::collections::BTreeSet::new();
@@ -120,7 +120,7 @@ fn narrow(lab: &Lab) -> Result<()> {
 }
 
 #[test]
-fn backends_learn_what_fits_the_way_to_the_client() -> Result<()> {
+fn backends_learn_the_path_mtu() -> Result<()> {
     let lab = Lab::new(&Topology::routed(&[&NODES, &["c1"]])?)?;
     narrow(&lab)?;
     let balancers = web(&lab);
@@ -163,7 +163,7 @@ fn hears_that_nobody_listens(client: &Host) -> Result<()> {
 }
 
 #[test]
-fn clients_hear_that_nobody_listens_at_the_backend() -> Result<()> {
+fn clients_get_port_unreachable_from_a_backend() -> Result<()> {
     let balancers = |lab: &Lab| {
         vec![Balancer::new("dns", Transport::Udp, 53, backends(lab.nodes(), BACKEND_PORT + 1))]
     };
@@ -171,7 +171,7 @@ fn clients_hear_that_nobody_listens_at_the_backend() -> Result<()> {
 }
 
 #[test]
-fn clients_hear_that_nobody_listens_on_a_host_without_agent() -> Result<()> {
+fn clients_get_port_unreachable_from_a_host_without_agent() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
     let closed = backends([lab.host("x1")], BACKEND_PORT + 1);
     let balancers = vec![Balancer::new("dns", Transport::Udp, 53, closed)];
@@ -180,7 +180,7 @@ fn clients_hear_that_nobody_listens_on_a_host_without_agent() -> Result<()> {
 }
 
 #[test]
-fn a_host_without_agent_learns_what_fits_the_way_to_the_client() -> Result<()> {
+fn a_host_without_agent_learns_the_path_mtu() -> Result<()> {
     let lab = Lab::new(&Topology::routed(&[&["n1", "x1"], &["c1"]])?)?;
     narrow(&lab)?;
     let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;

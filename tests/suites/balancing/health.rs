@@ -200,7 +200,7 @@ fn a_server_behind_a_wall_is_left_out() -> Result<()> {
 }
 
 #[test]
-fn https_asks_for_a_certificate_that_is_believed_and_a_good_status() -> Result<()> {
+fn https_requires_a_trusted_certificate_and_a_good_status() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let (ours, other) = (Authority::new()?, Authority::new()?);
     let file = lab.directory().join("ca.pem");

@@ -88,7 +88,7 @@ fn raw(host: &Host, text: &str) -> Result<String> {
 }
 
 #[test]
-fn requests_go_to_all_backends_in_turn_and_say_who_asked() -> Result<()> {
+fn requests_are_round_robin_and_carry_the_client_address() -> Result<()> {
     let (cluster, _sites) = start(adapt)?;
     cluster.explain(|cluster| {
         let client = cluster.host("c1");
@@ -170,7 +170,7 @@ fn requests_go_to_all_backends_in_turn_and_say_who_asked() -> Result<()> {
 }
 
 #[test]
-fn a_hundred_megabytes_arrive_whole_both_ways() -> Result<()> {
+fn a_hundred_megabytes_arrive_intact_in_both_directions() -> Result<()> {
     let (cluster, _sites) = start(adapt)?;
     cluster.explain(|cluster| {
         let client = cluster.host("c1");
@@ -188,7 +188,7 @@ fn a_hundred_megabytes_arrive_whole_both_ways() -> Result<()> {
 }
 
 #[test]
-fn a_backend_that_is_gone_gets_nothing_and_without_any_clients_are_told() -> Result<()> {
+fn a_dead_backend_is_skipped_and_clients_get_an_error_without_any() -> Result<()> {
     let (cluster, mut sites) = start(adapt)?;
     cluster.explain(|cluster| {
         let client = &cluster.host("c1").clone();
@@ -257,7 +257,7 @@ fn the_new_owner_listens_and_the_old_one_does_not() -> Result<()> {
 }
 
 #[test]
-fn a_changed_protocol_passes_both_ways() -> Result<()> {
+fn an_upgraded_connection_works_in_both_directions() -> Result<()> {
     let (cluster, _sites) = start(adapt)?;
     cluster.explain(|cluster| {
         cluster.host("c1").in_net(|| {
@@ -287,7 +287,7 @@ fn a_changed_protocol_passes_both_ways() -> Result<()> {
 }
 
 #[test]
-fn what_two_readers_could_read_differently_is_refused() -> Result<()> {
+fn ambiguous_requests_are_refused() -> Result<()> {
     let (cluster, _sites) = start(adapt)?;
     cluster.explain(|cluster| {
         let client = cluster.host("c1");

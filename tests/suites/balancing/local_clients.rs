@@ -177,7 +177,7 @@ fn add_pod(cluster: &Cluster, node: &str) -> Result<()> {
 }
 
 #[test]
-fn other_network_namespaces_are_led_only_when_asked_for() -> Result<()> {
+fn other_network_namespaces_are_redirected_only_on_request() -> Result<()> {
     const POD: [&str; 2] = ["nsenter", "--net=/run/netns/pod"];
     Cluster::run(3, both, |cluster| {
         add_pod(cluster, "n1")?;
@@ -340,7 +340,7 @@ fn without_a_ready_backend_a_process_is_refused_at_once() -> Result<()> {
 }
 
 #[test]
-fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<()> {
+fn an_obstacle_is_reported_and_packets_use_the_owner() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         let host = cluster.host("n2").clone();
         let config = Config::of(&cluster.lab, &host, &web(&cluster.lab)).to_string();
@@ -379,7 +379,7 @@ fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<(
 
 /// In a container without the host's cgroups, connections would otherwise hit a closed port on the local VIP.
 #[test]
-fn an_owner_whose_sockets_no_program_leads_reaches_its_own_address_all_the_same() -> Result<()> {
+fn an_owner_without_socket_hooks_reaches_its_own_vip() -> Result<()> {
     Cluster::run(3, both, |cluster| {
         let host = cluster.host("n1").clone();
         add_pod(cluster, "n1")?;

@@ -70,7 +70,7 @@ fn twenty_megabytes_arrive_intact_in_both_directions() -> Result<()> {
 }
 
 #[test]
-fn plain_hosts_and_peers_share_what_comes() -> Result<()> {
+fn plain_hosts_and_peers_share_the_connections() -> Result<()> {
     let lab = lab(2)?;
     let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
     let all = ["n1", "n2", "x1"].map(|name| lab.host(name));
@@ -112,7 +112,7 @@ fn a_process_on_the_backends_own_host_is_a_client_too() -> Result<()> {
 }
 
 #[test]
-fn exhausted_ports_are_told_and_disturb_nobody() -> Result<()> {
+fn port_exhaustion_is_reported_and_breaks_no_connection() -> Result<()> {
     const PORTS: usize = 100;
     let lab = lab(1)?;
     let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;

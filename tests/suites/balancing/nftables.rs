@@ -226,7 +226,7 @@ fn hosts_balance_at_their_own_addresses_too() -> Result<()> {
 }
 
 #[test]
-fn connections_go_on_and_begin_while_backends_change() -> Result<()> {
+fn old_and_new_connections_work_while_backends_change() -> Result<()> {
     Site::start(&usual()?, &without_programs())?.explain(|site| {
         let mut open = Vec::new();
         for vip in VIPS {
@@ -303,7 +303,7 @@ fn a_backend_that_dies_gets_nothing_new_and_without_any_clients_are_refused() ->
 }
 
 #[test]
-fn an_owner_whose_lease_is_over_answers_nobody_new() -> Result<()> {
+fn an_owner_with_an_expired_lease_accepts_no_new_client() -> Result<()> {
     let nodes = Lab::bridge(3, 0)?;
     let same = [web_on(&nodes.nodes().collect::<Vec<_>>(), BACKEND_PORT)];
     Site::start(&same, &without_programs())?.explain(|site| {
@@ -346,7 +346,7 @@ fn tables(host: &Host) -> Result<usize> {
 }
 
 #[test]
-fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> Result<()> {
+fn the_next_agent_takes_over_with_either_data_plane_without_duplicates() -> Result<()> {
     let all = usual()?;
     Site::start(&all, &without_programs())?.explain(|site| {
         let owner = site.lab.host("n1").clone();
@@ -428,7 +428,7 @@ fn a_connection_that_began_before_the_host_owned_the_vip_gets_through() -> Resul
 }
 
 #[test]
-fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()> {
+fn disabled_forwarding_is_enabled_or_reported() -> Result<()> {
     const SYSCTLS: [&str; 2] = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
     let prepared = || -> Result<Lab> {
         let lab = Lab::bridge(3, 1)?;
@@ -482,7 +482,7 @@ fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()
 }
 
 #[test]
-fn rules_of_others_stay_and_do_not_come_first() -> Result<()> {
+fn foreign_rules_stay_and_do_not_take_precedence() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let node = lab.host("n1").clone();
     // Rules like those of kube-proxy and a firewall.

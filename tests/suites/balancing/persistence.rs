@@ -82,7 +82,7 @@ fn second_chances(agents: &mut [Agent]) -> Result<u64> {
 }
 
 #[test]
-fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
+fn no_connection_breaks_while_backends_change_or_drain() -> Result<()> {
     Worker::allow_descriptors()?;
     let lab = Lab::bridge(HOSTS, 1)?;
     let mut workers =

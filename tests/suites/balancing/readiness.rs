@@ -169,7 +169,7 @@ fn a_host_that_alone_cannot_reach_a_backend_changes_no_tables() -> Result<()> {
 }
 
 #[test]
-fn without_a_majority_each_host_goes_by_what_it_sees() -> Result<()> {
+fn without_a_majority_each_host_uses_local_results() -> Result<()> {
     electing_over(3, checked)?.explain(|cluster| {
         for host in ["n2", "n3"] {
             cluster.agents.on(host).process().kill()?;

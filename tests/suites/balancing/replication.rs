@@ -169,7 +169,7 @@ fn no_translated_connection_is_lost_by_a_handover() -> Result<()> {
 }
 
 #[test]
-fn datagrams_of_a_flow_come_from_the_same_port_under_the_next_owner() -> Result<()> {
+fn a_udp_flow_keeps_its_source_port_after_failover() -> Result<()> {
     NatCluster::start()?.cluster.explain(|cluster| {
         let ask = |cluster: &Cluster, vip, port| {
             lab::ask_by_datagram(cluster.host("c1"), (vip, 53).into(), port)
@@ -190,7 +190,7 @@ fn datagrams_of_a_flow_come_from_the_same_port_under_the_next_owner() -> Result<
 }
 
 #[test]
-fn an_owner_that_begins_anew_is_told_what_the_last_one_translates() -> Result<()> {
+fn a_fresh_owner_receives_the_previous_owners_nat_flows() -> Result<()> {
     const COUNT: usize = 500;
     // Stalled agents let the grant lapse, so a single request may go unanswered.
     let current_owner = |cluster: &Cluster| {

@@ -102,7 +102,7 @@ fn a_hundred_megabytes_need_no_mtu_set_by_hand() -> Result<()> {
 }
 
 #[test]
-fn a_tunnel_that_is_asked_for_is_taken_on_one_link_too() -> Result<()> {
+fn a_configured_tunnel_is_used_on_one_link_too() -> Result<()> {
     let lab = Lab::native(3, 1)?;
     let at = |name: &str, port| backends([lab.host(name)], port);
     let balancers = [
@@ -165,7 +165,7 @@ fn tunnels_work_with_generic_programs_too() -> Result<()> {
 }
 
 #[test]
-fn a_smaller_mtu_on_the_way_is_learnt() -> Result<()> {
+fn a_smaller_path_mtu_is_learnt() -> Result<()> {
     // The router's MTU is below that of both ends, so probes trigger its ICMP errors.
     cluster(&["n2"])?.explain(|cluster| {
         cluster.host("core").shell(
@@ -199,7 +199,7 @@ fn packet(source: Ipv4Addr, destination: Ipv4Addr, ttl: u8, protocol: u8, data: 
 }
 
 #[test]
-fn nobody_but_a_peer_tunnels_to_a_host() -> Result<()> {
+fn only_peers_may_tunnel_to_a_host() -> Result<()> {
     cluster(&["n2"])?.explain(|cluster| {
         let (n1, n2, c2) = (cluster.host("n1"), cluster.host("n2"), cluster.host("c2"));
         let IpAddr::V4(vip) = VIPS[0] else { anyhow::bail!("the first VIP is IPv4") };
@@ -241,7 +241,7 @@ fn n2_is_a_plain_host(client: &Client, n1: &mut Agent) -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_is_stopped_is_no_black_hole() -> Result<()> {
+fn a_stopped_agent_does_not_blackhole_traffic() -> Result<()> {
     cluster(&BEHIND)?.explain(|cluster| {
         let status = cluster.agents.on("n2").stop()?;
         ensure!(status.success(), "n2 ended with {status}");
@@ -303,7 +303,7 @@ fn a_host_whose_agent_was_never_started_is_a_plain_host() -> Result<()> {
 }
 
 #[test]
-fn clients_without_icmp_send_what_fits_if_told_to() -> Result<()> {
+fn mss_clamping_serves_clients_without_icmp() -> Result<()> {
     let adapt = |config: &mut lab::Config| {
         config.vips = VIPS.to_vec();
         config.extra = "mssClamp: auto\n".into();

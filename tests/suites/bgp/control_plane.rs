@@ -133,7 +133,7 @@ fn the_holder_announces_without_bpf() -> Result<()> {
 }
 
 #[test]
-fn a_planned_end_says_graceful_shutdown_first_and_a_cut_cable_is_found_by_bfd() -> Result<()> {
+fn shutdown_is_announced_gracefully_and_bfd_detects_a_cut_cable() -> Result<()> {
     let lab = Routed::lab(2)?;
     let (router, [n1, n2]) = (frr_for_nodes(&lab, "")?, ["n1", "n2"].map(|it| lab.host(it)));
     explain([Node::start(n1, &[])?, Node::start(n2, &[])?], |[first, second]| {

@@ -279,7 +279,7 @@ fn a_pod_on_a_node_without_agent_is_reached_from_each_nodes_own_address() -> Res
 }
 
 #[test]
-fn without_kernel_programs_kube_proxy_serves_what_arrives() -> Result<()> {
+fn without_ebpf_kube_proxy_serves_the_traffic() -> Result<()> {
     Routed::with_kube_proxy(2, Launch::without_programs)?.explain(|routed| {
         routed.cluster.run_pod("n1", "web")?;
         routed.cluster.serve("web", "web", &annotated("kube-vip.io/loadbalancerIPs: 10.99.0.1"))?;

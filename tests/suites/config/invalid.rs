@@ -176,7 +176,7 @@ fn a_wrong_file_is_refused_in_one_line_that_names_the_thing() -> Result<()> {
 }
 
 #[test]
-fn a_frontend_that_is_there_twice_is_refused() -> Result<()> {
+fn a_duplicate_frontend_is_refused() -> Result<()> {
     let lab = Lab::bridge(2, 0)?;
     let mut twice = web(&lab);
     twice.extend(web(&lab));
@@ -210,7 +210,7 @@ fn a_vip_without_an_address_of_its_family_on_the_interface_is_refused() -> Resul
 }
 
 #[test]
-fn what_is_no_file_is_refused() -> Result<()> {
+fn a_path_that_is_not_a_file_is_refused() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     refuse(&lab, "", &["empty", "kube-vip sample config"])?;
@@ -244,7 +244,7 @@ fn a_file_that_would_never_end_or_fit_is_refused() -> Result<()> {
 }
 
 #[test]
-fn a_client_certificate_of_version_1_is_refused_with_the_way_to_another() -> Result<()> {
+fn a_version_1_client_certificate_is_refused_with_a_remedy() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     let credentials = Credentials::new(node.directory(), &[node])?;

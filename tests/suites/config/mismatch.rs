@@ -52,7 +52,7 @@ fn comes_back(
 }
 
 #[test]
-fn a_host_with_another_secret_or_lease_is_told_so_and_the_others_go_on() -> Result<()> {
+fn a_mismatched_secret_or_lease_is_reported_and_affects_no_other_host() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let other = SECRET.replace('p', "q");
         comes_back(cluster, |text| text.replace(SECRET, &other), &["does not know the secret"])?;

@@ -15,7 +15,7 @@ fn served_by(lab: &Lab, nodes: &[&str]) -> Vec<Balancer> {
 }
 
 #[test]
-fn new_connections_follow_a_backend_that_is_added_and_one_that_is_removed() -> Result<()> {
+fn new_connections_follow_added_and_removed_backends() -> Result<()> {
     let two = |lab: &Lab| served_by(lab, &["n1", "n2"]);
     Cluster::run(3, two, |cluster| {
         let stages: [&[&str]; 4] = [&["n1", "n2"], &["n1", "n2", "n3"], &["n1", "n3"], &["n3"]];
@@ -33,7 +33,7 @@ fn new_connections_follow_a_backend_that_is_added_and_one_that_is_removed() -> R
 }
 
 #[test]
-fn a_frontend_that_is_added_works_and_one_that_is_removed_is_refused() -> Result<()> {
+fn an_added_frontend_works_and_a_removed_one_is_refused() -> Result<()> {
     Cluster::run(2, web, |cluster| {
         let mut balancers = web(&cluster.lab);
         let own = backends(cluster.lab.nodes(), BACKEND_PORT);

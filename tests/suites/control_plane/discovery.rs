@@ -111,7 +111,7 @@ fn patches(agent: &Agent) -> Result<u64> {
 }
 
 #[test]
-fn translated_connections_outlive_an_owner_by_lease_that_ends_and_one_that_is_lost() -> Result<()> {
+fn nat_connections_survive_a_stopped_and_a_lost_lease_owner() -> Result<()> {
     const EACH: usize = 6;
     Cluster::start()?.explain(|cluster| {
         let first = cluster.owner_other_than("nobody")?;
@@ -176,7 +176,7 @@ fn intrude(from: &Host, node: &Host, key: PublicKey, name: &str) -> Result<Strin
 }
 
 #[test]
-fn a_stranger_is_not_answered_whatever_he_knows_and_calls_himself() -> Result<()> {
+fn an_unknown_peer_gets_no_reply_under_any_name() -> Result<()> {
     Cluster::start()?.explain(|cluster| {
         told(cluster.agent("n1")?, 2, 0)?;
         let card: Value = serde_json::from_str(&cluster.card("n1")?)?;
@@ -192,7 +192,7 @@ fn a_stranger_is_not_answered_whatever_he_knows_and_calls_himself() -> Result<()
 }
 
 #[test]
-fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result<()> {
+fn an_agent_that_may_not_annotate_its_node_reports_it_and_serves() -> Result<()> {
     ControlPlane::start(&BALANCED)?.explain(|plane| {
         told(plane.agent("n1"), 2, 0)?;
         let forget = ["annotate", "node", "n1", &format!("{ANNOTATION}-")];
@@ -241,7 +241,7 @@ fn backend(agent: &Agent, address: IpAddr) -> Result<Value> {
 }
 
 #[test]
-fn all_leave_out_what_the_owner_does_not_reach_and_nothing_else() -> Result<()> {
+fn all_hosts_exclude_exactly_the_backends_that_the_owner_cannot_reach() -> Result<()> {
     Cluster::start()?.explain(|cluster| {
         let owner = cluster.owner_other_than("nobody")?;
         let other = if owner == "n1" { "n2" } else { "n1" };

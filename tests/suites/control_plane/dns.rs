@@ -25,7 +25,7 @@ fn answers(client: &Host, address: IpAddr) -> Result<Mac> {
 }
 
 #[test]
-fn the_control_planes_address_is_where_its_name_leads() -> Result<()> {
+fn the_control_plane_vip_follows_its_dns_name() -> Result<()> {
     const NAME: &str = "kube.lab";
     let lab = Lab::bridge(2, 1)?;
     let client = lab.host("c1");
@@ -70,7 +70,7 @@ fn the_control_planes_address_is_where_its_name_leads() -> Result<()> {
 }
 
 #[test]
-fn a_service_is_where_its_name_leads_and_one_that_leads_nowhere_disturbs_no_other() -> Result<()> {
+fn a_service_follows_its_dns_name_and_an_unresolved_one_affects_no_other() -> Result<()> {
     const NAME: &str = "web.lab";
     Services::start(&[])?.explain(|cluster| {
         let named = |name: &str| format!("annotations: {{kube-vip.io/loadbalancerIPs: {name}}}");

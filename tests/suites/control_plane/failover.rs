@@ -15,7 +15,7 @@ fn names(names: &[String]) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_control_plane_is_reached_whatever_one_of_its_nodes_loses() -> Result<()> {
+fn the_control_plane_survives_any_fault_of_one_node() -> Result<()> {
     ControlPlane::start(&BALANCED)?.explain(|plane| {
         plane.stage("kubectl from everywhere", kubectl_from_everywhere)?;
         plane.stage("a node that is not ready", a_node_that_is_not_ready)?;
@@ -30,7 +30,7 @@ fn a_control_plane_is_reached_whatever_one_of_its_nodes_loses() -> Result<()> {
 /// After 30 s the new owner uses NAT for the host without an agent. Replies go to the VIP, so that host must no
 /// longer have the address.
 #[test]
-fn an_owner_whose_agent_is_gone_for_good_goes_on_serving() -> Result<()> {
+fn an_owner_keeps_serving_after_its_agent_is_removed() -> Result<()> {
     ControlPlane::start(&BALANCED)?.explain(|plane| {
         let old = plane.owner()?;
         plane.agent(&old).process().kill()?;

@@ -154,7 +154,7 @@ fn begin(vip: IpAddr) -> Result<()> {
 }
 
 #[test]
-fn kubeadm_gives_its_administrator_his_rights_by_way_of_the_address() -> Result<()> {
+fn kubeadm_grants_admin_rights_through_the_vip() -> Result<()> {
     let first = FirstNode::new(VIPS[0])?;
     explain(&mut first.agent(ADMIN)?, |agent| {
         // The kubelet may start the Pod before kubeadm has written anything.
@@ -188,7 +188,7 @@ fn kubeadm_gives_its_administrator_his_rights_by_way_of_the_address() -> Result<
 }
 
 #[test]
-fn without_the_super_admin_the_address_comes_up_with_the_rights() -> Result<()> {
+fn without_super_admin_the_vip_starts_once_rights_are_granted() -> Result<()> {
     let first = FirstNode::new(VIPS[0])?;
     first.write(ADMIN, &first.kubeconfig(KUBEADM_USER)?)?;
     explain(&mut first.agent(ADMIN)?, |agent| {
@@ -204,7 +204,7 @@ fn without_the_super_admin_the_address_comes_up_with_the_rights() -> Result<()> 
 }
 
 #[test]
-fn a_kubeconfig_that_leads_to_the_address_is_for_this_nodes_own_api_server() -> Result<()> {
+fn a_kubeconfig_for_the_vip_selects_the_local_api_server() -> Result<()> {
     let first = FirstNode::new(VIPS[0])?;
     first.node().shell(&format!("echo '{} api.lab' >>/etc/hosts", first.vip))?;
     let by_address = first.kubeconfig("")?;

@@ -76,7 +76,7 @@ impl Cluster {
 }
 
 #[test]
-fn one_node_owns_the_control_planes_address_whatever_happens_to_its_agent() -> Result<()> {
+fn the_control_plane_vip_has_one_owner_through_agent_faults() -> Result<()> {
     Cluster::start(&[])?.explain(|cluster| {
         // The other nodes warn that they have no API server.
         ensure!(!cluster.agent("n1").log().contains(" WARN "), "a healthy start logged a warning");
@@ -100,7 +100,7 @@ fn one_node_owns_the_control_planes_address_whatever_happens_to_its_agent() -> R
 }
 
 #[test]
-fn the_api_server_is_reached_through_the_address_on_whatever_node_it_is() -> Result<()> {
+fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
     Cluster::start(&[("lb_enable", "true"), ("lb_port", "6443")])?.explain(|cluster| {
         let everywhere = |cluster: &Cluster| -> Result<()> {
             for vip in VIPS {

@@ -77,7 +77,7 @@ fn holds(node: &Host, address: IpAddr) -> Result<bool> {
 }
 
 #[test]
-fn a_node_that_is_told_no_name_goes_by_its_hosts() -> Result<()> {
+fn the_node_name_defaults_to_the_hostname() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     let server = ApiServer::start(node)?;
@@ -108,7 +108,7 @@ fn each_node_reaches_the_address_wherever_it_is() -> Result<()> {
 }
 
 #[test]
-fn metrics_tell_who_leads_and_that_only_the_owner_writes_to_the_api() -> Result<()> {
+fn metrics_show_the_leader_and_that_only_it_writes() -> Result<()> {
     const WRITES: [&str; 3] = ["create", "update", "patch"];
     Cluster::start(3, &[])?.explain(|cluster| {
         let owner = cluster.owner()?;
@@ -156,7 +156,7 @@ fn metrics_tell_who_leads_and_that_only_the_owner_writes_to_the_api() -> Result<
 }
 
 #[test]
-fn the_owners_node_has_a_label_and_events_tell_what_has_happened() -> Result<()> {
+fn the_owner_is_labelled_and_changes_become_events() -> Result<()> {
     Cluster::start(3, &[("enable_node_labeling", "true")])?.explain(|cluster| {
         let labelled = |cluster: &Cluster| -> Result<Vec<String>> {
             let selector = format!("{HAS_IP}%3D{}", VIPS[0]);

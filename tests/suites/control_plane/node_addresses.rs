@@ -91,7 +91,7 @@ fn clients_on_another_link_than_the_nodes_own_are_served_by_each_owner() -> Resu
 }
 
 #[test]
-fn a_node_that_gets_another_address_goes_on_as_that_and_may_own() -> Result<()> {
+fn a_node_with_a_changed_address_stays_eligible() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     Nodes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
         nodes.owner()?;
@@ -209,7 +209,7 @@ fn hosts_that_are_known_by_ipv4_serve_over_ipv6_too() -> Result<()> {
 }
 
 #[test]
-fn an_address_that_somebody_has_is_left_to_him_until_he_goes() -> Result<()> {
+fn an_address_in_use_is_taken_only_after_its_user_leaves() -> Result<()> {
     let lab = Lab::bridge(2, 2)?;
     let stranger = lab.host("c2").clone();
     stranger.run(&["ip", "addr", "add", "10.77.0.100/32", "dev", "eth0"])?;
@@ -234,7 +234,7 @@ fn an_address_that_somebody_has_is_left_to_him_until_he_goes() -> Result<()> {
 }
 
 #[test]
-fn a_proxy_that_the_environment_names_is_asked_for_no_api_server_that_is_near() -> Result<()> {
+fn an_environment_proxy_is_bypassed_for_a_nearby_api_server() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let server = ApiServer::start(lab.host("c1"))?;
     let node = lab.host("n1");
@@ -250,7 +250,7 @@ fn a_proxy_that_the_environment_names_is_asked_for_no_api_server_that_is_near() 
 
 /// Startup blocks like this when RBAC permissions are missing or the API server is down.
 #[test]
-fn an_agent_that_waits_for_the_api_server_says_so() -> Result<()> {
+fn waiting_for_the_api_server_is_reported() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let mut server = ApiServer::start(lab.host("c1"))?;
     let node = lab.host("n1");
@@ -267,7 +267,7 @@ fn an_agent_that_waits_for_the_api_server_says_so() -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_may_not_list_endpoint_slices_says_what_it_waits_for() -> Result<()> {
+fn forbidden_endpoint_slices_are_reported() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let (node, program) = (lab.host("n1"), program()?.display().to_string());
     let server = ApiServer::start(node)?;
@@ -320,7 +320,7 @@ fn nodes_without_ipv6_hold_an_ipv4_address() -> Result<()> {
 
 /// Kubelets and network plugins take an interface's first address for the node's.
 #[test]
-fn a_nodes_address_that_comes_back_is_the_first_again() -> Result<()> {
+fn a_restored_node_address_is_primary_again() -> Result<()> {
     Cluster::run(1, web, |cluster| {
         let node = cluster.host("n1");
         let expect = |wanted: [&str; 2]| {

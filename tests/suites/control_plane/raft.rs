@@ -133,7 +133,7 @@ impl Nodes {
 }
 
 #[test]
-fn the_first_node_owns_before_there_is_an_api_server_and_others_join_it() -> Result<()> {
+fn the_first_node_owns_without_an_api_server_and_others_join() -> Result<()> {
     let began = Instant::now();
     Nodes::first()?.explain(|nodes| {
         eventually(TIMEOUT, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
@@ -177,7 +177,7 @@ fn the_address_is_held_and_moves_while_the_api_server_is_away() -> Result<()> {
 }
 
 #[test]
-fn nodes_that_the_api_server_forgets_go_on_voting() -> Result<()> {
+fn deleted_nodes_keep_voting() -> Result<()> {
     Nodes::all()?.explain(|nodes| {
         for name in ["n3", "n2", "n1"] {
             let node = nodes.lab.host(name).clone();
@@ -191,7 +191,7 @@ fn nodes_that_the_api_server_forgets_go_on_voting() -> Result<()> {
 }
 
 #[test]
-fn a_first_node_that_is_made_again_begins_no_second_cluster() -> Result<()> {
+fn a_reinstalled_first_node_bootstraps_no_second_cluster() -> Result<()> {
     Nodes::all()?.explain(|nodes| {
         // n1 is configured to bootstrap, and cannot discover its peers without the API server.
         nodes.server()?.process().kill()?;

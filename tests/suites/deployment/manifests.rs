@@ -315,8 +315,7 @@ fn a_daemon_set_of_the_go_program_needs_no_more_rights_than_it_had() -> Result<(
 }
 
 #[test]
-fn an_agent_that_may_not_watch_leases_holds_the_address_and_says_once_what_it_lacks() -> Result<()>
-{
+fn an_agent_that_may_not_watch_leases_serves_and_warns_once() -> Result<()> {
     const LEASES: &str = "\"list\", \"get\", \"watch\", \"update\", \"create\"";
     let lab = Lab::bridge(2, 1)?;
     let server = ApiServer::start(lab.host("n1"))?;

@@ -19,7 +19,7 @@ const FOR_SYSTEM: [&str; 4] = ["CapabilityBoundingSet=", "LimitMEMLOCK=", "Priva
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
+fn the_unit_retries_until_the_interface_appears() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _server = Server::on_port(node, BACKEND_PORT)?;

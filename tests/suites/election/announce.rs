@@ -125,7 +125,7 @@ fn believes(host: &Host, address: IpAddr) -> Result<String> {
 }
 
 #[test]
-fn a_client_that_believes_in_another_host_is_won_over_without_asking() -> Result<()> {
+fn an_announcement_corrects_a_stale_neighbour_entry() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let client = lab.host("c1");
     for vip in VIPS {

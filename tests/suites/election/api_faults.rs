@@ -114,7 +114,7 @@ fn ended_without_an_api(plane: &mut ControlPlane) -> Result<()> {
 }
 
 #[test]
-fn what_is_done_to_the_api_s_objects_leaves_one_owner() -> Result<()> {
+fn edited_api_objects_leave_one_owner() -> Result<()> {
     ControlPlane::start(&BALANCED)?.explain(|plane| {
         plane.stage("the Lease is deleted", the_lease_is_deleted)?;
         plane.stage("a stranger takes the Lease", a_stranger_takes_the_lease)?;
@@ -128,7 +128,7 @@ fn what_is_done_to_the_api_s_objects_leaves_one_owner() -> Result<()> {
 
 #[test]
 fn edited_objects_leave_one_owner_without_bpf() -> Result<()> {
-    lab::without_bpf(what_is_done_to_the_api_s_objects_leaves_one_owner)
+    lab::without_bpf(edited_api_objects_leave_one_owner)
 }
 
 fn the_lease_is_deleted(plane: &mut ControlPlane) -> Result<()> {

@@ -79,7 +79,7 @@ fn a_claim_is_a_metric_within_a_second() -> Result<()> {
 }
 
 #[test]
-fn a_claim_is_one_warning_within_a_second_that_names_the_stranger() -> Result<()> {
+fn a_claim_causes_one_prompt_warning_with_the_claimant() -> Result<()> {
     run(|cluster| {
         let (stranger, node) = (cluster.host("c1").clone(), cluster.host("n1").clone());
         for (claim, vip, frame) in claims(&stranger, &node) {
@@ -109,7 +109,7 @@ fn a_claim_is_one_warning_within_a_second_that_names_the_stranger() -> Result<()
 }
 
 #[test]
-fn a_claim_does_not_disturb_the_owner_and_clients_come_back() -> Result<()> {
+fn a_claim_does_not_disturb_the_owner_and_clients_return() -> Result<()> {
     run(|cluster| {
         let (stranger, client) = (cluster.host("c1").clone(), cluster.host("c2").clone());
         let burst = Client::start(&client)?;
@@ -144,7 +144,7 @@ fn a_claim_does_not_disturb_the_owner_and_clients_come_back() -> Result<()> {
 }
 
 #[test]
-fn a_stranger_that_does_not_stop_is_told_of_now_and_then_and_always_counted() -> Result<()> {
+fn repeated_claims_are_all_counted_and_rarely_logged() -> Result<()> {
     const CLAIMS: u64 = 2000;
     run(|cluster| {
         let stranger = cluster.host("c1").clone();
@@ -249,7 +249,7 @@ fn a_vip_is_defended_at_once_but_once_in_ten_seconds_and_never_against_an_agent(
 }
 
 #[test]
-fn a_stranger_that_checks_for_duplicates_finds_one() -> Result<()> {
+fn duplicate_address_detection_finds_the_vip() -> Result<()> {
     run(|cluster| {
         let (stranger, node) = (cluster.host("c1"), cluster.host("n1"));
         let capture = Capture::start(stranger, "eth0")?;

@@ -98,7 +98,7 @@ fn an_owner_is_replaced_when_it_ends_hangs_or_is_killed() -> Result<()> {
 }
 
 #[test]
-fn the_address_comes_back_with_etcd() -> Result<()> {
+fn the_address_recovers_with_etcd() -> Result<()> {
     Nodes::start()?.explain(|nodes| {
         nodes.owner()?;
         let questions = OwnerPoller::start(nodes.lab.host("c1"), VIPS[0])?;

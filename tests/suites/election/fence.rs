@@ -133,7 +133,7 @@ fn freeze_and_thaw(hosts: &mut Hosts, name: &str) -> Result<()> {
 }
 
 #[test]
-fn a_frozen_owner_without_programs_is_silent_and_replaced_and_comes_back_as_nobody() -> Result<()> {
+fn a_frozen_owner_without_ebpf_is_fenced_and_resumes_as_follower() -> Result<()> {
     Hosts::start(&[], &[])?.explain(|hosts| {
         for name in ["n1", "n2"] {
             ensure!(strength(hosts.on(name)?)? == "nftables");
@@ -144,7 +144,7 @@ fn a_frozen_owner_without_programs_is_silent_and_replaced_and_comes_back_as_nobo
 }
 
 #[test]
-fn a_killed_owner_without_programs_is_replaced_and_one_that_ends_hands_over() -> Result<()> {
+fn without_ebpf_a_killed_owner_is_replaced_and_a_stopped_one_hands_over() -> Result<()> {
     Hosts::start(&[], &[])?.explain(|hosts| {
         hosts.move_all("n1")?;
         let killed = hosts.ask(|hosts| hosts.on("n1")?.process().kill())?;
@@ -204,7 +204,7 @@ fn hosts_with_programs_and_without_take_turns() -> Result<()> {
 }
 
 #[test]
-fn without_the_rules_a_killed_owner_would_go_on_answering() -> Result<()> {
+fn without_the_rules_a_killed_owner_keeps_answering() -> Result<()> {
     Hosts::start(&[], &[])?.explain(|hosts| {
         hosts.move_all("n1")?;
         hosts.on("n1")?.process().kill()?;

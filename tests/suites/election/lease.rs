@@ -153,7 +153,7 @@ fn an_owner_keeps_the_lease_while_the_api_server_is_away_and_gets_it_back() -> R
 }
 
 #[test]
-fn a_lease_is_free_at_whatever_moment_its_agents_are_told_to_end() -> Result<()> {
+fn a_lease_is_released_on_shutdown_at_any_moment() -> Result<()> {
     let lab = Lab::bridge(4, 0)?;
     let server = ApiServer::start(lab.host("n4"))?;
     let nodes: Vec<_> = lab.nodes().filter(|node| node.name() != "n4").collect();

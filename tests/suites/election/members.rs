@@ -68,7 +68,7 @@ fn all_at(cluster: &Cluster, host: &str) -> Result<()> {
 }
 
 #[test]
-fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
+fn a_host_joins_by_command_or_file_and_leaves() -> Result<()> {
     three_of_four()?.explain(|cluster| {
         let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         let mut fourth = fourth(cluster)?;
@@ -138,7 +138,7 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
 }
 
 #[test]
-fn a_replaced_host_with_an_empty_disk_comes_back_and_votes() -> Result<()> {
+fn a_replaced_host_with_an_empty_disk_rejoins_and_votes() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         // n1 is allowed to bootstrap, but must join the existing cluster instead.
@@ -161,7 +161,7 @@ fn a_replaced_host_with_an_empty_disk_comes_back_and_votes() -> Result<()> {
 }
 
 #[test]
-fn vips_move_when_asked_and_a_drained_host_has_none() -> Result<()> {
+fn vips_move_on_request_and_leave_a_drained_host() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let vip = VIPS[0];
         let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;

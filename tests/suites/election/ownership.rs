@@ -52,7 +52,7 @@ fn start(lab: &Lab, host: &str, leads: bool) -> Result<Agent> {
 }
 
 #[test]
-fn two_hosts_never_answer_while_agents_come_and_go() -> Result<()> {
+fn two_hosts_never_answer_while_agents_restart() -> Result<()> {
     let lab = Lab::bridge(3, 2)?;
     // Watch from c2, so that the replies to c1's requests are not counted.
     let watches = VIPS.map(|vip| Watch::start(lab.host("c2"), vip));
@@ -99,7 +99,7 @@ fn a_host_that_does_not_own_never_answers() -> Result<()> {
 }
 
 #[test]
-fn vip_goes_silent_when_agent_is_stopped() -> Result<()> {
+fn a_frozen_agent_is_fenced() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let mut agent = start(&lab, "n1", true)?;
     answered_by(&lab, "n1")?;
@@ -128,7 +128,7 @@ fn vip_goes_silent_when_agent_is_stopped() -> Result<()> {
 }
 
 #[test]
-fn vip_goes_silent_on_time_in_a_time_namespace_too() -> Result<()> {
+fn the_fence_is_on_time_in_a_time_namespace() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();
@@ -181,7 +181,7 @@ fn an_agent_killed_and_started_again_works_with_one_clean_set_of_objects() -> Re
 }
 
 #[test]
-fn an_agent_that_is_asked_to_end_leaves_its_host_as_it_was_found() -> Result<()> {
+fn shutdown_restores_the_host() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let before = lab.nodes().map(lab::Host::snapshot).collect::<Result<Vec<_>>>()?;
     let balancers = web(&lab);
@@ -212,7 +212,7 @@ fn an_agent_ended_after_a_kill_leaves_nothing_either() -> Result<()> {
 }
 
 #[test]
-fn cleanup_takes_away_what_a_killed_agent_left_and_touches_no_running_one() -> Result<()> {
+fn cleanup_removes_a_killed_agents_state_and_spares_a_running_one() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let before = node.snapshot()?;

@@ -31,7 +31,7 @@ fn lose_owner(
 }
 
 #[test]
-fn an_owner_that_is_killed_is_replaced_and_one_that_ends_hands_over() -> Result<()> {
+fn a_killed_owner_is_replaced_and_a_stopped_one_hands_over() -> Result<()> {
     electing(3)?.explain(|cluster| {
         for round in 0..3 {
             let killed =
@@ -63,7 +63,7 @@ fn an_owner_that_is_killed_is_replaced_and_one_that_ends_hands_over() -> Result<
 }
 
 #[test]
-fn a_frozen_owner_is_silent_and_replaced_and_comes_back_as_nobody() -> Result<()> {
+fn a_frozen_owner_is_fenced_and_resumes_as_follower() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let frozen = cluster.lab.owner_of(VIPS[0])?;
         let outage =
@@ -158,7 +158,7 @@ fn connections_to_other_hosts_outlive_their_vips_owner() -> Result<()> {
 }
 
 #[test]
-fn without_a_majority_nobody_owns() -> Result<()> {
+fn without_a_majority_no_host_owns() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let keeper = cluster.lab.owner_of(VIPS[0])?;
         for name in ["n1", "n2", "n3"].into_iter().filter(|name| *name != keeper) {
@@ -180,7 +180,7 @@ fn without_a_majority_nobody_owns() -> Result<()> {
 }
 
 #[test]
-fn what_cannot_work_is_refused_in_one_line_and_changes_nothing() -> Result<()> {
+fn invalid_commands_are_refused_in_one_line_and_change_nothing() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let node = lab.host("n1");
     let before = node.snapshot()?;
@@ -200,7 +200,7 @@ fn what_cannot_work_is_refused_in_one_line_and_changes_nothing() -> Result<()> {
 }
 
 #[test]
-fn whoever_does_not_know_the_secret_changes_nothing() -> Result<()> {
+fn a_host_without_the_secret_changes_nothing() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let before = cluster.lab.owner_of(VIPS[0])?;
         let agent = cluster.agents.on("n3");

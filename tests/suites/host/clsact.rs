@@ -98,7 +98,7 @@ fn the_fence_holds_at_clsact() -> Result<()> {
 }
 
 #[test]
-fn a_qdisc_of_ours_goes_and_one_that_was_there_stays() -> Result<()> {
+fn cleanup_removes_only_our_qdisc() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();
@@ -119,7 +119,7 @@ fn a_qdisc_of_ours_goes_and_one_that_was_there_stays() -> Result<()> {
 }
 
 #[test]
-fn a_qdisc_of_ours_stays_while_somebody_else_uses_it() -> Result<()> {
+fn our_qdisc_stays_while_another_filter_uses_it() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();

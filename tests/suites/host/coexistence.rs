@@ -14,7 +14,7 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
-fn a_client_that_believes_in_another_host_gets_through() -> Result<()> {
+fn a_client_with_a_stale_neighbour_entry_is_served() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         for vip in VIPS {
             for (wrong, entry) in
@@ -33,7 +33,7 @@ fn a_client_that_believes_in_another_host_gets_through() -> Result<()> {
 }
 
 #[test]
-fn a_port_nobody_serves_is_refused_by_whichever_host_is_asked() -> Result<()> {
+fn every_host_refuses_an_unserved_port() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         let client = cluster.host("c1");
         for vip in VIPS {
@@ -75,7 +75,7 @@ add rule ip6 hide post oifname eth0 masquerade
 ";
 
 #[test]
-fn hosts_that_masquerade_what_leaves_them_work() -> Result<()> {
+fn masquerading_hosts_work() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     lab.nodes().try_for_each(|node| node.feed(&["nft", "-f", "-"], MASQUERADE))?;
     let mut balancers = web(&lab);
@@ -190,7 +190,7 @@ fn a_frontend_on_the_hosts_own_addresses_works_on_every_host() -> Result<()> {
 }
 
 #[test]
-fn somebody_elses_xdp_program_stays_and_the_kernel_answers_instead() -> Result<()> {
+fn a_foreign_xdp_program_stays_and_the_kernel_answers() -> Result<()> {
     let lab = Lab::native(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _foreign = node.foreign_xdp("eth0", lab::Foreign::Pass)?;

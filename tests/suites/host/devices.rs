@@ -232,7 +232,7 @@ fn the_card_below_a_macvlan_does_not_answer_for_the_vip() -> Result<()> {
 }
 
 #[test]
-fn the_owner_sends_nothing_of_its_own_from_a_vip() -> Result<()> {
+fn the_owner_never_uses_a_vip_as_its_source_address() -> Result<()> {
     Cluster::run(1, web, |cluster| {
         // Source address selection prefers the longest common prefix (RFC 6724 §5, rule 8).
         for (neighbour, own) in [("10.77.0.101", "10.77.0.11"), ("fd77::101", "fd77::11")] {

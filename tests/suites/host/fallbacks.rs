@@ -101,7 +101,7 @@ fn a_veth_is_served_at_tc_with_a_reason_and_everything_works() -> Result<()> {
 }
 
 #[test]
-fn without_xdp_the_kernel_answers_and_status_says_that_nothing_is_balanced() -> Result<()> {
+fn without_xdp_the_kernel_answers_and_status_reports_no_balancing() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let node = lab.host("n1");
     let before = node.snapshot()?;
@@ -247,7 +247,7 @@ fn without_the_right_to_load_programs_the_vip_is_held_and_announced_by_the_agent
 }
 
 #[test]
-fn where_nothing_keeps_deadlines_the_address_goes_by_itself_after_a_crash() -> Result<()> {
+fn without_a_fence_the_address_expires_after_a_crash() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();
@@ -292,7 +292,7 @@ fn programs_of_a_killed_agent_do_not_outlive_a_start_without_the_right_to_load_a
 }
 
 #[test]
-fn the_four_capabilities_that_are_asked_for_are_enough() -> Result<()> {
+fn the_four_documented_capabilities_suffice() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let four = "-all,+net_admin,+net_raw,+bpf,+perfmon";
     let through = ["setpriv", "--inh-caps", four, "--bounding-set", four];
@@ -311,7 +311,7 @@ fn the_four_capabilities_that_are_asked_for_are_enough() -> Result<()> {
 }
 
 #[test]
-fn without_the_right_to_change_addresses_or_to_announce_nothing_is_begun() -> Result<()> {
+fn missing_network_capabilities_stop_the_start() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     let path = node.directory().join("config.yaml");

@@ -84,7 +84,7 @@ impl Instance {
 }
 
 #[test]
-fn whoever_of_two_instances_leaves_or_returns_the_other_loses_nothing() -> Result<()> {
+fn restarting_one_instance_does_not_affect_another() -> Result<()> {
     two_instances(&Lab::native(3, 1)?, "native")
 }
 

@@ -89,7 +89,7 @@ fn a_macvlan_is_an_uplink() -> Result<()> {
 }
 
 #[test]
-fn where_native_is_asked_for_and_does_not_go_the_kernel_answers_and_says_so() -> Result<()> {
+fn unavailable_native_xdp_is_reported_and_the_kernel_answers() -> Result<()> {
     let lab = Lab::native(1, 1)?;
     let node = lab.host("n1");
     node.stack(Stacked::Macvlan)?;
@@ -294,7 +294,7 @@ fn a_vip_leaves_a_host_whose_uplink_is_lost_while_the_others_still_hear_it() -> 
 }
 
 #[test]
-fn what_a_killed_agent_left_on_an_uplink_that_is_none_any_more_goes() -> Result<()> {
+fn leftovers_on_a_former_uplink_are_removed() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     lab.side_network(&["n1"])?;
     let node = lab.host("n1");

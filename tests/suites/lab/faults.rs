@@ -19,7 +19,7 @@ fn both(lab: &Lab, host: &str) -> [IpAddr; 2] {
 }
 
 #[test]
-fn cuts_and_losses_are_as_told() -> Result<()> {
+fn cuts_and_losses_apply_as_configured() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
     let _servers = lab.nodes().map(|node| Server::on_port(node, 80)).collect::<Result<Vec<_>>>()?;
     let reach = |from: &str, to: &str| -> Result<[Attempt; 2]> {
@@ -72,7 +72,7 @@ fn cuts_and_losses_are_as_told() -> Result<()> {
 }
 
 #[test]
-fn what_passes_is_captured_and_counted() -> Result<()> {
+fn traffic_is_captured_and_counted() -> Result<()> {
     let lab = Lab::native(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _server = Server::on_port(node, 80)?;
@@ -102,7 +102,7 @@ fn what_passes_is_captured_and_counted() -> Result<()> {
 }
 
 #[test]
-fn what_xdp_sends_back_arrives_and_is_counted() -> Result<()> {
+fn xdp_tx_frames_arrive_and_are_counted() -> Result<()> {
     let lab = Lab::native(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _reflector = node.foreign_xdp("eth0", Foreign::Reflect)?;
@@ -132,7 +132,7 @@ fn what_xdp_sends_back_arrives_and_is_counted() -> Result<()> {
 }
 
 #[test]
-fn a_believed_neighbour_is_sent_to() -> Result<()> {
+fn a_client_uses_its_cached_neighbour_entry() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let client = lab.host("c1");
     for (vip, entry) in [(VIPS[0], Entry::Permanent), (VIPS[1], Entry::Stale)] {
@@ -152,7 +152,7 @@ fn a_believed_neighbour_is_sent_to() -> Result<()> {
 }
 
 #[test]
-fn a_host_has_everything_of_its_own() -> Result<()> {
+fn hosts_are_isolated() -> Result<()> {
     let lab = Lab::bridge(2, 0)?;
     let (n1, n2) = (lab.host("n1"), lab.host("n2"));
     let before = (n1.snapshot()?, n2.snapshot()?);
@@ -255,7 +255,7 @@ impl Victim {
 }
 
 #[test]
-fn a_lab_goes_when_its_process_is_killed() -> Result<()> {
+fn a_lab_is_removed_when_its_process_is_killed() -> Result<()> {
     let mut victim = Victim::start("killed")?;
     victim.kill()?;
     let killed = Instant::now();
@@ -265,7 +265,7 @@ fn a_lab_goes_when_its_process_is_killed() -> Result<()> {
 }
 
 #[test]
-fn a_lab_whose_reaper_is_killed_too_goes_when_the_next_one_starts() -> Result<()> {
+fn the_next_lab_removes_one_whose_reaper_was_killed() -> Result<()> {
     let mut victim = Victim::start("reaper")?;
     let reaper = victim.left[2].rsplit('-').next().context("no number")?.parse::<i32>()?;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(reaper), nix::sys::signal::Signal::SIGKILL)?;

@@ -69,7 +69,7 @@ fn ignore_overlap(observer: &str) -> Result<()> {
 }
 
 #[test]
-fn a_handover_between_concurrent_requests_is_no_overlap() -> Result<()> {
+fn a_handover_between_concurrent_requests_is_not_an_overlap() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let client = lab.host("c1");
     for vip in VIPS {

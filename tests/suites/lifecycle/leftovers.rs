@@ -75,7 +75,7 @@ fn a_host_whose_agent_is_gone_follows_the_vips_to_their_next_owner() -> Result<(
 }
 
 #[test]
-fn sockets_of_a_host_without_agent_are_not_led_to_backends_that_have_died_since() -> Result<()> {
+fn sockets_without_an_agent_are_not_redirected_to_dead_backends() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let check = "healthCheck: {period: 300ms, timeout: 300ms, fall: 2, rise: 1}";
     let balancers: Vec<_> = web(&lab).into_iter().map(|it| it.with(check)).collect();
@@ -200,7 +200,7 @@ fn another_program_that_takes_the_vips_is_reached() -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_may_not_load_programs_is_not_silenced_by_those_of_the_one_before() -> Result<()> {
+fn leftover_programs_do_not_fence_an_agent_without_ebpf() -> Result<()> {
     let with_bpffs = "exec setpriv --inh-caps -all,+net_admin,+net_raw \
                       --bounding-set -all,+net_admin,+net_raw \"$@\"";
     for (script, killed) in [(UNPRIVILEGED, false), (UNPRIVILEGED, true), (with_bpffs, true)] {
@@ -350,7 +350,7 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
 }
 
 #[test]
-fn what_an_agent_opens_and_may_do_is_for_it_alone_whatever_was_there() -> Result<()> {
+fn files_and_privileges_are_restricted_regardless_of_leftovers() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     // Create an earlier version's files and another user's directory. The lab's bpffs is world-writable.

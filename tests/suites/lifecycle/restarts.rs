@@ -75,7 +75,7 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_has_only_begun_to_start_ends_soon_too() -> Result<()> {
+fn an_agent_stops_promptly_during_startup() -> Result<()> {
     cluster()?.explain(|cluster| {
         let mut slowest = Duration::ZERO;
         for moment in (0..20).step_by(brief_or(3, 1)).map(|step| step * Duration::from_millis(50)) {

@@ -64,7 +64,7 @@ fn connections_outlive_the_agent_on_the_owner_and_elsewhere() -> Result<()> {
 }
 
 #[test]
-fn slots_remember_where_they_led_when_agents_are_killed() -> Result<()> {
+fn slot_history_survives_killed_agents() -> Result<()> {
     const HELD: usize = 300;
     // Grant only the documented capabilities, which do not allow opening a map by ID.
     let four = "-all,+net_admin,+net_raw,+bpf,+perfmon";
@@ -166,7 +166,7 @@ fn under_load(
 }
 
 #[test]
-fn transfers_and_new_connections_go_on_while_agents_are_killed_and_restarted() -> Result<()> {
+fn transfers_and_new_connections_survive_agent_restarts() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         under_load(cluster, |agents| {
             ["n1", "n2", "n1", "n3"].iter().try_for_each(|name| {

@@ -53,7 +53,7 @@ fn packets(cluster: &mut Cluster) -> Result<Vec<Value>> {
 }
 
 #[test]
-fn a_connection_ends_where_it_was_said_to() -> Result<()> {
+fn explain_predicts_the_backend() -> Result<()> {
     cluster(|cluster| {
         let client = cluster.host("c1").clone();
         let (mut kinds, mut tried) = (BTreeSet::new(), BTreeSet::new());
@@ -102,7 +102,7 @@ fn a_connection_ends_where_it_was_said_to() -> Result<()> {
 }
 
 #[test]
-fn what_is_no_connection_is_explained_in_words() -> Result<()> {
+fn other_packets_are_explained_in_words() -> Result<()> {
     cluster(|cluster| {
         let agent = cluster.agents.on("n1");
         for (arguments, expected) in [

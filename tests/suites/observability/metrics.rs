@@ -31,7 +31,7 @@ fn metrics(from: &Host, of: &Host) -> Result<String> {
 }
 
 #[test]
-fn metrics_tell_what_has_happened() -> Result<()> {
+fn metrics_reflect_events() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let balancers = web(&lab);
     let adapt = |config: &mut Config| {
@@ -128,7 +128,7 @@ fn detach(lab: Lab, links: &[(&str, &str)]) -> Result<()> {
 }
 
 #[test]
-fn a_port_that_is_taken_is_told_and_changes_nothing_else() -> Result<()> {
+fn an_occupied_port_is_reported_and_affects_nothing_else() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1").clone();
     let taken = node.in_net(|| Ok(std::net::TcpListener::bind(("::", METRICS))?))?;

@@ -9,7 +9,7 @@ use super::doctor::Doctor;
 use super::status_page::URL;
 
 #[test]
-fn each_tool_works_or_says_why_not() -> Result<()> {
+fn each_tool_works_or_names_the_reason() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let balancers = web(&lab);
     let adapt = |config: &mut Config| config.extra += "prometheusServer: ':2112'\n";

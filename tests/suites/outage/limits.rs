@@ -145,7 +145,7 @@ fn an_owner_that_alone_loses_the_api_server_hands_over() -> Result<()> {
 
 #[test]
 #[ignore = "needs an earlier release's agent in KUBE_VIP_RELEASED"]
-fn an_upgrade_and_the_way_back_keep_connections() -> Result<()> {
+fn upgrade_and_downgrade_keep_connections() -> Result<()> {
     let released =
         PathBuf::from(std::env::var_os("KUBE_VIP_RELEASED").context("set KUBE_VIP_RELEASED")?);
     start(lab(3)?, &[])?.explain(|cluster| {

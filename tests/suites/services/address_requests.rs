@@ -7,7 +7,7 @@ use serde_json::json;
 use super::TIMEOUT;
 
 #[test]
-fn changed_and_misspelt_wishes_are_heard() -> Result<()> {
+fn changed_and_misspelt_requests_are_handled() -> Result<()> {
     Services::start(&[("pools_enable", "true")])?
         .cases(&[("addresses out of pools", out_of_pools), ("annotations", annotations)])
 }

@@ -59,7 +59,7 @@ fn expect_shares(cluster: &Services, count: usize) -> Result<()> {
 }
 
 #[test]
-fn a_client_keeps_its_pod_while_pods_come_and_go_and_the_owner_changes() -> Result<()> {
+fn a_client_keeps_its_pod_across_endpoint_changes_and_failover() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         let host = cluster.lab.host("c1").clone();
         for [v4, v6] in clients() {

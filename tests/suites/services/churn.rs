@@ -54,7 +54,7 @@ struct Churn<'a> {
 }
 
 #[test]
-fn services_are_where_the_api_says_whatever_happens() -> Result<()> {
+fn services_match_the_api_under_churn() -> Result<()> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let seconds = number("KUBE_VIP_CHURN").unwrap_or(brief_or(20, 60));
     let seed = number("KUBE_VIP_SEED").unwrap_or(1);

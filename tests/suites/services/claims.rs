@@ -32,7 +32,7 @@ fn visit(cluster: &Services, address: &str, count: usize) -> Result<Report> {
 }
 
 #[test]
-fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
+fn a_service_gets_no_address_in_use() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(3, 2)?.and("x1")?)?;
     Services::start_in(lab, &[])?.explain(|cluster| {
         let node = cluster.lab.host("n2").clone();
@@ -95,7 +95,7 @@ fn an_agent_with_both_jobs_gives_no_service_its_control_planes_address() -> Resu
 }
 
 #[test]
-fn who_serves_a_port_keeps_it_whatever_an_older_service_asks_for() -> Result<()> {
+fn an_older_service_cannot_take_a_served_port() -> Result<()> {
     const OTHER: &str = "10.77.0.111";
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "older")?;

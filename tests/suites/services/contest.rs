@@ -12,7 +12,7 @@ use super::annotated;
 const ADDRESS: &str = "10.77.0.110";
 
 #[test]
-fn a_status_that_somebody_changes_back_is_written_seldom_and_he_is_named() -> Result<()> {
+fn a_contested_status_is_rewritten_rarely_and_names_the_other_writer() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         cluster.serve("web", "web", &annotated(&[ADDRESS]))?;

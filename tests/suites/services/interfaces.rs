@@ -137,7 +137,7 @@ fn each_service_is_found_on_the_interface_that_it_names() -> Result<()> {
 }
 
 #[test]
-fn an_address_leaves_a_node_whose_link_there_is_lost() -> Result<()> {
+fn an_address_leaves_a_node_that_loses_its_link() -> Result<()> {
     let settings = [("svc_election", "true"), ("vip_servicesinterface", "eth1")];
     let (cluster, client) = start(&settings)?;
     cluster.explain(|cluster| {

@@ -44,7 +44,7 @@ fn expect_gone(cluster: &Services, address: &str) -> Result<()> {
 }
 
 #[test]
-fn a_service_is_served_whatever_is_changed_in_it_and_leaves_nothing() -> Result<()> {
+fn a_service_survives_any_edit_and_leaves_nothing_behind() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         let first = cluster.run_pod("n1", "web")?;
         let with_policy = |cluster: &Services, policy: &str| {

@@ -36,7 +36,7 @@ fn bring_up(lab: &Lab, node: &Host) -> Result<()> {
 }
 
 #[test]
-fn an_address_is_answered_for_again_whatever_has_happened_to_the_nodes_links() -> Result<()> {
+fn an_address_recovers_from_any_link_change() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
         cluster.serve("web", "web", &annotated(&WEB))?;

@@ -20,7 +20,7 @@ fn has(host: &Host, address: &str) -> Result<bool> {
 }
 
 #[test]
-fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
+fn one_of_many_services_is_added_moved_and_deleted() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         cluster.admin.apply(&(0..OTHERS).map(other).collect::<Vec<_>>().join("\n---\n"))?;
         for node in NODES {

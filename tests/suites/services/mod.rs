@@ -73,7 +73,7 @@ fn addresses() -> [IpAddr; 2] {
 }
 
 #[test]
-fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()> {
+fn a_service_reaches_pods_on_all_nodes_with_the_client_address() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         for node in NODES {
             cluster.run_pod(node, "web")?;
@@ -138,7 +138,7 @@ fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()>
 }
 
 #[test]
-fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
+fn losing_one_service_lease_leaves_the_others() -> Result<()> {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let address = |number: usize| -> Result<IpAddr> { Ok(format!("10.77.0.12{number}").parse()?) };
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
@@ -202,11 +202,11 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
 
 #[test]
 fn a_lease_is_lost_alone_without_bpf() -> Result<()> {
-    lab::without_bpf(a_service_with_a_lease_of_its_own_is_lost_alone)
+    lab::without_bpf(losing_one_service_lease_leaves_the_others)
 }
 
 #[test]
-fn a_service_says_what_becomes_of_it() -> Result<()> {
+fn a_service_reports_its_state() -> Result<()> {
     const HELD: &str = "10.77.0.112";
     const OWN: &str = "10.77.0.113";
     Services::start(&[])?.explain(|cluster| {

@@ -141,7 +141,7 @@ fn serve(admin: &Admin, namespace: &str, number: usize) -> Result<()> {
 }
 
 #[test]
-fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()> {
+fn addresses_are_unique_across_allocators() -> Result<()> {
     Cluster::start()?.explain(|cluster| {
         cluster.set_pools(&format!("cidr-global: {POOL}, cidr-kube-public: 10.77.8/24"))?;
         let first = cluster.allocator("")?.host().name().to_owned();

@@ -61,7 +61,7 @@ fn port(protocol: &str, number: u16) -> Value {
 
 /// The agents also hold the control-plane VIP, which no Service deletion may remove.
 #[test]
-fn whoever_takes_a_services_place_is_served_there() -> Result<()> {
+fn a_replacement_service_is_served_at_the_same_address() -> Result<()> {
     Services::start(&[("cp_enable", "true"), ("address", CONTROL_PLANE_VIP)])?.explain(|cluster| {
         expect_answered(cluster, CONTROL_PLANE_VIP).context("the control plane's address")?;
         cluster.run_pod("n1", "web")?;
@@ -153,7 +153,7 @@ fn while_nobody_looks(cluster: &mut Services) -> Result<()> {
 
 /// Three Services in two namespaces share an address, with per-Service Leases.
 #[test]
-fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Result<()> {
+fn a_shared_address_has_one_owner_when_either_service_is_deleted() -> Result<()> {
     const OTHERS: &str = "/api/v1/namespaces/other/services";
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;
@@ -208,7 +208,7 @@ fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Res
 
 /// With per-Service Leases, repeatedly deletes the oldest Service at one address and replaces the Service at another.
 #[test]
-fn an_address_goes_from_service_to_service_and_has_one_owner() -> Result<()> {
+fn an_address_moves_between_services_with_one_owner() -> Result<()> {
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;
         cluster.run_pod("n1", "web")?;
@@ -234,7 +234,7 @@ fn an_address_goes_from_service_to_service_and_has_one_owner() -> Result<()> {
 
 /// A node that misses a Service change keeps the address until its old Lease expires.
 #[test]
-fn an_owner_that_has_not_heard_of_another_service_is_waited_for() -> Result<()> {
+fn an_owner_with_a_stale_service_view_is_awaited() -> Result<()> {
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;
         cluster.run_pod("n1", "web")?;

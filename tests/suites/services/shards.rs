@@ -107,7 +107,7 @@ fn a_cordoned_owner_of_the_only_lease_hands_over_without_bpf_or_kube_proxy() -> 
 }
 
 #[test]
-fn addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others() -> Result<()> {
+fn addresses_are_spread_over_all_nodes_and_fail_over() -> Result<()> {
     Services::start(&[("svc_leases", "6")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;
         serve(cluster)?;
@@ -137,7 +137,7 @@ fn addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others(
 
 #[test]
 fn addresses_are_spread_without_bpf() -> Result<()> {
-    lab::without_bpf(addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others)
+    lab::without_bpf(addresses_are_spread_over_all_nodes_and_fail_over)
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_cordoned_node_hands_its_addresses_over_without_a_lost_request() -> Result<(
 }
 
 #[test]
-fn the_one_owner_of_all_addresses_is_no_node_that_is_to_be_spared() -> Result<()> {
+fn a_spared_node_does_not_keep_the_only_lease() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         serve(cluster)?;
@@ -243,7 +243,7 @@ fn a_service_for_local_pods_is_owned_where_one_is() -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_begins_again_goes_on_with_a_lease_that_it_needs_later() -> Result<()> {
+fn a_restarted_agent_resumes_a_lease_that_it_needs_later() -> Result<()> {
     // Long timings keep the Lease from expiring during the test.
     let long = [("vip_leaseduration", "60"), ("vip_renewdeadline", "40"), ("vip_retryperiod", "2")];
     let more = [&[("per_service_election_on_demand", "true")], &long[..]].concat();

@@ -53,8 +53,7 @@ fn expect_confirmed(client: &Host, address: IpAddr) -> Result<()> {
 
 /// Hypervisor bridges and many switches enable MLD snooping by default.
 #[test]
-fn an_address_is_found_behind_a_switch_that_sends_a_group_only_where_somebody_listens() -> Result<()>
-{
+fn an_address_resolves_behind_a_switch_with_mld_snooping() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?;
     // The MLD querier needs an IPv6 address. Intervals are in hundredths of a second.
     lab.wire().sysctl(&[("net.ipv6.conf.br0.disable_ipv6", "0")])?;

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runtimes_refuse_is_refused_here() {
+    fn invalid_image_names_are_refused() {
         for text in
             ["", "Kube-vip", "a//b", "/a", "a/", "a:", "a:b:c", "a b", "-a", "r.l:x/a", "a@b"]
         {

@@ -71,7 +71,7 @@ fn each_gets_the_next_free_address() {
 }
 
 #[test]
-fn who_has_an_address_keeps_it() {
+fn assigned_addresses_are_stable() {
     let pool = [("cidr-global", "10.0.0.0/24"), ("interface-global", "eth1")];
     let label = json!({ "metadata": { "labels": { "implementation": "kube-vip" } } });
     let own = json!({ "metadata": { "labels": { "ipam-address": "x" } }, "spec": { "loadBalancerIP": "10.9.9.9" } });
@@ -101,7 +101,7 @@ fn who_has_an_address_keeps_it() {
 }
 
 #[test]
-fn what_is_not_ours_is_left_alone_and_its_addresses_too() {
+fn foreign_services_and_their_addresses_are_untouched() {
     let told = json!({ "loadBalancer": { "ingress": [{ "ip": "10.0.0.2" }] } });
     let ignored = json!({ "metadata": { "annotations": { "kube-vip.io/ignore": "true" } } });
     let all = [
@@ -114,7 +114,7 @@ fn what_is_not_ours_is_left_alone_and_its_addresses_too() {
 }
 
 #[test]
-fn ip_versions_are_those_that_the_service_asks_for() {
+fn ip_versions_follow_the_service() {
     let of = |policy: &str, families: &[&str]| {
         service(json!({ "spec": { "ipFamilyPolicy": policy, "ipFamilies": families } }))
     };
@@ -283,7 +283,7 @@ fn given_before(from_pool: bool, more: Value) -> Service {
 }
 
 #[test]
-fn what_somebody_writes_later_counts_more_than_what_a_pool_has_given() {
+fn a_later_manual_address_overrides_the_pool() {
     let pool = [("cidr-global", "10.0.0.0/24, fd00::/64")];
     let wish = |address: &str| json!({ "spec": { "loadBalancerIP": address } });
     let annotated = |addresses: &str| json!({ "metadata": { "annotations": { "kube-vip.io/loadbalancerIPs": addresses } } });
@@ -308,7 +308,7 @@ fn what_somebody_writes_later_counts_more_than_what_a_pool_has_given() {
 }
 
 #[test]
-fn an_address_that_no_pool_has_any_more_stays_and_is_told_of() {
+fn an_address_outside_all_pools_stays_and_is_reported() {
     let all = [("a", given_before(true, json!({}))), ("b", annotated("10.0.0.8"))];
     let Allocation { problems, .. } = run(&[("cidr-global", "10.1.0.0/24")], &all);
     let texts: Vec<String> = problems.values().map(ToString::to_string).collect();

@@ -109,7 +109,7 @@ fn recipe(desired: &Desired) -> Vec<impl PartialEq + std::fmt::Debug + use<>> {
 
 proptest! {
     #[test]
-    fn all_hosts_come_to_the_same_tables(
+    fn all_hosts_compute_the_same_tables(
         hosts in proptest::collection::btree_set(1u8..90, 2..6),
         ports in proptest::collection::btree_set(1u16.., 1..4),
         turn in 0usize..6,
@@ -150,7 +150,7 @@ fn way_of(view: &View, backend: &str) -> ForwardingPath {
 }
 
 #[test]
-fn a_peer_without_an_answer_is_left_out_and_says_why() {
+fn a_silent_peer_is_excluded_with_a_reason() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     assert_eq!(way_of(&view, "10.0.0.1:80"), ForwardingPath::Here);
     assert_eq!(way_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
@@ -199,7 +199,7 @@ fn answer(view: &View) -> ProbeReply {
 }
 
 #[test]
-fn tables_stay_when_a_host_joins_those_that_share_a_secret() {
+fn tables_are_stable_when_a_host_joins_with_the_secret() {
     let three = view(1, &[1, 2, 3], &[(1, 80), (2, 80)], true);
     let four = view(1, &[1, 2, 3, 4], &[(1, 80), (2, 80)], true);
     assert!(recipe(&plan(&three)) != recipe(&plan(&four)), "seeds come from the list of hosts");
@@ -278,7 +278,7 @@ fn hosts_with_other_lists_have_other_digests() {
 }
 
 #[test]
-fn every_peer_is_asked_and_in_a_tunnel_with_full_size() {
+fn every_peer_is_probed_and_tunnels_at_full_size() {
     let mut view = view(1, &[1, 2, 3], &[], true);
     let (gateway, mac) = (address(254), Some(Mac([2, 0, 0, 0, 0, 254])));
     view.hops.insert(address(3), Hop::Routed { gateway, interface: 2, mac, mtu: Some(1400) });
@@ -316,7 +316,7 @@ fn without_an_ipv6_vip_data_planes_answer_each_other_over_ipv4() {
 }
 
 #[test]
-fn a_single_node_asks_nobody() {
+fn a_single_node_has_no_probe_targets() {
     let view = view(1, &[1], &[], true);
     assert_eq!(targets(&view, &plan(&view).dataplane).peers.len(), 0);
     assert_eq!(plan(&view).dataplane.probe_port, 0);
@@ -358,7 +358,7 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
 }
 
 #[test]
-fn words_choose_the_ways() {
+fn forwarding_settings_select_the_paths() {
     const WAYS: [&str; 4] = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80", "10.0.0.7:80"];
     let at = |n| Mac([2, 0, 0, 0, 0, n]);
     let mut view = view(1, &[1, 2, 3], &[(1, 80), (2, 80), (3, 80), (7, 80)], true);
@@ -460,7 +460,7 @@ fn excluded(view: &View) -> (Vec<u8>, bool) {
 }
 
 #[test]
-fn what_fails_its_checks_is_left_out_unless_all_do() {
+fn unhealthy_backends_are_excluded_unless_all_are() {
     let mut view = view(1, &[1, 2, 3], &[(1, 80), (2, 80), (3, 80)], true);
     assert_eq!(excluded(&view), (vec![], false), "before the first look all are up");
     down(&mut view, &[2]);
@@ -483,7 +483,7 @@ fn agree(view: &mut View, hosts: &[u8]) {
 }
 
 #[test]
-fn what_the_hosts_agree_on_counts_and_not_what_one_of_them_sees() {
+fn shared_health_overrides_local_results() {
     let mut view = view(1, &[1, 2, 3], &[(1, 80), (2, 80), (3, 80)], true);
     down(&mut view, &[2]);
     agree(&mut view, &[]);
@@ -501,7 +501,7 @@ fn what_the_hosts_agree_on_counts_and_not_what_one_of_them_sees() {
 }
 
 #[test]
-fn an_owner_leaves_out_what_only_it_could_reach_and_cannot() {
+fn an_owner_excludes_unreachable_backends_that_only_it_uses() {
     let backends = [(1, 80), (7, 80)];
     for owner in [true, false] {
         let mut view = view(1, &[1, 2], &backends, owner);
@@ -514,7 +514,7 @@ fn an_owner_leaves_out_what_only_it_could_reach_and_cannot() {
 }
 
 #[test]
-fn hosts_are_told_what_is_sure_and_name_a_backend_alike() {
+fn hosts_share_decided_results_under_the_same_keys() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     let told = |view: &View| sights(&view.config, &view.health).into_iter().collect::<Vec<_>>();
     let all = |one, two| vec![("tcp://10.0.0.1:80".into(), one), ("tcp://10.0.0.2:80".into(), two)];
@@ -535,7 +535,7 @@ fn hosts_are_told_what_is_sure_and_name_a_backend_alike() {
 }
 
 #[test]
-fn what_load_balancers_ask_alike_is_asked_once() {
+fn identical_health_checks_run_once() {
     let mut config = Config::clone(&view(1, &[1, 2], &[(1, 80), (2, 80)], true).config);
     let mut second = config.load_balancers[0].clone();
     second.port = 81;
@@ -603,7 +603,7 @@ fn a_peer_is_reached_through_any_uplink_but_nothing_else() {
 }
 
 #[test]
-fn reply_devices_are_those_that_can_lead_to_a_client() {
+fn reply_devices_are_the_possible_routes_to_clients() {
     let links = [
         ("eth1", 3, ""),
         ("flannel.1", 4, "vxlan"),
@@ -680,7 +680,7 @@ fn beside(host: u8, there: &[u8], leader: Option<u8>) -> View {
 }
 
 #[test]
-fn one_host_speaks_for_a_service_that_nobody_owns() {
+fn one_host_reports_on_an_unowned_service() {
     for (last_owner, there, leader, expected) in [
         (Some("n3"), &[1, 2, 3][..], Some(2), 3),
         (Some("n3"), &[1, 2], Some(2), 2),
@@ -701,7 +701,7 @@ fn one_host_speaks_for_a_service_that_nobody_owns() {
 }
 
 #[test]
-fn a_status_is_cleared_by_who_speaks_and_never_because_the_owner_changes() {
+fn only_the_reporter_clears_a_status_and_never_on_failover() {
     let vip = address(100);
     let ingress = |service: config::Service, leader| {
         let mut view = view(1, &[1, 2, 3], &[], leader);
@@ -741,7 +741,7 @@ fn on_second_link(interface: VipInterface) -> (View, IpAddr) {
 }
 
 #[test]
-fn a_vip_on_another_link_is_held_and_announced_there_and_peers_are_reached_over_it() {
+fn a_vip_on_another_link_uses_it_for_address_announcements_and_peers() {
     let (view, vip) = on_second_link(VipInterface::Named("eth1".to_owned()));
     let desired = plan(&view);
     let held: Vec<_> = desired.addresses.iter().map(|it| (&*it.interface, it.address)).collect();
@@ -774,7 +774,7 @@ fn a_vip_without_interface_here_is_delivered_and_not_owned() {
 }
 
 #[test]
-fn a_routed_host_is_cut_off_without_a_way_to_any_of_several_peers() {
+fn a_routed_host_that_reaches_none_of_several_peers_is_cut_off() {
     for (hosts, lost, is_routed, expected) in [
         (&[1, 2, 3][..], &[2, 3][..], true, true),
         (&[1, 2, 3], &[2], true, false),

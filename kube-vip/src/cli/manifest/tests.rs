@@ -87,7 +87,7 @@ fn of_old(name: &str) -> String {
 }
 
 #[test]
-fn documented_lines_print_what_the_old_program_printed() {
+fn documented_commands_match_the_output_of_go_kube_vip() {
     for (line, name) in documented() {
         let text = run(&format!("kube-vip {line} --image {IMAGE} --noBPF"), &[]).unwrap();
         assert_eq!(text, of_old(name), "{line}");
@@ -95,7 +95,7 @@ fn documented_lines_print_what_the_old_program_printed() {
 }
 
 #[test]
-fn what_runs_kernel_programs_is_written_in_full() {
+fn the_ebpf_manifest_is_complete() {
     for (line, name) in [
         ("kubeadm init --controlplane --enableLoadBalancer", "own-pod.yaml"),
         ("manifest daemonset --services --inCluster", "own-daemonset.yaml"),
@@ -107,7 +107,7 @@ fn what_runs_kernel_programs_is_written_in_full() {
 }
 
 #[test]
-fn kernel_programs_add_what_they_need_and_change_nothing_else() {
+fn ebpf_adds_its_requirements_and_changes_nothing_else() {
     for (line, name) in documented() {
         let mut manifest = parse(&run(&format!("kube-vip {line} --image {IMAGE}"), &[]).unwrap());
         let pod = match manifest.pointer("/spec/template") {
@@ -214,7 +214,7 @@ fn rights(flags: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_agent_may_do_what_its_settings_need_and_no_more() {
+fn permissions_match_the_settings() {
     let services =
         ["services get,list,watch", "services/status update", "endpointslices list,watch"];
     let nodes = "nodes list,patch,watch";
@@ -292,7 +292,7 @@ fn nodes_that_elect_among_themselves_keep_their_state_on_the_host() {
 }
 
 #[test]
-fn a_secret_is_named_and_not_told() {
+fn a_secret_is_referenced_but_not_printed() {
     let variables = |command: &str, secret: &[(&str, &str)]| {
         let line = format!(
             "kube-vip manifest {command} --address 10.0.0.1 --controlplane --leaderElectionType raft"
@@ -409,7 +409,7 @@ fn the_probe_asks_the_agent_of_this_manifest() {
 }
 
 #[test]
-fn what_is_missing_is_said() {
+fn missing_settings_are_reported() {
     for (line, said) in [
         ("kubeadm init --vip 10.0.0.1", "--interface is missing"),
         ("kubeadm init --interface eth0", "--address is missing"),

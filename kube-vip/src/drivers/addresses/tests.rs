@@ -124,7 +124,7 @@ fn vips_answer_but_are_never_a_source() {
 
 #[test]
 #[ignore = "needs root"]
-fn building_again_changes_nothing_and_repairs_what_others_changed() {
+fn build_is_idempotent_and_repairs_foreign_changes() {
     in_namespace(|| async {
         let _peer = host();
         let mut addresses = Addresses::new("test");
@@ -174,7 +174,7 @@ fn limited_addresses_are_extended_and_become_lasting_ones() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_is_not_wanted_is_removed_wherever_it_is() {
+fn unwanted_addresses_are_removed_from_any_interface() {
     in_namespace(|| async {
         let _peer = host();
         let _other = Peer::new("up1", "far1");
@@ -192,7 +192,7 @@ fn what_is_not_wanted_is_removed_wherever_it_is() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_next_start_knows_what_is_left_over() {
+fn a_restart_recognises_leftover_addresses() {
     in_namespace(|| async {
         let _peer = host();
         let mut killed = Addresses::new("test");
@@ -228,7 +228,7 @@ fn another_instance_is_left_alone() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_was_here_before_stays() {
+fn preexisting_addresses_stay() {
     in_namespace(|| async {
         let _peer = host();
         ip("addr add 192.0.2.10/32 dev up0");
@@ -271,7 +271,7 @@ fn every_error_is_collected() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_virtual_ip_that_another_program_has_left_goes_or_becomes_ours() {
+fn a_leftover_vip_of_another_program_is_removed_or_adopted() {
     in_namespace(|| async {
         let _peer = host();
         let leave = || {

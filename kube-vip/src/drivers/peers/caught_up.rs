@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_host_has_told_all_when_it_greets_again() {
+    async fn a_second_hello_marks_a_peer_as_caught_up() {
         let caught_up = CaughtUp::new();
         let awaits = |hosts: &[&str]| caught_up.awaits(hosts.iter().copied());
         assert!(!awaits(&[]), "nobody owns anything");

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flows_are_gone_through_only_where_there_can_be_any() {
+    async fn flows_are_scanned_only_where_some_can_exist() {
         let (mut departed, mut before) = (Departed::new(), MapSnapshot::default());
         let mut after = |owner, ports: &[(u16, u64)]| {
             let now = world(owner, ports);

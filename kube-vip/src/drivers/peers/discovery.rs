@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_no_key_or_nonsense_on_its_node_is_left_alone() {
+    fn nodes_without_a_valid_key_are_ignored() {
         let key = Keys::random().unwrap().public();
         let card = format!(r#"{{"port":10001,"key":"{key}","colour":"blue"}}"#);
         let of = |key| Discovery {
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_says_over_how_many_leases_it_spreads_addresses() {
+    fn an_agent_publishes_its_shard_count() {
         let key = Keys::random().unwrap().public();
         let leases = |more: &str| {
             let card = format!(r#"{{"port":10001,"key":"{key}"{more}}}"#);

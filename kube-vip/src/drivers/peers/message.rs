@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_said() {
+    fn invalid_messages_are_reported() {
         let cases: [(&[u8], MessageError); 8] = [
             (&[], MessageError::Records),
             (&[2], MessageError::Records),

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn changes_go_first_and_are_told_once() {
+    async fn changes_are_sent_first_and_once() {
         let outbox = reached();
         outbox.strays(vec![flow(1), flow(2), flow(3)]);
         outbox.sweep();
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_lost_or_far_behind_is_told_of_all() {
+    async fn a_lost_or_lagging_peer_gets_a_full_sync() {
         let outbox = reached();
         outbox.changed(&[key(1)], Instant::now());
         outbox.lost();

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_one_connection_is_not_passed_on() {
+    fn hop_by_hop_headers_are_removed() {
         let mut all = headers(&[
             ("connection", "close, X-Mine"),
             ("x-mine", "1"),
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_no_text_hides_no_other() {
+    fn an_invalid_token_does_not_hide_others() {
         let mut all = headers(&[("x-mine", "1"), ("upgrade", "websocket")]);
         let listed = HeaderValue::from_bytes(b"\x80, X-Mine, Upgrade").unwrap();
         all.insert(header::CONNECTION, listed);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backend_is_told_who_asked() {
+    fn the_backend_gets_the_client_address() {
         let mut all = headers(&[("x-forwarded-for", "10.0.0.9"), ("x-forwarded-host", "forged")]);
         let host = HeaderValue::from_static("web.example:80");
         set_forwarded(&mut all, "::ffff:10.0.0.5".parse().unwrap(), Some(&host));

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_backend_says_before_its_answer_is_passed_on_at_once() {
+    async fn interim_responses_are_relayed_at_once() {
         let (_listener, at, backend) = start().await;
         let mut client = TcpStream::connect(at).await.unwrap();
         let mut server = None;

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_coding_that_nobody_takes_off_is_refused() {
+    fn an_unsupported_transfer_coding_is_refused() {
         for (coding, right) in [("chunked", true), ("Chunked", true), ("gzip, chunked", false)] {
             let request = request("POST", &[("host", "a"), ("transfer-encoding", coding)]);
             assert_eq!(check(&request).is_ok(), right, "{coding}");

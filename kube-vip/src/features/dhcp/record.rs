@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_1_is_read_whatever_the_clock_says() {
+    fn format_1_is_read_at_any_clock_time() {
         let text = r#"{"serial":3,"namespace":"shop","hostname":"web","link":"vip-1","mac":"00:00:6c:01:02:03",
             "iaid":1,"address":"10.0.0.7","server":["CgAAAQ==","02:00:00:00:00:01"],"time":1,"timers":[30,52,60],"new":0}"#;
         let old = Record::parse(text).unwrap();

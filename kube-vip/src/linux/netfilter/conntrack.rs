@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn only_those_connections_are_forgotten_that_are_meant() {
+    fn only_matching_connections_are_flushed() {
         in_namespace(|| async {
             let filter = Filter::open().unwrap();
             // Conntrack is inactive until a rule uses it.

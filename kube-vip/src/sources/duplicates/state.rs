@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_free_when_whoever_had_it_is_away_for_good() {
+    fn an_address_is_free_once_its_user_stays_away() {
         assert_eq!(taken(&[(0, false)]), [false]);
         // The address has just moved between nodes.
         assert_eq!(taken(&[(0, true), (1, false)]), [true, false]);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stays_is_asked_less_often() {
+    fn a_lasting_conflict_is_probed_less_often() {
         let (mut history, start) = (ProbeHistory::default(), Instant::now());
         let mut pauses = Vec::new();
         let mut now = start;

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_not_there_is_named() {
+    fn a_missing_file_is_named() {
         let error =
             Origin::file(Path::new("/nonexistent/kube-vip.yaml")).load().unwrap_err().to_string();
         assert!(

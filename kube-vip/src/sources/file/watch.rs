@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changes_are_told_once_and_mistakes_too() {
+    async fn changes_and_errors_are_reported_once() {
         let mut watched = Watched::new();
         watched.nothing().await;
         fs::write(watched.path(), text("10.0.0.101")).unwrap();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_goes_away_is_told() {
+    async fn a_deleted_file_is_reported() {
         let mut watched = Watched::new();
         watched.nothing().await;
         fs::remove_file(watched.path()).unwrap();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pipe_in_the_files_place_is_told_and_waited_for_by_nobody() {
+    async fn a_pipe_is_reported_without_blocking() {
         let mut watched = Watched::new();
         watched.nothing().await;
         fs::remove_file(watched.path()).unwrap();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_changed_before_the_first_look_is_told() {
+    async fn a_change_before_the_first_poll_is_reported() {
         let dir = TempDir::new();
         let path = dir.path().join("config.yaml");
         fs::write(&path, text("10.0.0.100")).unwrap();

@@ -70,7 +70,7 @@ mod tests {
     const PERIOD: Duration = Duration::from_secs(5);
 
     #[test]
-    fn who_has_refused_is_asked_often_until_he_is_back_or_given_up() {
+    fn a_refusing_server_is_probed_quickly_for_a_limited_time() {
         let begun = Instant::now();
         let mut pace = Schedule::new(PERIOD, begun);
         pace.probed(begun, true);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_ends_every_connection_is_asked_hardly_more_often_than_others() {
+    fn a_server_that_closes_every_connection_causes_few_extra_probes() {
         let begun = Instant::now();
         let (mut pace, mut now, mut looks) = (Schedule::new(PERIOD, begun), begun, 0);
         while now < begun + 20 * PERIOD {

@@ -58,7 +58,7 @@ async fn until(health: &mut watch::Receiver<Healths>, check: &Check, up: bool) -
 }
 
 #[tokio::test]
-async fn a_server_that_ends_is_down_and_one_that_comes_back_is_up() {
+async fn a_stopped_server_is_down_and_a_restarted_one_is_up() {
     let (listener, address) = listener().await;
     let check = check(address, Probe::Tcp);
     let (wanted, asked) = watch::channel([check.clone()].into());
@@ -151,7 +151,7 @@ async fn only_a_good_status_is_up() {
 }
 
 #[tokio::test]
-async fn what_is_known_stays_known_when_only_the_pace_changes() {
+async fn results_survive_a_change_of_the_interval() {
     let (listener, address) = listener().await;
     drop(listener);
     let before = check(address, Probe::Tcp);
@@ -170,7 +170,7 @@ async fn what_is_known_stays_known_when_only_the_pace_changes() {
 }
 
 #[tokio::test]
-async fn a_certificate_authority_that_cannot_be_read_counts_neither_way() {
+async fn an_unreadable_ca_file_is_inconclusive() {
     let (_listener, address) = listener().await;
     let Probe::Http(http) = get() else { unreachable!() };
     let file = crate::config::Trust::CaFile("/does/not/exist".into());

@@ -71,7 +71,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_what_the_words_say(
+        fn thresholds_match_their_definition(
             results in proptest::collection::vec(any::<bool>(), 0..200),
             fall in 1u32..6,
             rise in 1u32..6,

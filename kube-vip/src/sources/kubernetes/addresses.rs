@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_keeps_no_address_that_nobody_serves_unless_it_is_said_only_there() {
+    fn a_status_keeps_an_unserved_address_only_if_it_is_the_only_record() {
         let left = |annotation: &str, own: Option<&str>, status: &[&str]| {
             let mut service = service(annotation, status);
             service.address = own.map(str::to_owned);

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_in_vain_is_told() {
+    fn ineffective_annotations_are_reported() {
         let of = |unknown: &[&str], annotations: &[(&str, &str)]| {
             let service = Service {
                 unknown: unknown.iter().map(|it| (*it).into()).collect(),

@@ -179,7 +179,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn there_is_room_for_services_before_any_is_known_and_for_twice_as_many_as_there_are() {
+    fn capacity_has_a_minimum_and_is_twice_the_service_count() {
         let (limits, port) = (Limits::default(), Port { port: 80, ..Port::default() });
         let services = |count: usize| -> Services {
             let name = |it: usize| Name { namespace: "".into(), name: it.to_string().into() };

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_balancer_there_are_only_the_addresses() {
+    fn without_a_balancer_only_addresses_are_configured() {
         let config = config(&manager(&[]), &nodes(&[("n2", &["10.0.0.2"], true)]));
         assert_eq!(config.vips.len(), 2);
         assert!(config.load_balancers.is_empty() && config.remote_peers.is_empty());
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_agree_among_themselves_know_each_other_and_who_begins() {
+    fn raft_nodes_know_their_peers_and_the_bootstrap_node() {
         let raft = ("vip_leaderelectiontype", "raft");
         let first = manager(&[raft, ("vip_startleader", "true")]);
         let later = manager(&[raft, ("vip_peers", "n2:10.0.0.2,n4:10.0.0.4:10001")]);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_node_serves_before_there_is_any_object_of_it() {
+    fn the_first_node_serves_before_its_node_object_exists() {
         let manager = manager(&[("lb_enable", "true")]);
         let alone = [("10.0.0.1:6443".to_owned(), false), ("[fd00::1]:6443".to_owned(), false)];
         assert_eq!(served(&config(&manager, &Nodes::new())), alone);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_most_goes_without_first() {
+    fn the_largest_user_is_cut_first() {
         let service = Arc::new(Service::default());
         // (namespace, address share, backend share), oldest first.
         let all =

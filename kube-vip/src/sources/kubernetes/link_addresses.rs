@@ -96,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_tells_what_its_object_does_not_have() {
+    fn a_node_publishes_the_addresses_that_its_object_lacks() {
         let published: Vec<_> =
             own(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
         assert_eq!(published, ["10.1.0.1", "fd01::1"]);
     }
 
     #[test]
-    fn what_others_told_counts_on_links_in_common_until_they_tell_otherwise() {
+    fn published_addresses_apply_on_shared_links_until_replaced() {
         let key = Keys::random().unwrap().public();
         let nodes = |addresses: Option<&str>| {
             let card =

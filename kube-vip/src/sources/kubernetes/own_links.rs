@@ -59,7 +59,7 @@ mod tests {
     use crate::testing::link;
 
     #[tokio::test]
-    async fn virtual_ips_are_no_news_and_a_new_address_is() {
+    async fn new_addresses_notify_but_vips_do_not() {
         let links = |addresses: &[&str]| Links::from([("eth0".to_owned(), link(2, addresses))]);
         let (sender, all) = watch::channel(links(&["10.0.0.1/24", "10.0.0.7/32"]));
         let mut own = follow(all);

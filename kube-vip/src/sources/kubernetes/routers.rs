@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn listed_routers_stay_while_annotations_are_missing_wrong_or_there() {
+    fn listed_routers_are_independent_of_annotations() {
         let peers = "10.0.0.7:7,10.0.0.8:8::::nodes=rack=a,10.0.0.9:9::::nodes=rack=b";
         let bgp = bgp(&[("bgp_peers", peers), ("bgp_routerid", "1.1.1.1")]);
         let [all, rack] =
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn numbered_groups_take_what_they_lack_from_the_first() {
+    fn numbered_groups_inherit_from_the_first() {
         let (bgp, node) = (
             bgp(&[]),
             node(&[

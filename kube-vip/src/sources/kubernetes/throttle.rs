@@ -35,13 +35,13 @@ mod tests {
     }
 
     #[test]
-    fn single_changes_wait_for_nobody() {
+    fn single_changes_are_not_delayed() {
         let mut pace = Throttle::default();
         assert_eq!((0..100).map(|_| pace.pause(ms(100), ms(10))).max(), Some(ms(0)));
     }
 
     #[test]
-    fn what_never_ends_gets_its_share() {
+    fn continuous_changes_get_a_limited_share() {
         let mut pace = Throttle::default();
         let (mut worked, mut waited, mut idle) = (ms(0), ms(0), ms(0));
         for _ in 0..100 {

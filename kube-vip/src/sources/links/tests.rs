@@ -8,7 +8,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "needs root"]
-fn a_snapshot_lists_what_there_is() {
+fn a_snapshot_lists_all_links() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
         ip("addr flush dev up0");
@@ -75,7 +75,7 @@ fn changes_are_followed() {
 
 #[test]
 #[ignore = "needs root"]
-fn the_first_change_goes_out_at_once() {
+fn the_first_change_is_published_at_once() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
         ip("addr flush dev up0");

@@ -204,7 +204,7 @@ fn routes_are_followed() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_blackhole_is_no_way() {
+fn a_blackhole_route_is_unreachable() {
     in_namespace(|| async {
         let _peer = hosts();
         ip("route add blackhole 203.0.113.0/24");
@@ -238,7 +238,7 @@ fn lost_events_are_repaired() {
 
 #[test]
 #[ignore = "needs root"]
-fn many_absent_peers_are_asked_for_in_turn() {
+fn many_absent_peers_are_resolved_in_turn() {
     in_namespace(|| async {
         let _peer = hosts();
         ip("addr add 10.0.0.1/16 dev up0");

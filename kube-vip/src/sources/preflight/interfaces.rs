@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_interface_says_which_there_are() {
+    fn an_address_without_an_interface_lists_the_candidates() {
         for (vip, wanted, expected) in [
             (
                 "10.1.0.9",

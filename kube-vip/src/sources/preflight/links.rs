@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_left_by_a_killed_agent_is_no_fault() {
+    fn a_vip_left_by_a_killed_agent_is_accepted() {
         let left = ["10.0.0.1/24", "fd00::1/64", "10.0.0.100/32", "fd00::100/128"];
         assert_eq!(verdict(FILE, &[("eth0", link(1, &left))]), Ok(()));
     }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn mismatches_with_the_host_are_named() {
         type Case = (&'static str, Vec<(&'static str, Link)>, &'static str);
         let cases: [Case; 8] = [
             (
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn each_uplink_must_be_there() {
+    fn each_uplink_must_exist() {
         let file = format!("{FILE}uplinks: [eth1, eth2]\n");
         let wrong = "uplinks: interface \"eth2\" does not exist; this host has eth0, eth1";
         let links = [("eth0", link(1, &OWN)), ("eth1", link(2, &[]))];
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_copied_from_another_host_says_so() {
+    fn a_file_copied_from_another_host_is_detected() {
         let file = "localPeer: {id: a, address: 10.0.0.1}\nremotePeers: [{id: b, address: 10.0.0.2}]\n\
                     interface: eth0\nvip: 10.0.0.100\n";
         let swapped = file.replace("10.0.0.1}", "10.0.0.3}");

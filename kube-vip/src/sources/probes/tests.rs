@@ -28,7 +28,7 @@ fn answered() -> (PeerState, Instant) {
 }
 
 #[test]
-fn first_questions_are_asked_in_haste_and_nobody_is_judged_before() {
+fn first_probes_are_quick_and_peers_are_pending_until_then() {
     let start = Instant::now();
     let mut state = PeerState::new(start);
     let mut count = 0;
@@ -67,7 +67,7 @@ fn questions_are_about_a_second_apart_and_never_in_step() {
 }
 
 #[test]
-fn only_what_was_asked_is_an_answer() {
+fn unsolicited_replies_are_ignored() {
     let now = Instant::now();
     let mut state = PeerState::new(now);
     let [(nonce, false)] = state.poll_probes(now, true)[..] else { panic!("one short question") };
@@ -103,7 +103,7 @@ fn silence_is_judged_after_three_questions() {
 }
 
 #[test]
-fn who_has_left_is_not_relied_on_until_it_answers_anew() {
+fn a_departed_peer_is_unused_until_it_answers_again() {
     let (mut state, now) = answered();
     let earlier = state.poll_probes(now, false)[0].0;
     state.left(now, 0);
@@ -121,7 +121,7 @@ fn who_has_left_is_not_relied_on_until_it_answers_anew() {
 }
 
 #[test]
-fn who_comes_back_within_the_time_was_never_away() {
+fn a_peer_that_returns_in_time_stays_up() {
     let (mut state, now) = answered();
     let back = now + SILENCE_TIMEOUT;
     state.greeted(back);
@@ -162,7 +162,7 @@ fn packets_of_full_size_that_never_arrive_are_noticed() {
 }
 
 #[test]
-fn who_serves_other_vips_than_before_is_told_at_once_what_this_host_has() {
+fn a_peer_with_changed_vips_gets_an_immediate_update() {
     let served = |vip: [u8; 4]| Served::new([IpAddr::from(vip)].into_iter());
     let (mut state, now) = answered();
     let nonce = state.poll_probes(now, false)[0].0;
@@ -188,7 +188,7 @@ fn who_serves_other_vips_than_before_is_told_at_once_what_this_host_has() {
 }
 
 #[test]
-fn what_others_say_in_its_name_is_not_believed_once_it_has_proved_itself() {
+fn forged_messages_are_ignored_after_authentication() {
     let served = |vip: [u8; 4]| Served::new([IpAddr::from(vip)].into_iter());
     let (mut state, mut now) = answered();
     let known = |state: &PeerState| match state.probe() {
@@ -222,7 +222,7 @@ fn what_others_say_in_its_name_is_not_believed_once_it_has_proved_itself() {
 }
 
 #[test]
-fn who_cannot_prove_anything_yet_is_asked_again_whatever_others_go_on_saying() {
+fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
     let (mut state, now) = answered();
     assert!(state.left(now, 0));
     assert_eq!(state.probe(), Probe::Left);
@@ -267,7 +267,7 @@ fn aimed(
 }
 
 #[tokio::test]
-async fn agents_ask_each_other_who_has_said_goodbye() {
+async fn a_goodbye_is_verified_by_a_probe() {
     let ([one, two], port) = two_hosts(1);
     let (_aim, at_two) = aimed(one, two, port);
     let (mut known, _voice) = follow(at_two);
@@ -290,7 +290,7 @@ async fn agents_ask_each_other_who_has_said_goodbye() {
 }
 
 #[tokio::test]
-async fn silence_is_noticed_and_notices_are_heard() {
+async fn silence_is_detected_and_notices_are_received() {
     let ([one, two], port) = two_hosts(0);
     let targets = |from, to| aimed(from, to, port);
     let (_aim, aimed) = targets(one, two);

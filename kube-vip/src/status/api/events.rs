@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_of_a_service_is_told_once() {
+    fn each_service_transition_is_reported_once() {
         let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         let mut at = |seconds, news: &[Service], leaving| {
             let now = start + Duration::from_secs(seconds);
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trouble_is_told_as_soon_as_it_has_lasted() {
+    fn a_condition_is_reported_once_it_has_lasted() {
         let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         assert_eq!(event_state.settles_in(start), None);
         let wrong = [news("1", &[], &[("AddressRefused", false)])];
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn troubles_of_many_services_are_told_bit_by_bit() {
+    fn conditions_of_many_services_are_reported_gradually() {
         let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         let many = vec![news("1", &[], &[("AddressRefused", false)]); 1000];
         let mut told = Vec::new();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_told_of_the_services_at_the_address() {
+    fn a_conflict_is_reported_to_the_services_of_its_address() {
         let (mut event_state, now) = (EventState::new("n1"), Instant::now());
         let services = ["10.0.0.9", "10.0.0.8"].map(|vip| news("1", &[vip], &[]));
         let claim = |last| Claim {

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_is_defended_once_in_ten_seconds_whoever_claims_it() {
+    fn a_vip_is_defended_at_most_once_in_ten_seconds() {
         let (mut conflicts, start) = (Conflicts::default(), Instant::now());
         let mut at =
             |seconds, who| conflicts.note(claim(who), false, start + Duration::from_secs(seconds));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_of_ours_have_no_war() {
+    fn a_vip_is_not_defended_against_peers() {
         let (mut conflicts, now) = (Conflicts::default(), Instant::now());
         assert!(!conflicts.note(claim(1), true, now));
         assert_eq!(conflicts.of(claim(1).address, now).count(), 1);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_told_of_for_a_while_and_not_without_bound() {
+    fn claims_expire_and_are_limited() {
         let (mut conflicts, start) = (Conflicts::default(), Instant::now());
         for who in 0..=u8::MAX {
             conflicts.note(claim(who), false, start);

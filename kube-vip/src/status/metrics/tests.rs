@@ -7,7 +7,7 @@ use super::super::routing::{RouterStatus, RoutingStatus};
 use super::*;
 
 #[test]
-fn the_page_is_what_prometheus_reads() {
+fn the_page_has_the_prometheus_format() {
     let page = page(&example(), true).unwrap();
     for line in [
         "# HELP kube_vip_is_leader Whether this host owns a VIP.",
@@ -59,7 +59,7 @@ fn names(page: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn every_metric_is_told_and_no_other() {
+fn the_page_has_exactly_the_defined_metrics() {
     let router = RouterStatus {
         name: "10.77.0.1".to_owned(),
         address: "10.77.0.1".parse().ok(),
@@ -91,7 +91,7 @@ fn every_metric_is_told_and_no_other() {
 }
 
 #[test]
-fn without_details_there_is_what_the_go_program_has() {
+fn without_details_only_the_metrics_of_go_kube_vip_remain() {
     let page = page(&example(), false).unwrap();
     let own = names(&page).into_iter().filter(|name| name.starts_with("kube_vip_"));
     assert_eq!(

@@ -84,7 +84,7 @@ fn the_documented_form_is_the_form() {
 }
 
 #[test]
-fn yaml_says_the_same() {
+fn yaml_matches_json() {
     let yaml = serde_saphyr::to_string(&example()).unwrap();
     assert_eq!(serde_saphyr::from_str::<Status>(&yaml).unwrap(), example());
 }

@@ -5,7 +5,7 @@ use super::super::model::tests::example;
 use super::*;
 
 #[test]
-fn who_balances_is_said_once_and_what_would_change_it() {
+fn the_data_plane_and_its_remedy_are_shown_once() {
     let mut status = example();
     let reason = Some("capability BPF is missing".to_owned());
     status.uplinks[0].reason.clone_from(&reason);
@@ -19,7 +19,7 @@ fn who_balances_is_said_once_and_what_would_change_it() {
 }
 
 #[test]
-fn the_table_is_what_people_read() {
+fn the_table_has_the_expected_text() {
     let expected = "\
 n1: ready (instance default, pid 1, version 0.1.0)
 eth0: native XDP, tcx
@@ -93,7 +93,7 @@ fn colours_do_not_shift_columns() {
 }
 
 #[test]
-fn a_refused_file_is_said_at_the_top() {
+fn a_refused_file_is_shown_at_the_top() {
     let mut status = example();
     status.config.refused = Some("config.yaml, line 3: vip: …".into());
     status.ready = false;

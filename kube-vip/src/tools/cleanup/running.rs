@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_starts_it_again_has_to_be_told() {
+    fn the_supervisor_of_an_agent_is_detected() {
         let docker = |id: &str| Supervisor::Container("docker", id.to_owned());
         for (groups, expected) in [
             (
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_is_a_command() {
+    fn the_remedy_is_a_command() {
         let by_hand =
             Running { instance: "a".into(), pid: Some(17), supervisor: Supervisor::Unknown };
         assert!(by_hand.to_string().contains("`kill -INT 17`"), "{by_hand}");

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_whole_packet_is_none() {
+    fn truncated_packets_are_rejected() {
         for length in 0..34 {
             assert_eq!(Headers::parse(&vec![8; length]), None, "{length}");
         }

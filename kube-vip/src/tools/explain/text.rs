@@ -243,7 +243,7 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
     }
 
     #[test]
-    fn a_packet_for_another_owner_to_translate_is_said_to_go_there() {
+    fn a_nat_packet_is_shown_as_forwarded_to_the_owner() {
         let mut explanation = forwarded();
         explanation.host = "n3".to_owned();
         explanation.owner = Some(Owner {
@@ -261,7 +261,7 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
     }
 
     #[test]
-    fn what_is_dropped_has_its_reason() {
+    fn a_drop_has_a_reason() {
         let (way, counters) = (Decision::Dropped, vec![Reason::RateLimited]);
         let text = Explanation { way, counters, ..forwarded() }.to_string();
         assert!(text.contains("dropped (rate_limited: New connection"), "{text}");

@@ -161,7 +161,7 @@ mod tests {
     use crate::status::FrontendStatus;
 
     #[test]
-    fn a_vip_sums_its_ports_and_a_restart_is_no_spike() {
+    fn a_vip_sums_its_ports_and_a_restart_causes_no_spike() {
         let start = Instant::now();
         let sample = |packets, seconds| {
             let frontend = |port| FrontendStatus {

@@ -102,7 +102,7 @@ fn expect_holder(server: &ApiServer, lease: &str, agent: &Agent) -> Result<()> {
 }
 
 #[test]
-fn the_chart_takes_our_values_and_those_of_the_go_programs_chart() -> Result<()> {
+fn the_chart_accepts_our_values_and_those_of_go_kube_vip() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let server = ApiServer::start(node)?;

@@ -30,7 +30,7 @@ fn expect_event(cluster: &Services, reason: &str, words: &str) -> Result<()> {
 }
 
 #[test]
-fn what_one_namespace_writes_disturbs_no_other() -> Result<()> {
+fn a_large_namespace_does_not_affect_others() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         prepare(cluster)?;
         memory(cluster).context("more endpoints than Services ask for")?;

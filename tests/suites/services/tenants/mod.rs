@@ -157,7 +157,7 @@ const ACTIONS: [Action; 9] = [
 ];
 
 #[test]
-fn one_does_all_he_can_and_the_others_lose_no_connection() -> Result<()> {
+fn a_hostile_tenant_breaks_no_connection_of_others() -> Result<()> {
     const HELD: usize = 200;
     let seconds = std::env::var("KUBE_VIP_CHURN").ok().and_then(|text| text.parse().ok());
     let least = Duration::from_secs(seconds.unwrap_or(0));

@@ -31,7 +31,7 @@ fn serve(view: &mut View, place: TransportAddr, hosts: &[u8]) {
 }
 
 #[test]
-fn to_follow_pods_comes_to_the_same_as_a_new_plan() {
+fn following_pods_equals_a_full_plan() {
     let mut view = with_services(&[81, 82]);
     // n2 has no agent.
     view.probes.insert(address(2), Probe::Silent);
@@ -67,7 +67,7 @@ fn to_follow_pods_comes_to_the_same_as_a_new_plan() {
 }
 
 #[test]
-fn pods_are_reached_the_same_way_whether_all_are_on_known_hosts_or_not() {
+fn pod_paths_do_not_depend_on_pods_of_unknown_hosts() {
     let mut view = with_services(&[81, 82]);
     let [short, long] = [81, 82].map(|port| place(&view, port));
     serve(&mut view, short, &[1, 2, 3]);
@@ -114,7 +114,7 @@ fn pods_that_are_to_see_their_clients_get_none_by_translation() {
 }
 
 #[test]
-fn a_virtual_ip_serves_nobody_whichever_was_there_first() {
+fn a_vip_is_never_a_backend_in_either_order() {
     let mut view = with_services(&[81, 82]);
     let [one, other] = [81, 82].map(|port| place(&view, port));
     serve(&mut view, one, &[1, 2]);
@@ -136,7 +136,7 @@ fn a_virtual_ip_serves_nobody_whichever_was_there_first() {
 }
 
 #[test]
-fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
+fn replanning_equals_a_full_plan_and_reuses_unchanged_parts() {
     // The last owner, n3, clears the status as long as its agent runs.
     let gone = config::Service { true_status: Some(Vec::new()), ..service(Some("n3"), &[]) };
     let mut view = with_services(&[81, 82]);
@@ -427,7 +427,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn whatever_happens_to_services_a_plan_with_a_memory_comes_to_the_same(
+    fn replanning_equals_a_full_plan_after_random_changes(
         events in proptest::collection::vec((event(), 0u8..8), 1..40),
     ) {
         let mut view = with_addresses(5);
@@ -473,7 +473,7 @@ fn a_change_of_one_in_ten_thousand_services_is_planned_sooner_than_all_of_them()
 }
 
 #[test]
-fn addresses_are_listed_again_where_somebody_else_may_have_changed_them() {
+fn addresses_are_relisted_after_possible_foreign_changes() {
     let known = with_addresses(200);
     let desired = plan(&known);
     let is_foreign = |events: &[(Event, [u8; 4])]| {

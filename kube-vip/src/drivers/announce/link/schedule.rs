@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_failure_delays_more_begin_again() {
+    async fn one_failure_delays_the_burst_and_more_restart_it() {
         let start = Instant::now();
         let mut pace = Schedule::new(start);
         assert_eq!(pace.failed(start), start + RETRY);

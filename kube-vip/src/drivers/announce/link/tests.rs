@@ -63,7 +63,7 @@ async fn announcements(addresses: &[&str]) -> kube_vip_base::CowSet<Announcement
 
 #[test]
 #[ignore = "needs root"]
-fn the_other_end_hears_a_burst_and_then_silence() {
+fn the_peer_receives_a_burst_and_then_nothing() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");
         let desired = announcements(&["192.0.2.10", "2001:db8::10"]).await;

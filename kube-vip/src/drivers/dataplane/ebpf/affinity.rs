@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_keeps_its_backend_while_that_serves_whatever_comes_and_goes() {
+    fn a_client_keeps_its_backend_while_others_change() {
         let (sessions, came) = visited(&[1, 2, 3, 4]);
         for servers in [&[1, 2, 3, 4, 5][..], &[1, 3, 4, 5], &[1, 3, 4, 6, 7, 8], &[1, 2, 3, 4]] {
             let recipe = recipe(servers);
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_says_when_its_client_came_so_that_the_next_agent_knows() {
+    fn entries_carry_their_last_use_for_the_next_agent() {
         let (sessions, _) = visited(&[1, 2, 3]);
         sessions.follow(PORT, DAY, &recipe(&[1, 2, 3, 4]));
         let (client, entry) = sessions.due().remove(0).by_client.pop_first().unwrap();
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_where_there_are_too_many() {
+    fn the_oldest_sessions_are_evicted_at_the_limit() {
         for a_second in [1, MAX_SESSIONS as u32 * 2] {
             let (sessions, _) = visited(&[1, 2, 3]);
             let many = (0..MAX_SESSIONS as u32).map(|number| Session {

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_that_change_remember_and_say_so() {
+    fn changed_slots_record_and_flag_their_history() {
         let before = PreviousTable::of(&slots(&[2, 2, HERE, 3, 0]));
         let mut now = slots(&[2, 3, 3, HERE, 2]);
         let pasts = before.follow(&mut now, &ALL, &NONE);
@@ -157,7 +157,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_the_kernel_has_is_what_was_written(tables in tables(), locals in 0usize..40) {
+        fn the_kernel_map_matches_the_written_history(tables in tables(), locals in 0usize..40) {
             let mut before = PreviousTable::of(&slots(&tables[0]));
             for nodes in &tables {
                 let mut now = slots(nodes);

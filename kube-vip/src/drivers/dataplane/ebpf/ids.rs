@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_stay_and_come_back() {
+    fn ids_are_stable_and_reused() {
         let mut ids = Ids::new(1, 4);
         assert_eq!(ids.get_or_take(&"a", "backends"), Ok(1));
         assert_eq!(ids.get_or_take(&"b", "backends"), Ok(2));

@@ -430,7 +430,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[test]
-    fn directories_are_closed_and_those_of_others_are_gone() {
+    fn directories_are_private_and_foreign_ones_are_removed() {
         let dir = TempDir::new();
         if fs::metadata(dir.path()).unwrap().uid() != 0 {
             return;

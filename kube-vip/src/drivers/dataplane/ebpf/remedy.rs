@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_missing_is_asked_for() {
+    fn the_remedy_lists_only_missing_capabilities() {
         let of_old = advice(false, false);
         for part in
             ["BPF and PERFMON", "securityContext", "hostPath", "/sys/fs/bpf", "/sys/fs/cgroup"]

@@ -116,7 +116,7 @@ fn each_of_the_two_deadlines_is_enough() {
 
 #[test]
 #[ignore = "needs root"]
-fn terms_that_come_late_count_from_when_they_were_made() {
+fn late_terms_count_from_their_creation() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();

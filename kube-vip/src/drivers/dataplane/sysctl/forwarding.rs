@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_was_off_is_on_until_the_end_also_after_a_crash() {
+    fn forwarding_is_enabled_until_exit_also_across_a_crash() {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");
             sysctl("net/ipv4/ip_forward", "0");
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_was_on_stays_so() {
+    fn enabled_forwarding_stays_enabled() {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");
             sysctl("net/ipv4/ip_forward", "1");
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_set_is_named() {
+    fn a_failed_sysctl_is_named() {
         let dir = TempDir::new();
         let mut parameters = Sysctls::new(dir.path(), "a");
         let missing = parameters.forward([true, false], &[&"eth9.1".to_owned()]).v4.unwrap();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertised_way_is_lost_unless_it_is_accepted_while_forwarding() {
+    fn an_advertised_route_needs_accept_ra_while_forwarding() {
         let none = "00000000000000000000000000000000";
         let line = |length: &str, flags: &str, interface: &str| {
             format!("{none} {length} {none} 00 {none} 00000400 1 0 {flags} {interface}\n")

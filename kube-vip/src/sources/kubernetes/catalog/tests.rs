@@ -194,7 +194,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn a_revision_comes_to_the_same_as_an_evaluation_of_all(
+    fn incremental_evaluation_equals_full_evaluation(
         elect_each: bool,
         frontends in prop_oneof![1 => 3..30_u32, 3 => Just(100_000)],
         events in vec(event(), 1..120),

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_serves_yet_is_asked_for_where_it_will_be() {
+    fn a_new_address_is_probed_on_its_link() {
         let none = ProbeResults::new();
         let plain = service(&[], &["10.0.0.8"]);
         for (vips, expected, asked) in [

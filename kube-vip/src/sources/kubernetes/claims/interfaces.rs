@@ -51,7 +51,7 @@ mod tests {
     use crate::settings::resolve;
 
     #[test]
-    fn services_name_what_an_administrator_lets_them() {
+    fn services_may_name_only_allowed_interfaces() {
         let networks = ("svc_allowed_networks", "10.0.0.0/8");
         let far = ("vip_servicesinterface", "eth1");
         let auto = ("vip_servicesinterface", "auto");

@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_api_server_is_where_its_url_says() {
+    fn the_api_server_address_is_taken_from_its_url() {
         for (url, expected) in [
             ("https://10.0.0.9:6443/", Some("10.0.0.9")),
             ("https://[fd00::9]:6443", Some("fd00::9")),

@@ -102,7 +102,7 @@ fn shown(ports: &ServicePorts) -> BTreeSet<String> {
 }
 
 #[test]
-fn what_has_not_changed_is_the_same_and_not_made_again() {
+fn unchanged_services_are_reused() {
     let (manager, mut memory) = (manager(&[]), Cache::default());
     let of = |it: &str, service| (name(it), Arc::new(service));
     let mut services: Objects =
@@ -135,7 +135,7 @@ fn what_has_not_changed_is_the_same_and_not_made_again() {
 }
 
 #[test]
-fn other_pods_alone_come_to_the_same_as_a_look_at_everything() {
+fn following_pods_equals_a_full_evaluation() {
     let (manager, mut memory) = (manager(&[]), Cache::default());
     let both = [("", "TCP", 80), ("other", "TCP", 81)];
     let mut limited = web("10.0.0.6");
@@ -183,7 +183,7 @@ fn other_pods_alone_come_to_the_same_as_a_look_at_everything() {
 }
 
 #[test]
-fn endpoints_that_end_get_new_connections_only_where_there_are_no_others() {
+fn terminating_endpoints_get_connections_only_as_a_last_resort() {
     let manager = manager(&[]);
     let services = [("a", web("10.0.0.9,fd00::9")), ("b", web("10.0.0.8"))];
     let (config, ports) = config(
@@ -210,7 +210,7 @@ fn endpoints_that_end_get_new_connections_only_where_there_are_no_others() {
 }
 
 #[test]
-fn without_endpoints_there_is_no_address_unless_somebody_asks_for_it() {
+fn an_address_without_endpoints_is_served_only_on_request() {
     let mut patient = web("10.0.0.8");
     let wish = ("allow-reconcile-without-endpoints", "True");
     patient.annotations.extend([wish]);
@@ -262,7 +262,7 @@ fn the_annotation_overrides_svc_allow_without_endpoints() {
 }
 
 #[test]
-fn one_that_is_wrong_disturbs_no_other() {
+fn an_invalid_service_does_not_affect_others() {
     let pods = |it| slice(it, &[("10.1.1.1", "n1", '+')]);
     let all = ["0", "a", "b", "c", "d", "e", "f"];
     let services = [
@@ -298,7 +298,7 @@ fn one_that_is_wrong_disturbs_no_other() {
 }
 
 #[test]
-fn a_slice_that_is_not_kept_is_its_services_trouble() {
+fn a_dropped_slice_is_a_condition_of_its_service() {
     let whole = slice("a", &[("10.1.1.1", "n1", '+')]);
     let odd = |service: &str, lacks| {
         (service.to_owned(), Slice { lacks: Some(lacks), ..Slice::default() })
@@ -380,7 +380,7 @@ fn wide(address: &str, ports: u16) -> Service {
 }
 
 #[test]
-fn who_asks_for_more_than_there_is_takes_it_from_nobody_else() {
+fn excess_demand_takes_no_capacity_from_others() {
     let too_many = vec!["TooMany"];
     // The capacity is 1024 ports and 8192 backends.
     let others = || [("b", web("10.0.0.8"), 100), ("c", wide("10.0.0.9", 9), 200)];
@@ -394,7 +394,7 @@ fn who_asks_for_more_than_there_is_takes_it_from_nobody_else() {
 }
 
 #[test]
-fn larger_tables_are_had_by_those_who_want_few() {
+fn larger_tables_are_granted_to_small_users_first() {
     let large = |address: &str, ports| {
         let mut service = wide(address, ports);
         service.annotations.extend([("table-size", "65537")]);
@@ -431,7 +431,7 @@ fn an_address_is_guarded_while_one_of_its_services_wants_that() {
 }
 
 #[test]
-fn source_ranges_are_those_of_all_ports() {
+fn source_ranges_apply_to_all_ports() {
     let mut some = service("10.0.0.9", &[("a", "TCP", 80), ("b", "TCP", 81)]);
     some.source_ranges = vec!["192.0.2.0/24".to_owned(), "fd00::/8".to_owned()];
     let mut pods = slice("some", &[("10.1.1.1", "n1", '+')]);
@@ -445,7 +445,7 @@ fn source_ranges_are_those_of_all_ports() {
 }
 
 #[test]
-fn a_service_says_how_large_its_tables_are() {
+fn a_service_sets_its_table_size() {
     let sized = |text: &str| {
         let mut service = web("10.0.0.9");
         service.annotations.extend([("table-size", text)]);
@@ -458,7 +458,7 @@ fn a_service_says_how_large_its_tables_are() {
 }
 
 #[test]
-fn classes_are_served_as_the_settings_say() {
+fn served_classes_follow_the_settings() {
     let classes = [None, Some("kube-vip.io/kube-vip-class"), Some("other")];
     for (settings, expected) in [
         (&[][..], [true, true, false]),
@@ -508,7 +508,7 @@ fn a_service_names_its_interface_before_the_settings_do() {
 }
 
 #[test]
-fn each_service_has_a_lease_of_its_own_where_that_is_asked_for() {
+fn services_get_separate_leases_on_request() {
     let lease = |settings: &[(&str, &str)], annotations: &[(&str, &str)]| {
         let mut service = web("10.0.0.9");
         service.annotations.extend(annotations.iter().copied());

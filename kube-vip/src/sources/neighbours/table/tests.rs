@@ -50,7 +50,7 @@ fn states_with_an_address_are_known_and_others_are_not() {
 }
 
 #[test]
-fn an_entry_that_was_collected_stays_in_use_until_it_is_asked_for_again() {
+fn a_garbage_collected_entry_is_used_until_it_is_resolved_again() {
     let mut table = known();
     let gone = entry(3, NeighbourState::Stale, Some(MAC));
     let effect = table.apply(&RouteNetlinkMessage::DelNeighbour(gone));
@@ -62,7 +62,7 @@ fn an_entry_that_was_collected_stays_in_use_until_it_is_asked_for_again() {
 }
 
 #[test]
-fn the_same_address_on_another_link_is_somebody_else() {
+fn entries_are_separate_for_each_link() {
     let mut table = known();
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(4, NeighbourState::Failed, None)));
     assert_eq!(table.hops(), known().hops());
@@ -92,7 +92,7 @@ fn only_routes_that_cover_an_address_have_it_looked_up() {
 }
 
 #[test]
-fn the_router_on_the_way_is_resolved_too() {
+fn the_gateway_is_resolved_too() {
     let far: IpAddr = [203, 0, 113, 7].into();
     let routed = |mac| Hop::Routed { gateway: peer(), interface: 3, mac, mtu: None };
     let mut table = Table::default();

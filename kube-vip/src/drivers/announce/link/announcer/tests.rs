@@ -128,7 +128,7 @@ async fn a_shorter_interval_counts_from_now() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_that_comes_back_gets_the_whole_burst() {
+async fn a_recovered_link_gets_the_whole_burst() {
     let mut bench = Bench::new();
     *bench.down.lock().unwrap() = true;
     bench.apply(&["2001:db8::1"]);
@@ -142,7 +142,7 @@ async fn a_link_that_comes_back_gets_the_whole_burst() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_may_not_be_announced_now_is_not() {
+async fn a_fenced_vip_is_not_announced() {
     let owned = Arc::new(Mutex::new(true));
     let asked = Arc::clone(&owned);
     let mut bench = Bench::asking(move |_| *asked.lock().unwrap());
@@ -175,7 +175,7 @@ async fn dropping_it_ends_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusing_interface_is_a_trouble_until_it_takes_frames() {
+async fn a_send_error_is_reported_until_the_interface_recovers() {
     let mut bench = Bench::new();
     for is_down in [true, false] {
         *bench.down.lock().unwrap() = is_down;

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn backslashes_that_begin_no_number_stay() {
+    fn backslashes_without_an_octal_number_stay() {
         for (text, path) in [
             ("/a\\040b", "/a b"),
             ("/a\\134b", "/a\\b"),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_a_container_has_what_a_manifest_mounted() {
+    fn a_containerised_host_uses_the_mounted_cgroup() {
         assert_eq!(
             choose(&mounts(CONTAINER), |_| CgroupKind::Part),
             Ok("/host/cgroup root".into())

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_lose_something_is_refused() {
+    fn lossy_conversions_are_refused() {
         let key = |fields| conversion((&[("a", 2)], &[("x", 1)]), (fields, &[("x", 1)]));
         assert_eq!(key(&[("a", 2), ("b", 1)]), Err(ConversionError::Key("b".to_owned())));
         assert_eq!(key(&[("b", 2)]), Err(ConversionError::Key("a".to_owned())));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_something_else_than_the_kernel_is_refused() {
+    fn types_that_disagree_with_the_kernel_are_refused() {
         let (key, _) = fields(&[("a", 2)]);
         let (value, _) = fields(&[("x", 4)]);
         let elements = Elements { key, value };
@@ -185,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn there_and_back_only_loses_what_the_other_does_not_know(
+        fn a_round_trip_loses_only_unknown_fields(
             (key, key_size) in layout(), (old, from) in layout(), (new, to) in layout(),
             content in proptest::collection::vec(any::<u8>(), 200),
         ) {

@@ -169,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_in_an_object_ends(
+        fn parsing_terminates_for_any_object(
             at in 0_usize..200, word: u32, length in 0_usize..200, of in 0_u32..9,
         ) {
             let mut bytes = example();

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn tuples_and_links_survive_the_way_through_the_maps() {
+    fn tuples_and_links_round_trip_through_the_maps() {
         let (a, b) = (at("10.0.0.1:1000"), at("10.0.0.2:80"));
         assert_eq!(V4::parts(&V4::tuple(a, b, 6)), (a, b, 6));
         let (c, d) = (at("[fd00::1]:1000"), at("[fd00::2]:80"));

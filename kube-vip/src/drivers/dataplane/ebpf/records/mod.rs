@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_told_apart_by_their_length() {
+    fn keys_are_distinguished_by_length() {
         let bytes = |words: usize| vec![7; words * 8];
         assert!(matches!(Key::read(&bytes(2)), Some(Key::V4(_))));
         assert!(matches!(Key::read(&bytes(5)), Some(Key::V6(_))));

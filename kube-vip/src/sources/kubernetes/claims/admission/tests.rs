@@ -64,7 +64,7 @@ fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String 
 }
 
 #[test]
-fn an_address_that_somebody_has_is_nobody_elses() {
+fn an_address_in_use_is_refused() {
     for (address, expected) in [
         ("10.0.0.11", "is the address of node n1"),
         ("10.0.0.12", "is the address of node n2"),

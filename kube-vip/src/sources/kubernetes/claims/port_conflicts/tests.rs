@@ -55,7 +55,7 @@ fn loss(loser: &str, holder: &str) -> String {
 }
 
 #[test]
-fn who_serves_a_port_keeps_it() {
+fn a_served_port_stays_with_its_service() {
     let none = BTreeMap::new();
     let taken = "other/old [81] TCP port 80 of 10.0.0.9 is used by shop/web";
     for (cases, expected) in [
@@ -99,7 +99,7 @@ fn who_serves_a_port_keeps_it() {
 }
 
 #[test]
-fn who_has_lost_its_last_pod_is_waited_for_a_while() {
+fn a_service_without_pods_keeps_its_port_for_a_while() {
     let published = |uid: &str, vips: &[&str], troubles: &[&'static str]| {
         let service = Arc::new(config::Service {
             name: name("shop/web"),
