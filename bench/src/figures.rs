@@ -14,18 +14,18 @@ pub(crate) fn table(figures: &Value) -> String {
          |---|---|---|---|---|---|\n",
     );
     let mut order = Vec::new();
-    let mut ways = BTreeMap::<_, [Option<&Value>; 2]>::new();
+    let mut paths = BTreeMap::<_, [Option<&Value>; 2]>::new();
     for row in rows("packets").iter().filter(|row| row["ratio"].is_number()) {
         let what = row["what"].as_str().unwrap_or_default();
         let (family, name) = what.split_once(' ').unwrap_or((what, ""));
         let name = if family.starts_with("IPv") { name } else { what };
-        if !ways.contains_key(name) {
+        if !paths.contains_key(name) {
             order.push(name);
         }
-        ways.entry(name).or_default()[usize::from(family == "IPv6")] = Some(row);
+        paths.entry(name).or_default()[usize::from(family == "IPv6")] = Some(row);
     }
     for name in order {
-        let pair = ways[name];
+        let pair = paths[name];
         let [v4, v6] = pair.map(|row| {
             let ratio = row.and_then(|row| Some((row["ratio"].as_f64()?, missed(row))));
             ratio.map_or_else(String::new, |(ratio, missed)| format!("{ratio:.2}{missed}"))

@@ -46,9 +46,9 @@ pub(crate) fn measure() -> Result<Samples> {
         for change in changes {
             let before = view.clone();
             change(&mut view);
-            let begun = Instant::now();
+            let started = Instant::now();
             let new = replan(&view, Some(PreviousPlan { view: &before, desired: &desired }));
-            times.add(begun.elapsed().as_secs_f64() * 1e3);
+            times.add(started.elapsed().as_secs_f64() * 1e3);
             desired = new;
         }
     }

@@ -99,8 +99,8 @@ fn make(flowing: Sender<()>, done: &AtomicBool) -> Result<Traffic> {
         sent += u64::from(BURST);
         thread::sleep(PAUSE);
     }
-    let patience = Instant::now() + DRAIN_TIMEOUT;
-    while generator.arrived()? < sent && Instant::now() < patience {
+    let timeout = Instant::now() + DRAIN_TIMEOUT;
+    while generator.arrived()? < sent && Instant::now() < timeout {
         thread::sleep(PAUSE);
     }
     Ok(Traffic { sent, arrived: generator.arrived()? })

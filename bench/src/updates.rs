@@ -105,9 +105,9 @@ impl Seen {
     }
 
     fn wait(&self, mac: Mac) -> Result<(Duration, Duration)> {
-        let patience = Instant::now() + TIMEOUT;
+        let timeout = Instant::now() + TIMEOUT;
         while self.to.load(Ordering::Acquire) != number(&mac.0) {
-            ensure!(Instant::now() < patience, "packets do not follow the change");
+            ensure!(Instant::now() < timeout, "packets do not follow the change");
             thread::sleep(Duration::from_micros(100));
         }
         let time = |time: &AtomicU64| Duration::from_nanos(time.load(Ordering::Relaxed));

@@ -69,26 +69,26 @@ impl Plan {
 pub(crate) fn measure(plan: &Plan, only: Option<&str>) -> Result<Vec<Row>> {
     let cpu = pin()?;
     let mut kernel = Kernel::load()?;
-    let mut ways = all();
-    ways.retain(|way| only.is_none_or(|text| way.title().contains(text)));
-    for way in &ways {
-        way.check(&mut kernel).with_context(|| way.title())?;
+    let mut paths = all();
+    paths.retain(|path| only.is_none_or(|text| path.title().contains(text)));
+    for path in &paths {
+        path.check(&mut kernel).with_context(|| path.title())?;
     }
     let (mut xdp, mut egress) = (Samples::default(), Samples::default());
     for sample in 1..=plan.samples {
         progress(&format!("packets: sample {sample} of {} on CPU {cpu}", plan.samples));
-        for way in &mut ways {
-            let floor = way.sample(&mut kernel, plan.repeat)?;
-            if way.hook == Hook::Xdp { xdp.add(floor) } else { egress.add(floor) }
+        for path in &mut paths {
+            let floor = path.sample(&mut kernel, plan.repeat)?;
+            if path.hook == Hook::Xdp { xdp.add(floor) } else { egress.add(floor) }
         }
     }
     let mut rows = vec![
         Row::of("floor: an XDP program that does nothing", "ns", &xdp),
         Row::of("floor: a TC program that does nothing", "ns", &egress),
     ];
-    rows.extend(ways.iter().map(PacketPath::row));
-    rows.extend(families(&ways));
-    rows.extend(growth(&ways));
+    rows.extend(paths.iter().map(PacketPath::row));
+    rows.extend(families(&paths));
+    rows.extend(growth(&paths));
     Ok(rows)
 }
 
@@ -99,14 +99,14 @@ pub(crate) fn run_each_once(
     only: &str,
     mut before: impl FnMut(&str, &str),
 ) -> Result<()> {
-    for way in all().iter().filter(|way| way.flows == FEW && way.title().contains(only)) {
-        way.check(kernel).with_context(|| way.title())?;
-        before(&way.title(), program(way.hook, Variant::Plain));
-        kernel.once(way.hook, Variant::Plain, &way.frame)?;
-        if way.hook == Hook::Xdp && way.family == "IPv4" {
-            before(&format!("{} at TC", way.title()), "kube_vip_tc");
+    for path in all().iter().filter(|path| path.flows == FEW && path.title().contains(only)) {
+        path.check(kernel).with_context(|| path.title())?;
+        before(&path.title(), program(path.hook, Variant::Plain));
+        kernel.once(path.hook, Variant::Plain, &path.frame)?;
+        if path.hook == Hook::Xdp && path.family == "IPv4" {
+            before(&format!("{} at TC", path.title()), "kube_vip_tc");
             kernel.object.tc()?.test_run(TestRunOptions {
-                data_in: Some(&way.frame),
+                data_in: Some(&path.frame),
                 ..TestRunOptions::default()
             })?;
         }
@@ -135,24 +135,24 @@ pub(crate) fn run_each_once(
 }
 
 /// The cost of IPv6 relative to IPv4, for paths with a target.
-fn families(ways: &[PacketPath]) -> Vec<Row> {
-    let is_v6 = |way: &&PacketPath| way.family == "IPv6" && way.target.is_some();
+fn families(paths: &[PacketPath]) -> Vec<Row> {
+    let is_v6 = |path: &&PacketPath| path.family == "IPv6" && path.target.is_some();
     let pair = |v6: &PacketPath| {
         let is_same =
             |v4: &&PacketPath| v4.family == "IPv4" && (v4.name, v4.flows) == (v6.name, v6.flows);
-        let v4 = ways.iter().find(is_same)?;
+        let v4 = paths.iter().find(is_same)?;
         let ratio = v6.ratio.median() / v4.ratio.median();
         let what = format!("IPv6 ÷ IPv4: {}", v6.title().replace("IPv6 ", ""));
         Some(Row::single(what, "×", ratio).at_most(1.3))
     };
-    ways.iter().filter(is_v6).filter_map(pair).collect()
+    paths.iter().filter(is_v6).filter_map(pair).collect()
 }
 
 /// The cost of stateless forwarding with many flows relative to one, including the floor but not the wrapper.
-fn growth(ways: &[PacketPath]) -> Vec<Row> {
+fn growth(paths: &[PacketPath]) -> Vec<Row> {
     let forward = |flows| {
-        let is_it = move |way: &&PacketPath| way.name == FORWARD && way.flows == flows;
-        ways.iter().filter(is_it)
+        let is_it = move |path: &&PacketPath| path.name == FORWARD && path.flows == flows;
+        paths.iter().filter(is_it)
     };
     let pairs = forward(FEW).zip(forward(MAX_FLOWS));
     let row = |(few, every): (&PacketPath, &PacketPath)| {
@@ -163,7 +163,7 @@ fn growth(ways: &[PacketPath]) -> Vec<Row> {
 }
 
 fn all() -> Vec<PacketPath> {
-    let mut ways = Vec::new();
+    let mut paths = Vec::new();
     for v6 in [false, true] {
         let to_vip = |port, flags| Segment {
             link: (CLIENT, HOST),
@@ -173,8 +173,8 @@ fn all() -> Vec<PacketPath> {
             ttl: 64,
         };
         let family = if v6 { "IPv6" } else { "IPv4" };
-        let mut way = |name, flows, segment: Segment, verdict, target| {
-            ways.push(PacketPath {
+        let mut path = |name, flows, segment: Segment, verdict, target| {
+            paths.push(PacketPath {
                 name,
                 family,
                 flows,
@@ -189,28 +189,28 @@ fn all() -> Vec<PacketPath> {
                 ratio: Samples::default(),
                 alone: Samples::default(),
             });
-            ways.len() - 1
+            paths.len() - 1
         };
         for (flows, target) in
             [(FEW, Some(2.2)), (MANY, None), (VERY_MANY, Some(2.8)), (MAX_FLOWS, None)]
         {
-            way(FORWARD, flows, to_vip(port::FORWARD, ACK), TRANSMIT, target);
+            path(FORWARD, flows, to_vip(port::FORWARD, ACK), TRANSMIT, target);
         }
-        way("forward, table of 953", FEW, to_vip(port::FORWARD_SMALL, ACK), TRANSMIT, None);
+        path("forward, table of 953", FEW, to_vip(port::FORWARD_SMALL, ACK), TRANSMIT, None);
         let large = to_vip(port::FORWARD_LARGE, ACK);
-        way("forward, table of 65537", VERY_MANY, large, TRANSMIT, Some(3.6));
+        path("forward, table of 65537", VERY_MANY, large, TRANSMIT, Some(3.6));
         let mut opened = Vec::new();
         for (flows, target) in [(FEW, Some(3.4)), (MANY, Some(5.0))] {
-            opened.push(way("deliver here", flows, to_vip(port::DELIVER, ACK), PASS, target));
+            opened.push(path("deliver here", flows, to_vip(port::DELIVER, ACK), PASS, target));
         }
         let marked =
             Segment { link: (peer(1), HOST), ttl: FROM_AGENT, ..to_vip(port::DELIVER, ACK) };
-        opened.push(way("deliver here for a peer", FEW, marked, PASS, None));
+        opened.push(path("deliver here for a peer", FEW, marked, PASS, None));
         for (flows, target) in [(FEW, 12.0), (VERY_MANY, 30.0)] {
-            way("new connection here", flows, to_vip(port::DELIVER, SYN), PASS, Some(target));
+            path("new connection here", flows, to_vip(port::DELIVER, SYN), PASS, Some(target));
         }
         let other = Segment { to: (address(v6, 0, 1), 80), ..to_vip(80, ACK) };
-        let not_ours = way("not ours", FEW, other, PASS, Some(1.3));
+        let not_ours = path("not ours", FEW, other, PASS, Some(1.3));
         let reply = |from| Segment {
             link: (HOST, CLIENT),
             from,
@@ -219,27 +219,27 @@ fn all() -> Vec<PacketPath> {
         };
         let from_backend = (backend(v6, 0).ip(), port::BACKEND);
         let replies: Vec<_> = [(FEW, Some(5.0)), (MANY, None)]
-            .map(|(flows, target)| way("reply", flows, reply(from_backend), NEXT, target))
+            .map(|(flows, target)| path("reply", flows, reply(from_backend), NEXT, target))
             .into();
-        let no_reply = way("no reply of ours", FEW, reply((address(v6, 0, 1), 22)), NEXT, None);
+        let no_reply = path("no reply of ours", FEW, reply((address(v6, 0, 1), 22)), NEXT, None);
 
-        let tunnel = way("into a tunnel", FEW, to_vip(port::TUNNEL, ACK), TRANSMIT, Some(3.2));
+        let tunnel = path("into a tunnel", FEW, to_vip(port::TUNNEL, ACK), TRANSMIT, Some(3.2));
         let router =
             Segment { link: (peer(9), HOST), ttl: FROM_AGENT, ..to_vip(port::DELIVER, ACK) };
-        let decapsulate = way("out of a tunnel, deliver here", FEW, router, PASS, Some(6.0));
+        let decapsulate = path("out of a tunnel, deliver here", FEW, router, PASS, Some(6.0));
         opened.push(decapsulate);
 
         let translated: Vec<_> = [(FEW, 4.6), (MANY, 8.0)]
             .map(|(flows, target)| {
                 let segment = to_vip(port::NAT, ACK);
-                way("translate for a host without agent", flows, segment, TRANSMIT, Some(target))
+                path("translate for a host without agent", flows, segment, TRANSMIT, Some(target))
             })
             .into();
 
         let header = if v6 { 40 } else { 20 };
-        (ways[tunnel].missing, ways[decapsulate].missing) = (-header, header);
+        (paths[tunnel].missing, paths[decapsulate].missing) = (-header, header);
         let (far, here) = (address(v6, 0, FAR), address(v6, 0, HERE));
-        ways[decapsulate].frame = tunnelled(&ways[decapsulate].frame, far, here);
+        paths[decapsulate].frame = tunnelled(&paths[decapsulate].frame, far, here);
         // Send a SYN-ACK from every backend; only the selected backend's matches the flow.
         let handshake = |port, backends| {
             let answer = |number| {
@@ -252,23 +252,23 @@ fn all() -> Vec<PacketPath> {
             frames
         };
         for index in opened {
-            ways[index].open = handshake(port::DELIVER, BACKENDS);
+            paths[index].open = handshake(port::DELIVER, BACKENDS);
         }
         for index in translated {
-            ways[index].open = vec![(Hook::Xdp, to_vip(port::NAT, SYN).frame())];
+            paths[index].open = vec![(Hook::Xdp, to_vip(port::NAT, SYN).frame())];
         }
         for index in &replies {
-            ways[*index].open = handshake(port::DELIVER_ONE, 1);
+            paths[*index].open = handshake(port::DELIVER_ONE, 1);
         }
         for index in replies.into_iter().chain([no_reply]) {
-            ways[index].hook = Hook::Egress;
+            paths[index].hook = Hook::Egress;
         }
         for index in [not_ours, no_reply] {
-            ways[index].changes = false;
+            paths[index].changes = false;
         }
     }
     if let (IpAddr::V4(client), IpAddr::V4(vip)) = (client(false), vip(false)) {
-        ways.push(PacketPath {
+        paths.push(PacketPath {
             name: "request answered",
             family: "ARP",
             flows: FEW,
@@ -284,7 +284,7 @@ fn all() -> Vec<PacketPath> {
             alone: Samples::default(),
         });
     }
-    ways
+    paths
 }
 
 impl PacketPath {

@@ -89,8 +89,8 @@ fn serve(paint: &Paint, cluster: &mut Services) -> Result<IpAddr> {
     cluster.serve_with(SERVICE, SERVICE, "labels: {}", "externalTrafficPolicy: Local")?;
     let (address, owner) = eventually(TIMEOUT, "a reachable VIP", || {
         let service = cluster.service(SERVICE)?;
-        let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
-        let address: IpAddr = told.as_str().context("no address yet")?.parse()?;
+        let reported = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
+        let address: IpAddr = reported.as_str().context("no address yet")?.parse()?;
         Ok((address, cluster.lab.owner_of(address)?))
     })?;
     let took = began.elapsed().as_secs_f64();

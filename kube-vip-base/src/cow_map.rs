@@ -75,8 +75,8 @@ impl<K, V> CowMap<K, V> {
 
 impl<K: Ord, V> CowMap<K, V> {
     pub fn get(&self, key: &K) -> Option<&V> {
-        let (page, place) = self.place(key);
-        place.ok().map(|place| &self.pages[page][place].1)
+        let (page, index) = self.place(key);
+        index.ok().map(|index| &self.pages[page][index].1)
     }
 
     pub fn contains_key(&self, key: &K) -> bool {
@@ -85,8 +85,8 @@ impl<K: Ord, V> CowMap<K, V> {
 
     /// The entries with keys at or after `key`, in order.
     pub fn starting_at(&self, key: &K) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
-        let (page, Ok(place) | Err(place)) = self.place(key);
-        entries(self.pages.get(page..).unwrap_or_default()).skip(place)
+        let (page, Ok(index) | Err(index)) = self.place(key);
+        entries(self.pages.get(page..).unwrap_or_default()).skip(index)
     }
 
     /// All differences to a later map, in order. Pages that both have in common are skipped.
@@ -130,8 +130,8 @@ impl<K: Ord, V> CowMap<K, V> {
 
 impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let (page, Ok(place)) = self.place(key) else { return None };
-        Some(&mut Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page])[place].1)
+        let (page, Ok(index)) = self.place(key) else { return None };
+        Some(&mut Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page])[index].1)
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
@@ -139,20 +139,20 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     }
 
     pub fn insert(&mut self, key: K, value: V) {
-        let (number, place) = self.place(&key);
+        let (number, index) = self.place(&key);
         let pages = Arc::make_mut(&mut self.pages);
-        self.len += usize::from(place.is_err());
+        self.len += usize::from(index.is_err());
         let Some(page) = pages.get_mut(number) else {
             return pages.push(Arc::new(vec![(key, value)]));
         };
         let page = Arc::make_mut(page);
-        match place {
-            Ok(place) => page[place].1 = value,
-            Err(place) => {
+        match index {
+            Ok(index) => page[index].1 = value,
+            Err(index) => {
                 if page.len() == page.capacity() {
                     page.reserve_exact(GROWTH);
                 }
-                page.insert(place, (key, value));
+                page.insert(index, (key, value));
             }
         }
         if page.len() == 2 * PAGE_SIZE {
@@ -163,10 +163,10 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     }
 
     pub fn remove(&mut self, key: &K) {
-        let (number, Ok(place)) = self.place(key) else { return };
+        let (number, Ok(index)) = self.place(key) else { return };
         let pages = Arc::make_mut(&mut self.pages);
         let page = Arc::make_mut(&mut pages[number]);
-        page.remove(place);
+        page.remove(index);
         if page.is_empty() {
             pages.remove(number);
         }

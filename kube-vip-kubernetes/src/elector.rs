@@ -94,9 +94,9 @@ impl Elector {
         T: Future<Output = ()> + Send + 'static,
     {
         let control = watch::Sender::new(Control::FIRST);
-        let standing = watch::Sender::new(Standing::Follower { holder: None });
-        let watched = standing.subscribe();
-        let task = tokio::spawn(task(control.subscribe(), ElectionState { standing }));
+        let state = watch::Sender::new(Standing::Follower { holder: None });
+        let watched = state.subscribe();
+        let task = tokio::spawn(task(control.subscribe(), ElectionState { standing: state }));
         Self { control, standing: watched, task }
     }
 
@@ -151,18 +151,18 @@ pub(crate) struct ElectionState {
 
 impl ElectionState {
     /// Publishes and logs the state if it has changed.
-    pub(crate) fn publish(&self, standing: Standing, lease: &dyn fmt::Display) {
+    pub(crate) fn publish(&self, state: Standing, lease: &dyn fmt::Display) {
         self.standing.send_if_modified(|old| {
-            if *old == standing {
+            if *old == state {
                 return false;
             }
-            match &standing {
+            match &state {
                 Standing::Owner { epoch } => info!(%lease, epoch, "owned by this host"),
                 Standing::Follower { holder } => {
                     info!(%lease, holder = holder.as_deref(), "not owned by this host");
                 }
             }
-            *old = standing;
+            *old = state;
             true
         });
     }

@@ -49,9 +49,9 @@ where
     S: Stream<Item = watcher::Result<T>> + Send + 'static,
     T: Send,
 {
-    let (begun, pause) = (Instant::now(), Duration::ZERO);
+    let (started, pause) = (Instant::now(), Duration::ZERO);
     let tracker = server.freshness().track();
-    let watching = Watching { server, tracker, begin, events: None, begun, pause };
+    let watching = Watching { server, tracker, begin, events: None, begun: started, pause };
     unfold(watching, async |mut watching| {
         let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
         Some((event, watching))

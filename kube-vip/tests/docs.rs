@@ -151,8 +151,8 @@ fn kustomize_bases_match_the_generated_manifests() {
             let (words, file) = words.unwrap_or_else(|| panic!("{base}: {command:?}"));
             let mut program = Command::new(env!("CARGO_BIN_EXE_kube-vip"));
             let output = program.args(words.split_whitespace()).env_clear().output().expect(words);
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success() && said.is_empty(), "{command}: {said}");
+            let reported = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() && reported.is_empty(), "{command}: {reported}");
             let printed = String::from_utf8(output.stdout).expect("text");
             let path = format!("{base}/{file}");
             if std::env::var_os("KUBE_VIP_WRITE_DOCS").is_some() {

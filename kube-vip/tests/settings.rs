@@ -48,14 +48,14 @@ fn all_errors_are_reported_at_once() {
     for command in ["manager", "service", "check"] {
         let line = format!("{command} --port 0 --bgp");
         let output = run(&line, &[&VALID[..], &[("vip_leaseduration", "x")]].concat());
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{said}");
+        let reported = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{reported}");
         for part in [
             "error: --port: \"0\"",
             "error: vip_leaseduration: \"x\"",
             "error: --bgp: conflicts with vip_arp",
         ] {
-            assert!(said.contains(part), "{part}\n{said}");
+            assert!(reported.contains(part), "{part}\n{reported}");
         }
     }
 }
@@ -83,8 +83,8 @@ fn nothing_is_dropped_without_a_word() {
         ("check", &old, "as in manifests with `start`"),
     ] {
         let output = run(line, variables);
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert!(output.status.success() && said.contains(expected), "{expected}\n{said}");
+        let reported = text(&output.stdout) + &text(&output.stderr);
+        assert!(output.status.success() && reported.contains(expected), "{expected}\n{reported}");
     }
 }
 

@@ -74,8 +74,8 @@ fn run_with_lsm(module: &str, policy: &[u8]) -> Result<()> {
     machine.memory(2048);
     let test = format!("kernels::confined::first_process_{module}");
     let arguments = ["--ignored", "--exact", &test, "--nocapture"];
-    let said = machine.run(&arguments, VM_TIMEOUT)?;
-    ensure!(said.lines().any(|line| line == DONE), "the test in the VM failed, see above");
+    let output = machine.run(&arguments, VM_TIMEOUT)?;
+    ensure!(output.lines().any(|line| line == DONE), "the test in the VM failed, see above");
     Ok(())
 }
 

@@ -81,9 +81,12 @@ fn everything_works_on(kernel: &str) -> Result<()> {
         .chain([(SECOND_MAC, NO_XDP_OPTIONS)]);
     machine.cards(cards);
     let began = Instant::now();
-    let said = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
+    let output = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
     println!("Linux {kernel}: {:?}", began.elapsed());
-    ensure!(said.lines().any(|line| line == DONE), "the test failed on Linux {kernel}, see above");
+    ensure!(
+        output.lines().any(|line| line == DONE),
+        "the test failed on Linux {kernel}, see above"
+    );
     Ok(())
 }
 
@@ -204,16 +207,16 @@ fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
         for port in 41000..41020 {
             let from = SocketAddr::new(from, port);
             let question = ["explain", "tcp", &from.to_string(), &web.to_string(), "-o", "json"];
-            let said = agent.cli(&question);
+            let output = agent.cli(&question);
             let expected = if explains {
-                let said: Value = serde_json::from_str(&said?)?;
-                match said["way"]["kind"].as_str() {
+                let output: Value = serde_json::from_str(&output?)?;
+                match output["way"]["kind"].as_str() {
                     Some("delivered") => Some("n1"),
                     Some("translated") => Some("x1"),
-                    _ => bail!("no backend was chosen: {said:#}"),
+                    _ => bail!("no backend was chosen: {output:#}"),
                 }
             } else {
-                let why = said.err().map(|error| format!("{error:#}")).unwrap_or_default();
+                let why = output.err().map(|error| format!("{error:#}")).unwrap_or_default();
                 ensure!(
                     why.contains("Linux 5.15 or newer"),
                     "the error does not name the required kernel: {why}"

@@ -25,8 +25,8 @@ fn a_vlan_on_a_bond_is_an_uplink() -> Result<()> {
     machine.program(&lab::program()?, Path::new(AGENT))?;
     machine.memory(2048);
     machine.variable(INSIDE, "stacked::inside");
-    let said = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
-    ensure!(said.lines().any(|line| line == DONE), "the test in the VM failed, see above");
+    let output = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
+    ensure!(output.lines().any(|line| line == DONE), "the test in the VM failed, see above");
     Ok(())
 }
 

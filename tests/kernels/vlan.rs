@@ -77,7 +77,7 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
         })?;
     }
     println!("{}", guest.shell("kube-vip status; ip route show 10.7.0.0/24 | grep trunk.7")?);
-    cluster.expect_told("c", &["10.8.0.100"])?;
+    cluster.expect_ingress("c", &["10.8.0.100"])?;
     cluster.expect_event("d", "NotOnThisNode", "is not VLAN 9 of trunk")?;
     cluster.expect_event("e", "InterfaceRefused", "svc_allowed_interfaces")?;
     clear(cluster, guest)?;

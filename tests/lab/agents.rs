@@ -117,11 +117,11 @@ impl Agents {
     }
 
     /// Each agent's log from the given offset on.
-    pub fn logs_since(&self, said: &[usize]) -> String {
-        let one = |(agent, said): (&Agent, &usize)| {
+    pub fn logs_since(&self, reported: &[usize]) -> String {
+        let one = |(agent, reported): (&Agent, &usize)| {
             let log = agent.log();
-            format!("== {} ==\n{}", agent.host().name(), log.get(*said..).unwrap_or(&log))
+            format!("== {} ==\n{}", agent.host().name(), log.get(*reported..).unwrap_or(&log))
         };
-        self.all.iter().zip(said).map(one).collect::<Vec<_>>().join("\n")
+        self.all.iter().zip(reported).map(one).collect::<Vec<_>>().join("\n")
     }
 }

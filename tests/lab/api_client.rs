@@ -131,11 +131,11 @@ impl LongWatch {
     }
 
     /// Waits for a new event about a Lease held by `holder`.
-    pub fn hears_of(&self, holder: &str, patience: Duration) -> Result<()> {
+    pub fn hears_of(&self, holder: &str, timeout: Duration) -> Result<()> {
         let lock = || self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         let before = lock().text.len();
         let wanted = format!(r#""holderIdentity":"{holder}""#);
-        eventually(patience, "a watch event", || {
+        eventually(timeout, "a watch event", || {
             let heard = lock();
             ensure!(!heard.ended, "the watch on {} was closed", self.server);
             ensure!(heard.text[before..].contains(&wanted), "no event for {holder}");

@@ -30,7 +30,7 @@ pub struct Burst {
     target: SocketAddr,
     count: usize,
     at_once: usize,
-    patience: Duration,
+    timeout: Duration,
     source: Option<IpAddr>,
     ports: Option<RangeInclusive<u16>>,
     hold: bool,
@@ -45,7 +45,7 @@ impl Burst {
             target: target.into(),
             count,
             at_once: MAX_CONCURRENCY,
-            patience: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
             source: None,
             ports: None,
             hold: false,
@@ -61,8 +61,8 @@ impl Burst {
     }
 
     /// Sets the timeout per request, from first packet to reply (default: 10 s).
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -214,8 +214,8 @@ async fn connect_once(burst: Arc<Burst>, index: usize, began: Instant) -> Result
         let held = if burst.hold { Some(stream.into_std()?) } else { None };
         Ok(Answer { who, connect, whole: started.elapsed(), held })
     };
-    let result = timeout(burst.patience, work).await;
-    failure.settle(result, burst.patience)
+    let result = timeout(burst.timeout, work).await;
+    failure.settle(result, burst.timeout)
 }
 
 async fn connect(burst: &Burst, index: usize) -> Result<TcpStream> {
@@ -249,6 +249,6 @@ async fn send_once(burst: Arc<Burst>, index: usize, began: Instant) -> Result<An
         let who = BackendReply::parse(&String::from_utf8_lossy(&buffer[..got]))?;
         Ok(Answer { who, connect, whole: started.elapsed(), held: None })
     };
-    let result = timeout(burst.patience, work).await;
-    failure.settle(result, burst.patience)
+    let result = timeout(burst.timeout, work).await;
+    failure.settle(result, burst.timeout)
 }

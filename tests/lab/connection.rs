@@ -46,12 +46,12 @@ impl Connection {
         Self::open_from(host, target, None, Duration::from_secs(5))
     }
 
-    /// Connects from a given source (port 0 for any), or gives up after `patience`.
+    /// Connects from a given source (port 0 for any), or gives up after `timeout`.
     pub fn open_from(
         host: &Host,
         target: SocketAddr,
         source: Option<SocketAddr>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self> {
         host.in_net(|| {
             let socket =
@@ -62,7 +62,7 @@ impl Connection {
                 socket.bind(&source.into()).with_context(|| format!("binding {source}"))?;
             }
             socket
-                .connect_timeout(&target.into(), patience)
+                .connect_timeout(&target.into(), timeout)
                 .with_context(|| format!("connecting from {} to {target}", host.name()))?;
             Self::of(socket.into())
         })
@@ -170,8 +170,8 @@ pub enum Attempt {
 
 impl Attempt {
     /// Tries to connect from inside `host`.
-    pub fn to(host: &Host, target: SocketAddr, patience: Duration) -> Result<Self> {
-        let Err(error) = Connection::open_from(host, target, None, patience) else {
+    pub fn to(host: &Host, target: SocketAddr, timeout: Duration) -> Result<Self> {
+        let Err(error) = Connection::open_from(host, target, None, timeout) else {
             return Ok(Self::Accepted);
         };
         match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {

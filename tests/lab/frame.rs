@@ -289,8 +289,8 @@ mod tests {
         let other = (Mac([2; 6]), Ipv4Addr::new(10, 77, 0, 11));
         let seen = Seen::of(&arp_reply(ME, vip, other));
         assert_eq!((seen.to, seen.from), (other.0, ME));
-        let told = FramePayload::Arp { operation: 2, sender: vip, at: ME, target: other.1 };
-        assert_eq!(seen.what, told);
+        let reported = FramePayload::Arp { operation: 2, sender: vip, at: ME, target: other.1 };
+        assert_eq!(seen.what, reported);
         let vip = "fd77::100".parse().expect("v6");
         let seen = Seen::of(&advertisement(ME, vip));
         assert_eq!(seen.to.to_string(), "33:33:00:00:00:01");

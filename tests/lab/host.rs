@@ -193,8 +193,8 @@ impl Host {
         child.stdin.take().context("no standard input")?.write_all(input.as_bytes())?;
         let output = child.wait_with_output()?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            bail!("`{}` in {} failed: {said}\ninput:\n{input}", line.join(" "), self.name());
+            let reported = String::from_utf8_lossy(&output.stderr);
+            bail!("`{}` in {} failed: {reported}\ninput:\n{input}", line.join(" "), self.name());
         }
         Ok(())
     }

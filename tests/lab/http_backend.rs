@@ -91,14 +91,14 @@ async fn answer(
         .iter()
         .map(|(name, value)| (name.to_string(), json!(String::from_utf8_lossy(value.as_bytes()))))
         .collect();
-    let said = json!({
+    let reported = json!({
         "host": name,
         "connection": connection,
         "method": request.method().as_str(),
         "target": request.uri().to_string(),
         "headers": headers,
     });
-    let mut response = Response::new(Either::Right(Full::from(format!("{said}\n"))));
+    let mut response = Response::new(Either::Right(Full::from(format!("{reported}\n"))));
     let headers = response.headers_mut();
     headers.insert("connection", HeaderValue::from_static("x-between"));
     headers.insert("x-between", HeaderValue::from_static("agent and backend"));

@@ -44,9 +44,9 @@ const RETRY_WINDOW: Duration = Duration::from_secs(1);
 #[track_caller]
 pub fn owner(host: &Host, target: IpAddr) -> Result<Mac> {
     let answers = host.in_net(|| {
-        let asker = Prober::new(host, target)?;
-        let heard = asker.ask(WINDOW)?;
-        let heard = if heard.answered.is_empty() { asker.ask(RETRY_WINDOW)? } else { heard };
+        let prober = Prober::new(host, target)?;
+        let heard = prober.ask(WINDOW)?;
+        let heard = if heard.answered.is_empty() { prober.ask(RETRY_WINDOW)? } else { heard };
         Ok(heard.answered)
     })?;
     overlap::check(target, &answers);
@@ -109,7 +109,7 @@ impl Prober {
     }
 
     fn note(&self, seen: &Seen, replies: &mut BTreeSet<Mac>, announced: &mut BTreeSet<Mac>) {
-        let (told, at, to) = match seen.what {
+        let (claimed, at, to) = match seen.what {
             // An ARP frame only makes a claim about its sender address.
             FramePayload::Arp { sender, at, target: to, .. } => {
                 (IpAddr::V4(sender), at, IpAddr::V4(to))
@@ -119,7 +119,7 @@ impl Prober {
             }
             _ => return,
         };
-        if told != self.target {
+        if claimed != self.target {
             return;
         }
         if seen.to != self.me {
@@ -151,10 +151,10 @@ impl Watch {
         let host = host.clone();
         let work = move |stopped: &AtomicBool| {
             host.enter_net()?;
-            let asker = Prober::new(&host, target)?;
+            let prober = Prober::new(&host, target)?;
             let mut all = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
-                let heard = asker.ask(Duration::from_millis(50))?;
+                let heard = prober.ask(Duration::from_millis(50))?;
                 overlap::check(target, &heard.answered);
                 all.push(heard);
             }

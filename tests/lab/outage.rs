@@ -73,7 +73,7 @@ impl Services {
     pub fn expect_new_client(&self, address: IpAddr, timeout: Duration) -> Result<()> {
         const COUNT: usize = 30;
         self.lab.host("c1").run(&["ip", "neighbour", "flush", "all"])?;
-        let burst = Burst::new(SocketAddr::new(address, 80), COUNT).patience(timeout);
+        let burst = Burst::new(SocketAddr::new(address, 80), COUNT).timeout(timeout);
         self.client.connect(burst)?.expect_all(COUNT)
     }
 

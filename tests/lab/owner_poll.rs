@@ -48,17 +48,17 @@ impl OwnerPoller {
         let since = Arc::clone(&awaited);
         let work = move |stopped: &AtomicBool| {
             host.enter_net()?;
-            let mut asker = Prober::new(&host, target)?;
+            let mut prober = Prober::new(&host, target)?;
             let mut next = Instant::now();
             while !stopped.load(Ordering::Relaxed)
-                || since.get().is_some_and(|it| asker.awaits(*it))
+                || since.get().is_some_and(|it| prober.awaits(*it))
             {
-                asker.ask()?;
+                prober.ask()?;
                 next = (next + PERIOD).max(Instant::now());
-                asker.listen_until(next)?;
+                prober.listen_until(next)?;
             }
-            asker.listen_until(Instant::now() + 5 * PERIOD)?;
-            Ok(asker.asked)
+            prober.listen_until(Instant::now() + 5 * PERIOD)?;
+            Ok(prober.asked)
         };
         Background::observe(format!("questions for {target}"), work)
             .map(|work| Self { work, awaited })
@@ -136,16 +136,16 @@ impl Prober {
 
 /// Matches a reply to its request.
 fn note(seen: &Seen, me: Mac, target: IpAddr, asked: &mut [OwnerProbe]) {
-    let (told, at, to) = match seen.what {
+    let (claimed, at, to) = match seen.what {
         FramePayload::Arp { operation: 2, sender, at, target: to } => {
             (IpAddr::V4(sender), at, IpAddr::V4(to))
         }
-        FramePayload::Neighbour { kind: 136, target: told, at, receiver, .. } => {
-            (IpAddr::V6(told), at.unwrap_or(seen.from), IpAddr::V6(receiver))
+        FramePayload::Neighbour { kind: 136, target: claimed, at, receiver, .. } => {
+            (IpAddr::V6(claimed), at.unwrap_or(seen.from), IpAddr::V6(receiver))
         }
         _ => return,
     };
-    if told != target || seen.to != me {
+    if claimed != target || seen.to != me {
         return;
     }
     let newest = (0..asked.len()).rev().take(SENDERS);

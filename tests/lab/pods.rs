@@ -145,8 +145,8 @@ impl Pod {
     /// Moves the server to a process with its own open file limit. [`Self::server`] then records no clients.
     pub(crate) fn serve_apart(&mut self, port: u16) -> Result<()> {
         self.server = Server::start(&self.host, &[])?;
-        let places = [(self.host.v4(), port).into(), (self.host.v6(), port).into()];
-        self.worker = Some(Worker::serve(&self.host, &places)?);
+        let addresses = [(self.host.v4(), port).into(), (self.host.v6(), port).into()];
+        self.worker = Some(Worker::serve(&self.host, &addresses)?);
         Ok(())
     }
 

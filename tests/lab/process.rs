@@ -64,25 +64,21 @@ impl Process {
         Ok(())
     }
 
-    /// Sends SIGTERM and waits up to `patience` for the exit.
-    pub fn terminate(&mut self, patience: Duration) -> Result<ExitStatus> {
+    /// Sends SIGTERM and waits up to `timeout` for the exit.
+    pub fn terminate(&mut self, timeout: Duration) -> Result<ExitStatus> {
         if let Some(status) = self.ended()? {
             return Ok(status);
         }
         self.signal(Signal::SIGTERM)?;
-        let status = self.wait(patience)?;
+        let status = self.wait(timeout)?;
         status.with_context(|| {
-            format!(
-                "{} did not end within {patience:?} of SIGTERM; log:\n{}",
-                self.name,
-                self.log()
-            )
+            format!("{} did not end within {timeout:?} of SIGTERM; log:\n{}", self.name, self.log())
         })
     }
 
     /// Waits for the exit. Returns `None` on timeout.
-    pub fn wait(&mut self, patience: Duration) -> Result<Option<ExitStatus>> {
-        let deadline = Instant::now() + patience;
+    pub fn wait(&mut self, timeout: Duration) -> Result<Option<ExitStatus>> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some(status) = self.ended()? {
                 return Ok(Some(status));

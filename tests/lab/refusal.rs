@@ -39,16 +39,19 @@ impl Refusal {
 
     /// Checks for exit code 1 and a one-line error that contains all of `named`.
     pub fn expect(&self, named: &[&str]) -> Result<()> {
-        let Self { code, said } = self;
-        ensure!(*code == Some(1), "exit code {code:?}; {said}");
-        ensure!(said.starts_with("error: ") && said.ends_with('\n'), "no error message: {said:?}");
-        ensure!(said.lines().count() == 1, "more than one line: {said}");
+        let Self { code, said: output } = self;
+        ensure!(*code == Some(1), "exit code {code:?}; {output}");
+        ensure!(
+            output.starts_with("error: ") && output.ends_with('\n'),
+            "no error message: {output:?}"
+        );
+        ensure!(output.lines().count() == 1, "more than one line: {output}");
         for name in named {
-            ensure!(said.contains(name), "{name:?} is not named: {said}");
+            ensure!(output.contains(name), "{name:?} is not named: {output}");
         }
-        let causes: Vec<&str> = said.trim_end().split(": ").collect();
+        let causes: Vec<&str> = output.trim_end().split(": ").collect();
         let twice = causes.iter().find(|cause| causes.iter().filter(|it| it == cause).count() > 1);
-        ensure!(twice.is_none(), "{twice:?} appears twice: {said}");
+        ensure!(twice.is_none(), "{twice:?} appears twice: {output}");
         Ok(())
     }
 }

@@ -138,12 +138,12 @@ impl Failure {
     pub(crate) fn settle<T>(
         mut self,
         result: Result<Result<T>, Elapsed>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<T, Self> {
         self.reason = match result {
             Ok(Ok(done)) => return Ok(done),
             Ok(Err(error)) => format!("{error:#}"),
-            Err(_) => format!("nothing within {patience:?}"),
+            Err(_) => format!("nothing within {timeout:?}"),
         };
         Err(self)
     }

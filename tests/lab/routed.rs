@@ -166,17 +166,17 @@ impl Routed {
         // The lab's kube-proxy serves IPv4 alone.
         let vips = &ROUTED_VIPS[..if self.proxies.is_empty() { 2 } else { 1 }];
         hosts.iter().try_for_each(|node| self.cluster.run_large_pod(node, "web"))?;
-        let wished: Vec<String> = vips.iter().map(ToString::to_string).collect();
+        let requested: Vec<String> = vips.iter().map(ToString::to_string).collect();
         self.cluster.serve(
             "web",
             "web",
-            &format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", wished.join(",")),
+            &format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", requested.join(",")),
         )?;
         self.expect_paths(vips, &all)?;
         // A SYN that comes before kube-proxy's rules leaves a conntrack entry that spoils its port for minutes.
         for node in self.cluster.lab.nodes().filter(|_| !self.proxies.is_empty()) {
             eventually(TIMEOUT, "kube-proxy's rules", || {
-                ensure!(node.run(&["nft", "list", "ruleset"])?.contains(&wished[0]));
+                ensure!(node.run(&["nft", "list", "ruleset"])?.contains(&requested[0]));
                 Ok(())
             })?;
         }
@@ -186,7 +186,7 @@ impl Routed {
                 let report = self
                     .cluster
                     .client
-                    .connect(Burst::new((*vip, 80), 100).patience(TIMEOUT / 30))?;
+                    .connect(Burst::new((*vip, 80), 100).timeout(TIMEOUT / 30))?;
                 report.expect_all(100)?;
                 ensure!(report.by_host.len() == hosts.len(), "{report}");
                 if self.proxies.is_empty() {
@@ -313,8 +313,9 @@ impl Survival {
             let askers: Vec<_> = parts.map(|some| scope.spawn(|| ask(some))).collect();
             let happened = happens();
             is_over.store(true, Ordering::Relaxed);
-            for asker in askers {
-                let (requests, broken) = asker.join().map_err(|_| anyhow!("a panic, see above"))?;
+            for prober in askers {
+                let (requests, broken) =
+                    prober.join().map_err(|_| anyhow!("a panic, see above"))?;
                 self.requests += requests;
                 self.broken.extend(broken);
             }

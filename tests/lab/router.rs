@@ -177,9 +177,9 @@ impl Router {
 
     fn ask(&self, program: &str, arguments: &str) -> Result<String> {
         let output = self.command(program, arguments)?.output()?;
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        ensure!(output.status.success(), "{program} {arguments}: {said}");
-        Ok(said)
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(output.status.success(), "{program} {arguments}: {text}");
+        Ok(text)
     }
 }
 

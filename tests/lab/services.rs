@@ -306,21 +306,22 @@ impl Services {
     /// The addresses in the Service's `status.loadBalancer.ingress`.
     pub fn told(&self, name: &str) -> Result<Vec<String>> {
         let service = self.service(name)?;
-        let told = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
-        Ok(told.filter_map(|it| it["ip"].as_str().map(str::to_owned)).collect())
+        let reported =
+            service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+        Ok(reported.filter_map(|it| it["ip"].as_str().map(str::to_owned)).collect())
     }
 
     /// Waits until the Service's status lists exactly these addresses.
     pub fn expect_status(&self, name: &str, addresses: &[&str]) -> Result<()> {
         eventually(TIMEOUT, "the Service's status", || {
-            let told = self.told(name)?;
-            ensure!(told == addresses, "{name} is at {told:?}, not at {addresses:?}");
+            let reported = self.told(name)?;
+            ensure!(reported == addresses, "{name} is at {reported:?}, not at {addresses:?}");
             Ok(())
         })
     }
 
     /// Like `expect_status`, and waits until the Service names an owner, since a status may precede the endpoints.
-    pub fn expect_told(&self, name: &str, addresses: &[&str]) -> Result<()> {
+    pub fn expect_ingress(&self, name: &str, addresses: &[&str]) -> Result<()> {
         self.expect_status(name, addresses)?;
         eventually(TIMEOUT, "the Service's owner", || {
             let service = self.service(name)?;
@@ -343,11 +344,11 @@ impl Services {
         eventually(TIMEOUT, "an event", || {
             let events = self.admin.get(&about)?;
             let events = events["items"].as_array().cloned().unwrap_or_default();
-            let is_meant = |event: &&Value| {
+            let is_selected = |event: &&Value| {
                 let message = event["message"].as_str().unwrap_or_default();
                 event["reason"] == reason && message.contains(note)
             };
-            let count = events.iter().filter(is_meant).count();
+            let count = events.iter().filter(is_selected).count();
             ensure!(count == 1, "{name} has {count} {reason} events with {note}: {events:#?}");
             Ok(())
         })
@@ -385,7 +386,7 @@ impl Services {
             sees_client(&report)
         };
         eventually(TIMEOUT, "all Pods behind the address", || {
-            let report = client.connect(Burst::new(target, 60).patience(TIMEOUT / 30))?;
+            let report = client.connect(Burst::new(target, 60).timeout(TIMEOUT / 30))?;
             report.expect_all(60)?;
             let reached: BTreeSet<&str> = report.by_host.keys().map(String::as_str).collect();
             ensure!(reached.iter().eq(&names), "{reached:?} instead of {names:?}");

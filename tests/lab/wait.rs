@@ -15,17 +15,17 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Retries `probe` until it succeeds. Returns its last error on timeout.
 pub fn eventually<T>(
-    patience: Duration,
+    timeout: Duration,
     what: &str,
     mut probe: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let mut tries = Tries::within(patience);
+    let mut tries = Tries::within(timeout);
     loop {
         match probe() {
             Ok(done) => return Ok(done),
             Err(_) if tries.pause() => {}
             Err(error) => {
-                return Err(error).with_context(|| format!("{what}: not within {patience:?}"));
+                return Err(error).with_context(|| format!("{what}: not within {timeout:?}"));
             }
         }
     }
@@ -34,20 +34,20 @@ pub fn eventually<T>(
 /// Paces the retries of one wait.
 pub(crate) struct Tries {
     began: Instant,
-    patience: Duration,
+    timeout: Duration,
     /// Processor time at the end of the last pause.
     spent: Duration,
 }
 
 impl Tries {
-    pub(crate) fn within(patience: Duration) -> Self {
-        Self { began: Instant::now(), patience, spent: processor_time() }
+    pub(crate) fn within(timeout: Duration) -> Self {
+        Self { began: Instant::now(), timeout, spent: processor_time() }
     }
 
     /// Sleeps until the next attempt. Returns false on timeout.
     pub(crate) fn pause(&mut self) -> bool {
         let waited = self.began.elapsed();
-        let Some(left) = self.patience.checked_sub(waited) else { return false };
+        let Some(left) = self.timeout.checked_sub(waited) else { return false };
         let cost = processor_time().saturating_sub(self.spent);
         sleep(if is_brief() { pause(waited, cost) } else { MIN_PAUSE }.min(left));
         self.spent = processor_time();

@@ -83,9 +83,9 @@ impl Worker {
     /// Reads the worker's next message, which must start with `word`.
     pub fn says(&mut self, word: &str) -> Result<String> {
         for line in &mut self.lines {
-            if let Some(said) = line?.strip_prefix('@').map(str::to_owned) {
-                ensure!(said.starts_with(word), "{said:?} instead of {word:?}");
-                return Ok(said);
+            if let Some(reported) = line?.strip_prefix('@').map(str::to_owned) {
+                ensure!(reported.starts_with(word), "{reported:?} instead of {word:?}");
+                return Ok(reported);
             }
         }
         bail!("the worker exited before reporting {word}")

@@ -89,7 +89,7 @@ fn compare(hook: Hook) {
     let packets = variable("KUBE_VIP_MODEL_PACKETS").map_or(PACKETS, |packets| packets as usize);
     let first = variable("KUBE_VIP_MODEL_SEED").unwrap_or(1);
     let mut rig = Rig::new(&kernel::object(), hook);
-    let (start, mut told) = (Instant::now(), Instant::now());
+    let (start, mut reported) = (Instant::now(), Instant::now());
     let (mut done, mut sequences) = (0, 0);
     let mut reasons: BTreeMap<Reason, u64> = BTreeMap::new();
     let mut verdicts: BTreeMap<&str, u64> = BTreeMap::new();
@@ -111,8 +111,8 @@ fn compare(hook: Hook) {
         done += agreement.packets;
         agreement.reasons.iter().for_each(|(r, n)| *reasons.entry(*r).or_default() += n);
         agreement.verdicts.iter().for_each(|(v, n)| *verdicts.entry(v).or_default() += n);
-        if told.elapsed() > Duration::from_secs(10) {
-            told = Instant::now();
+        if reported.elapsed() > Duration::from_secs(10) {
+            reported = Instant::now();
             say(&format!("model: {done} of {packets} packets, {:.0?}", start.elapsed()));
         }
     }

@@ -54,8 +54,8 @@ struct Agent {
 impl Agent {
     async fn start(owner: Option<&str>, backends: &[At]) -> Self {
         let mut kernel = Kernel::new(&plan(backends));
-        let (travels, records) = kernel.travels();
-        let peers = Peers::start(watch::channel(None).1, travels);
+        let (replication_maps, records) = kernel.travels();
+        let peers = Peers::start(watch::channel(None).1, replication_maps);
         let mut agent = Self { kernel, records, peers };
         agent.learn(owner, backends).await;
         agent
@@ -71,12 +71,12 @@ impl Agent {
     async fn learn(&mut self, owner: Option<&str>, backends: &[At]) {
         let desired = plan(backends);
         self.kernel.apply(&desired);
-        let mut world = self.kernel.world(&desired);
-        world.uplink = Some((IFINDEX, HOST));
+        let mut snapshot = self.kernel.snapshot(&desired);
+        snapshot.uplink = Some((IFINDEX, HOST));
         let grant = (owner == Some("host")).then_some(Grant { epoch: 1 });
         let planned = Vip { grant, owner: owner.map(Into::into), ..Vip::default() };
-        (world.vips, world.local) = ([(vip(false), planned)].into(), Some("host".into()));
-        self.peers.show(world);
+        (snapshot.vips, snapshot.local) = ([(vip(false), planned)].into(), Some("host".into()));
+        self.peers.set_snapshot(snapshot);
         wait(1).await;
     }
 
@@ -251,10 +251,10 @@ async fn sessions_are_accepted_only_from_the_backends_host() {
 #[tokio::test(start_paused = true)]
 async fn no_other_host_displaces_the_owners_list_of_unready_backends() {
     let mut agent = Agent::settled(&[SERVER]).await;
-    let said = agent.peers.said();
+    let reported = agent.peers.owner_readiness();
     let under = |owner: &str| {
-        let standing = VipRole::Follower { owner: Some(owner.into()) };
-        said.borrow().counts(&[(vip(false), standing)].into())
+        let state = VipRole::Follower { owner: Some(owner.into()) };
+        reported.borrow().counts(&[(vip(false), state)].into())
     };
     for (from, question) in [("peer", b'a'), ("third", b'b'), ("third", b'c')] {
         agent.hear(from, &[2, 3, 0, 1, question]).await;

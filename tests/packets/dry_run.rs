@@ -31,20 +31,20 @@ const FLOWS: usize = 100_000;
 /// A place for pins that only this thread sees.
 pub(crate) fn pins() -> PathBuf {
     const NONE: Option<&str> = None;
-    let place = "/sys/fs/bpf";
+    let directory = "/sys/fs/bpf";
     unshare(CloneFlags::CLONE_NEWNS).expect("mounts of its own (root needed)");
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).expect("private mounts");
-    mount(Some("bpf"), place, Some("bpf"), MsFlags::empty(), NONE).expect("bpffs is mounted");
-    place.into()
+    mount(Some("bpf"), directory, Some("bpf"), MsFlags::empty(), NONE).expect("bpffs is mounted");
+    directory.into()
 }
 
-fn pinned(place: &Path, name: &str) -> MapData {
-    MapData::from_pin(place.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+fn pinned(directory: &Path, name: &str) -> MapData {
+    MapData::from_pin(directory.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-fn hash<K: Pod + Debug, V: Pod + Debug>(place: &Path, names: &[&str]) -> String {
+fn hash<K: Pod + Debug, V: Pod + Debug>(directory: &Path, names: &[&str]) -> String {
     let read = |name: &&str| {
-        let map = HashMap::<_, K, V>::try_from(Map::LruHashMap(pinned(place, name)));
+        let map = HashMap::<_, K, V>::try_from(Map::LruHashMap(pinned(directory, name)));
         let mut all: Vec<_> = map.expect("a hash").iter().map(|it| format!("{it:?}")).collect();
         all.sort();
         format!("{name}: {all:#?}\n")
@@ -52,31 +52,31 @@ fn hash<K: Pod + Debug, V: Pod + Debug>(place: &Path, names: &[&str]) -> String 
     names.iter().map(read).collect()
 }
 
-fn array<V: Pod + Debug>(place: &Path, name: &str) -> String {
-    let map = Array::<_, V>::try_from(Map::Array(pinned(place, name))).expect("an array");
+fn array<V: Pod + Debug>(directory: &Path, name: &str) -> String {
+    let map = Array::<_, V>::try_from(Map::Array(pinned(directory, name))).expect("an array");
     format!("{name}: {:?}\n", map.iter().collect::<Vec<_>>())
 }
 
-fn per_cpu<V: Pod + Debug>(place: &Path, name: &str) -> String {
-    let map = PerCpuArray::<_, V>::try_from(Map::PerCpuArray(pinned(place, name)));
+fn per_cpu<V: Pod + Debug>(directory: &Path, name: &str) -> String {
+    let map = PerCpuArray::<_, V>::try_from(Map::PerCpuArray(pinned(directory, name)));
     format!("{name}: {:?}\n", map.expect("an array").iter().collect::<Vec<_>>())
 }
 
 /// A snapshot of all state that the programs write.
-fn written(place: &Path, kernel: &mut Kernel) -> String {
+fn written(directory: &Path, kernel: &mut Kernel) -> String {
     let rings = format!("{:?} {:?}", kernel.events().len(), kernel.changes().len());
     [
         rings,
-        hash::<Tuple4, Endpoint4>(place, &["FLOWS4", "REVERSE4", "HALF4"]),
-        hash::<Tuple6, Endpoint6>(place, &["FLOWS6", "REVERSE6", "HALF6"]),
-        hash::<Tuple4, Nat4>(place, &["NAT4"]),
-        hash::<Tuple6, Nat6>(place, &["NAT6"]),
-        hash::<Client, Allowance>(place, &["RATES"]),
-        array::<u32>(place, "NAT_PORTS"),
-        array::<EventTime>(place, "EVENT_TIMES"),
-        per_cpu::<Count>(place, "STATS"),
-        per_cpu::<Traffic>(place, "FRONTEND_STATS"),
-        per_cpu::<BackendTraffic>(place, "BACKEND_STATS"),
+        hash::<Tuple4, Endpoint4>(directory, &["FLOWS4", "REVERSE4", "HALF4"]),
+        hash::<Tuple6, Endpoint6>(directory, &["FLOWS6", "REVERSE6", "HALF6"]),
+        hash::<Tuple4, Nat4>(directory, &["NAT4"]),
+        hash::<Tuple6, Nat6>(directory, &["NAT6"]),
+        hash::<Client, Allowance>(directory, &["RATES"]),
+        array::<u32>(directory, "NAT_PORTS"),
+        array::<EventTime>(directory, "EVENT_TIMES"),
+        per_cpu::<Count>(directory, "STATS"),
+        per_cpu::<Traffic>(directory, "FRONTEND_STATS"),
+        per_cpu::<BackendTraffic>(directory, "BACKEND_STATS"),
     ]
     .concat()
 }
@@ -98,12 +98,12 @@ fn packet(dice: &mut SeededRng) -> Packet {
     }
 }
 
-fn agree(place: &Path, desired: &DataPlane, seed: u64) {
-    fs::create_dir(place).expect("a directory for pins");
-    let mut kernel = Kernel::pinned(desired, place);
+fn agree(directory: &Path, desired: &DataPlane, seed: u64) {
+    fs::create_dir(directory).expect("a directory for pins");
+    let mut kernel = Kernel::pinned(desired, directory);
     kernel.own_for(Duration::from_secs(3600));
     kernel.send_all_errors();
-    let mut dry_runs = [false, true].map(|v6| DryRun::load(place, v6).expect("a dry run"));
+    let mut dry_runs = [false, true].map(|v6| DryRun::load(directory, v6).expect("a dry run"));
     let (mut dice, mut counted) = (SeededRng::new(seed), BTreeMap::new());
     for round in (0..FLOWS / 4).step_by(lab::brief_or(5, 1)) {
         // Ten minutes in all: UDP goes idle.
@@ -113,20 +113,20 @@ fn agree(place: &Path, desired: &DataPlane, seed: u64) {
             (packet.frame(), &mut dry_runs[usize::from(packet.source.is_ipv6())]);
         let before = (round % 500 == 0).then(|| {
             // Drain the live program's ring buffer entries.
-            written(place, &mut kernel);
-            written(place, &mut kernel)
+            written(directory, &mut kernel);
+            written(directory, &mut kernel)
         });
-        let said = dry_run.run(&frame, &flow(&packet), IFINDEX).expect("a dry run");
+        let prediction = dry_run.run(&frame, &flow(&packet), IFINDEX).expect("a dry run");
         if let Some(before) = before {
-            let now = written(place, &mut kernel);
+            let now = written(directory, &mut kernel);
             assert!(now == before, "a dry run of {packet:?} left a trace");
         }
-        for reason in &said.counted {
+        for reason in &prediction.counted {
             *counted.entry(*reason).or_default() += 1;
         }
         let (verdict, out) = kernel.run_xdp(&frame);
-        assert_eq!(verdict_of(&said), verdict, "{round}: {packet:?}");
-        assert!(verdict == Verdict::Drop || said.frame == out, "{round}: {packet:?}");
+        assert_eq!(verdict_of(&prediction), verdict, "{round}: {packet:?}");
+        assert!(verdict == Verdict::Drop || prediction.frame == out, "{round}: {packet:?}");
     }
     assert_eq!(kernel.counts(), counted);
 }
@@ -139,8 +139,8 @@ fn flow(packet: &Packet) -> Flow {
     }
 }
 
-fn verdict_of(said: &Outcome) -> Verdict {
-    match said.action {
+fn verdict_of(prediction: &Outcome) -> Verdict {
+    match prediction.action {
         Action::Drop => Verdict::Drop,
         Action::Pass => Verdict::Pass,
         Action::Transmit => Verdict::Transmit,
@@ -150,7 +150,7 @@ fn verdict_of(said: &Outcome) -> Verdict {
 
 #[test]
 fn a_dry_run_predicts_the_verdict_without_side_effects() {
-    let place = pins();
+    let directory = pins();
     let all = || everywhere(&[At::Pod(1), At::Host, At::Peer, SERVER]);
     let none = || everywhere(&[]);
     for (name, desired, seed) in [
@@ -159,19 +159,19 @@ fn a_dry_run_predicts_the_verdict_without_side_effects() {
         ("translates", held(everywhere(&[SERVER])), 3),
         ("nobody", held(none()), 4),
     ] {
-        agree(&place.join(name), &desired, seed);
+        agree(&directory.join(name), &desired, seed);
     }
 }
 
 #[test]
 fn a_dry_run_respects_used_rate_limits() {
-    let place = pins().join("limited");
-    fs::create_dir(&place).expect("a directory for pins");
+    let directory = pins().join("limited");
+    fs::create_dir(&directory).expect("a directory for pins");
     let mut desired = held(everywhere(&[At::Pod(1)]));
     let frontend = desired.frontends.get_mut(&tcp(false)).expect("frontend");
     Arc::make_mut(frontend).rate_limit = Some(1);
-    let mut kernel = Kernel::pinned(&desired, &place);
-    let mut dry_run = DryRun::load(&place, false).expect("a dry run");
+    let mut kernel = Kernel::pinned(&desired, &directory);
+    let mut dry_run = DryRun::load(&directory, false).expect("a dry run");
     let mut say = |source| {
         let packet = Packet::tcp(false, (source, PORT), SYN, b"");
         dry_run.run(&packet.frame(), &flow(&packet), IFINDEX).expect("a dry run")
@@ -179,15 +179,15 @@ fn a_dry_run_respects_used_rate_limits() {
     assert_eq!([1, 2, 3].map(|source| say(source).action), [Action::Pass; 3]);
     let syn = Packet::tcp(false, (4, PORT), SYN, b"");
     assert_eq!(kernel.run_xdp(&syn.frame()).0, Verdict::Pass);
-    let said = say(5);
-    assert_eq!((said.action, said.counted), (Action::Drop, vec![Reason::RateLimited]));
+    let prediction = say(5);
+    assert_eq!((prediction.action, prediction.counted), (Action::Drop, vec![Reason::RateLimited]));
 }
 
 #[test]
 fn a_directory_without_maps_is_refused_and_stays_empty() {
-    let place = pins().join("nothing");
-    fs::create_dir(&place).expect("a directory for pins");
-    let error = DryRun::load(&place, false).err().expect("there is nothing").to_string();
+    let directory = pins().join("nothing");
+    fs::create_dir(&directory).expect("a directory for pins");
+    let error = DryRun::load(&directory, false).err().expect("there is nothing").to_string();
     assert!(error.contains("/sys/fs/bpf/nothing"), "{error}");
-    assert_eq!(fs::read_dir(&place).expect("the directory").count(), 0);
+    assert_eq!(fs::read_dir(&directory).expect("the directory").count(), 0);
 }

@@ -140,8 +140,8 @@ impl Kernel {
     }
 
     /// Like `new`, with the maps pinned in `place`.
-    pub(crate) fn pinned(desired: &DataPlane, place: &Path) -> Self {
-        Self::load(desired, Some(&place.to_owned()))
+    pub(crate) fn pinned(desired: &DataPlane, directory: &Path) -> Self {
+        Self::load(desired, Some(&directory.to_owned()))
     }
 
     fn load(desired: &DataPlane, pins: Option<&PathBuf>) -> Self {
@@ -165,9 +165,9 @@ impl Kernel {
     pub(crate) fn own_for(&self, term: Duration) {
         let until = boot_time() + term.as_nanos() as u64;
         // Lease indices are assigned in address order.
-        for (place, vip) in (0..).zip([vip(false), vip(true)]) {
+        for (directory, vip) in (0..).zip([vip(false), vip(true)]) {
             self.fence.offer(&vip, Term { epoch: 1, until }).expect("an offer");
-            self.fence.take_up(&vip, place, 1).expect("a lease");
+            self.fence.take_up(&vip, directory, 1).expect("a lease");
         }
     }
 
@@ -384,7 +384,7 @@ impl Kernel {
 
     /// The index into `NODES` of another host.
     pub(crate) fn node(&self, desired: &DataPlane, name: &str) -> u32 {
-        self.world(desired).nodes[name]
+        self.snapshot(desired).nodes[name]
     }
 
     /// Takes the agent's replication handles, and a view of the same maps for the test; can be called only once.
@@ -394,9 +394,9 @@ impl Kernel {
     }
 
     /// The configuration as the replication code sees it.
-    pub(crate) fn world(&self, desired: &DataPlane) -> MapSnapshot {
+    pub(crate) fn snapshot(&self, desired: &DataPlane) -> MapSnapshot {
         let any = Config::parse(SAMPLE, "the sample", "host").expect("a configuration");
-        self.mirror.world(desired, &any)
+        self.mirror.snapshot(desired, &any)
     }
 
     /// Translated flows that have changed since the last call.

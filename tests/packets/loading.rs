@@ -22,18 +22,18 @@ fn a_program_loads_after_the_readers_of_its_maps_have_ended() {
 
 #[test]
 fn preloaded_programs_are_complete_and_follow_the_final_limits() {
-    let place = pins().join(format!("kube-vip/large/v{LAYOUT_VERSION}/BACKEND_STATS"));
+    let path = pins().join(format!("kube-vip/large/v{LAYOUT_VERSION}/BACKEND_STATS"));
     let counters = || {
-        let map = Map::PerCpuArray(MapData::from_pin(&place).expect("it is pinned"));
+        let map = Map::PerCpuArray(MapData::from_pin(&path).expect("it is pinned"));
         PerCpuArray::<_, BackendTraffic>::try_from(map).expect("an array").len()
     };
     Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
         let likely = Limits::default();
         let limits = Limits { frontends: 8192, backends: 40_000, ..likely.clone() };
         let first = PreloadTask::begin("large", &likely).expect("nothing is there yet");
-        let begun = first.resize(&limits).finish().await;
-        assert!(begun.is_some(), "the kernel takes them");
-        let driver = Driver::open("large", &limits, begun);
+        let started = first.resize(&limits).finish().await;
+        assert!(started.is_some(), "the kernel takes them");
+        let driver = Driver::open("large", &limits, started);
         assert!(!driver.lacks(true));
         assert_eq!(counters(), 40_000);
         driver.close();
@@ -42,9 +42,9 @@ fn preloaded_programs_are_complete_and_follow_the_final_limits() {
 
 #[test]
 fn ipv6_flow_tables_are_allocated_with_the_first_ipv6_vip() {
-    let place = pins().join(format!("kube-vip/later/v{LAYOUT_VERSION}/STRAYS6"));
+    let path = pins().join(format!("kube-vip/later/v{LAYOUT_VERSION}/STRAYS6"));
     let strays = || {
-        let map = Map::LruHashMap(MapData::from_pin(&place).expect("it is pinned"));
+        let map = Map::LruHashMap(MapData::from_pin(&path).expect("it is pinned"));
         HashMap::<_, Tuple6, Stray>::try_from(map).expect("a hash").keys().count()
     };
     let of = |port: u16| Recorded {
@@ -55,22 +55,22 @@ fn ipv6_flow_tables_are_allocated_with_the_first_ipv6_vip() {
         },
         since: 1,
     };
-    let told: Vec<_> = (1..=100).map(of).collect();
+    let reported: Vec<_> = (1..=100).map(of).collect();
     Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
         let limits = Limits { ipv6: false, ..Limits::default() };
-        let begun =
+        let started =
             PreloadTask::begin("later", &limits).expect("nothing is there yet").finish().await;
-        let mut driver = Driver::open("later", &limits, begun);
+        let mut driver = Driver::open("later", &limits, started);
         let records = driver.travels().expect("the kernel takes them").records;
-        records.put_strays(&told, 2).expect("there is a map");
+        records.put_strays(&reported, 2).expect("there is a map");
         assert!(strays() < 10, "there is no room");
 
         let mut upgrade = Ipv6Upgrade::default();
         assert!(upgrade.is_pending(&driver, true));
         driver.take_up(upgrade.loaded().await.expect("the kernel takes them"));
         // Handles to the small maps switch to their replacements.
-        records.put_strays(&told, 2).expect("there is a map");
-        assert_eq!(strays(), told.len());
+        records.put_strays(&reported, 2).expect("there is a map");
+        assert_eq!(strays(), reported.len());
         driver.close();
     });
 }

@@ -117,9 +117,10 @@ fn exhausted_ports_drop_new_flows_and_leave_others_alone() {
         assert_eq!(found, [28000, 28001, 28002, 28003]);
         let fifth = tcp_from(v6, 5, SYN, b"").frame();
         kernel.xdp(&fifth).dropped(&[Reason::NatPortsExhausted]);
-        let told = kernel.events();
-        let told: Vec<_> = told.iter().map(|event| (event.kind, event.address.to_ip())).collect();
-        assert_eq!(told, [(PORTS_EXHAUSTED, SERVER.address(v6).ip())]);
+        let reported = kernel.events();
+        let reported: Vec<_> =
+            reported.iter().map(|event| (event.kind, event.address.to_ip())).collect();
+        assert_eq!(reported, [(PORTS_EXHAUSTED, SERVER.address(v6).ip())]);
         // At most one event of a kind at a time.
         let outcome = kernel.xdp(&fifth);
         outcome.dropped(&[Reason::NatPortsExhausted, Reason::EventSuppressed]);
@@ -168,7 +169,7 @@ fn idle_connections_give_their_port_to_another_client() {
             fin(kernel, v6, false);
         }),
     ];
-    for (patience, live) in lives {
+    for (timeout, live) in lives {
         let mut kernel = Kernel::owning(&from_node(only));
         for v6 in FAMILIES {
             kernel.set_clock(1000);
@@ -176,10 +177,10 @@ fn idle_connections_give_their_port_to_another_client() {
             assert_eq!(kernel.run_xdp(&syn).0, Verdict::Transmit);
             live(&mut kernel, v6, &fin);
             let other = tcp_from(v6, SOURCE + 1, SYN, b"").frame();
-            kernel.set_clock(1000 + patience);
+            kernel.set_clock(1000 + timeout);
             assert!(kernel.xdp(&other).counted.contains_key(&Reason::NatPortsExhausted));
-            kernel.set_clock(1001 + patience);
-            assert_eq!(kernel.run_xdp(&other).0, Verdict::Transmit, "after {patience} s");
+            kernel.set_clock(1001 + timeout);
+            assert_eq!(kernel.run_xdp(&other).0, Verdict::Transmit, "after {timeout} s");
             // The idle connection has lost its NAT entry.
             let late = tcp_from(v6, SOURCE, ACK, b"late").frame();
             assert!(kernel.xdp(&late).counted.contains_key(&Reason::NoFlowReset));

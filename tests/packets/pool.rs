@@ -51,11 +51,13 @@ impl Drop for Programs {
         let Some(mut object) = self.object.take() else { return };
         let maps = &mut object.maps;
         let is_whole = maps.clock.is_some() && maps.records.iter().all(Option::is_some);
-        let (Some(events), Some(travels)) = (&mut maps.events, &mut maps.travels) else { return };
+        let (Some(events), Some(replication_maps)) = (&mut maps.events, &mut maps.travels) else {
+            return;
+        };
         if self.is_pinned || !is_whole || thread::panicking() {
             return;
         }
-        for ring in travels.changes.iter_mut().chain([events]) {
+        for ring in replication_maps.changes.iter_mut().chain([events]) {
             while ring.next().is_some() {}
         }
         map_ids(&mut object).into_iter().for_each(empty);

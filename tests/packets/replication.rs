@@ -167,8 +167,8 @@ fn a_replicated_nat_flow_continues() {
         let records = kernel.records();
         for v6 in FAMILIES {
             let port = 50000;
-            let told = translation(v6, SOURCE, port);
-            assert_eq!(records.put_translation(&told, true).unwrap(), Put::Written);
+            let reported = translation(v6, SOURCE, port);
+            assert_eq!(records.put_translation(&reported, true).unwrap(), Put::Written);
             let data = tcp_from(v6, SOURCE, ACK, b"more");
             let reply = answer(tcp_from(v6, SOURCE, ACK, b"and more"), port);
             let ways = [
@@ -181,7 +181,7 @@ fn a_replicated_nat_flow_continues() {
             }
             let key = key_of(v6, SOURCE);
             let known = records.translation(&key).unwrap().expect("both directions");
-            assert_eq!((known.seen, known.state), (1000, told.state));
+            assert_eq!((known.seen, known.state), (1000, reported.state));
         }
     }
 }
@@ -227,8 +227,8 @@ fn an_owners_own_connections_are_not_written_over() {
         assert_eq!(records.translation(&key_of(v6, SOURCE)).unwrap(), own);
         assert_eq!(records.translation(&key_of(v6, SOURCE + 7)).unwrap(), None);
         // Replication may advance a connection's state, but not revert it.
-        for (told, expected) in [(REPLIED | ESTABLISHED, Put::Written), (REPLIED, Put::Kept)] {
-            let further = Translation { state: told, ..translation(v6, SOURCE, port) };
+        for (reported, expected) in [(REPLIED | ESTABLISHED, Put::Written), (REPLIED, Put::Kept)] {
+            let further = Translation { state: reported, ..translation(v6, SOURCE, port) };
             assert_eq!(records.put_translation(&further, true).unwrap(), expected);
         }
         let known = records.translation(&key_of(v6, SOURCE)).unwrap().expect("still there");
@@ -259,9 +259,9 @@ fn nat_state_changes_are_replicated() {
         let port = open(&mut silent, v6, SOURCE);
         assert_eq!(silent.changes(), [], "there is nobody to tell");
         assert_eq!(open(&mut kernel, v6, SOURCE), port);
-        let begun = kernel.changes();
-        assert_eq!(begun, [key_of(v6, SOURCE)]);
-        let known = records.translation(&begun[0]).unwrap().expect("a connection");
+        let started = kernel.changes();
+        assert_eq!(started, [key_of(v6, SOURCE)]);
+        let known = records.translation(&started[0]).unwrap().expect("a connection");
         assert_eq!((known.flow, known.port, known.state), (flow(v6, SOURCE), port, 0));
         let reply = |flags| answer(tcp_from(v6, SOURCE, flags, b""), port);
         kernel.run_xdp(&reply(SYN | ACK).frame());

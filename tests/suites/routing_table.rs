@@ -113,10 +113,10 @@ fn routes_are_restored_kept_or_removed_as_needed() -> Result<()> {
         ensure!(!log.lines().any(|it| it.contains("fd99::1") && it.contains("table 198")), "{log}");
 
         only.agent.process().kill()?;
-        let said = only.agent.cli(&["cleanup", "--all"])?;
+        let output = only.agent.cli(&["cleanup", "--all"])?;
         ensure!(
-            said.contains("route to fd99::1 in table 198") && routes(node, "198")?.is_empty(),
-            "{said}"
+            output.contains("route to fd99::1 in table 198") && routes(node, "198")?.is_empty(),
+            "{output}"
         );
         Ok(())
     })

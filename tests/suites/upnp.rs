@@ -77,7 +77,7 @@ fn igd_2_mappings_follow_their_service() -> Result<()> {
         create(cluster, "private", &annotated(&["loadbalancerIPs=10.77.0.111"]))?;
         create(cluster, "web", &annotated(&[ADDRESSES, FORWARD]))?;
         let expect_mapped = |cluster: &Services| {
-            cluster.expect_told("web", &[VIPS[0], VIPS[1], EXTERNAL])?;
+            cluster.expect_ingress("web", &[VIPS[0], VIPS[1], EXTERNAL])?;
             expect_rules(cluster, 4)?;
             [EXTERNAL, VIPS[1]].iter().try_for_each(|it| expect_reachable(cluster, it))
         };
@@ -86,7 +86,7 @@ fn igd_2_mappings_follow_their_service() -> Result<()> {
 
         create(cluster, "rival", &annotated(&["loadbalancerIPs=10.77.0.112", FORWARD]))?;
         cluster.expect_event("rival", "UPnPFailed", "error 718")?;
-        cluster.expect_told("rival", &["10.77.0.112"])?;
+        cluster.expect_ingress("rival", &["10.77.0.112"])?;
         let first = cluster.lab.owner_of(VIPS[0].parse()?)?;
         println!("{}", cluster.agent(&first).cli(&["status"])?);
         delete(cluster, "rival")?;
@@ -124,7 +124,9 @@ fn igd_1_mappings_of_a_leased_address_are_renewed_without_bpf() -> Result<()> {
             )
         };
         serve(cluster, &[FORWARD, "upnp-lease-duration=10s"])?;
-        cluster.expect_told("web", &[VIPS[0], VIPS[1], EXTERNAL]).with_context(|| router.log())?;
+        cluster
+            .expect_ingress("web", &[VIPS[0], VIPS[1], EXTERNAL])
+            .with_context(|| router.log())?;
         expect_reachable(cluster, EXTERNAL)?;
         eventually(TIMEOUT, "two renewals of both ports", || {
             ensure!(router.log().matches("WANIPConnection:1#AddPortMapping").count() >= 6);
@@ -144,7 +146,7 @@ fn igd_1_mappings_of_a_leased_address_are_renewed_without_bpf() -> Result<()> {
         expect_rules(cluster, 2).context("after the router's restart on the same port")?;
         serve(cluster, &[])?;
         expect_rules(cluster, 0)?;
-        cluster.expect_told("web", &VIPS)?;
+        cluster.expect_ingress("web", &VIPS)?;
         serve(cluster, &[FORWARD])?;
         expect_rules(cluster, 2)?;
         delete(cluster, "web")?;

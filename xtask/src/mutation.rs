@@ -127,8 +127,8 @@ impl Mutation {
 /// normal agent is overwritten and must be rebuilt afterwards.
 pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf> {
     let name = Path::new(file).file_stem().unwrap_or_default().to_string_lossy();
-    let place = paths::target().join("variants").join(&*name);
-    let (stamp, program) = (place.join("stamp"), place.join("kube-vip"));
+    let directory = paths::target().join("variants").join(&*name);
+    let (stamp, program) = (directory.join("stamp"), directory.join("kube-vip"));
     let inputs = variant_inputs(tools, file)?;
     let old = fs::read_to_string(&stamp).map(|text| Fingerprint::from_text(&text));
     let same = old.is_ok_and(|old| inputs.difference(&old).is_none());
@@ -137,15 +137,15 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
     }
     let text = fs::read_to_string(paths::root().join(file));
     let changes = Mutation::parse_all(&name, &text.with_context(|| format!("reading {file}"))?)?;
-    let (tree, programs) = (place.join("tree"), Path::new("kube-vip-ebpf"));
+    let (tree, programs) = (directory.join("tree"), Path::new("kube-vip-ebpf"));
     copy_workspace(&tree, &changes)?;
     copy(&paths::root().join(programs), &tree.join(programs), &changes, programs)?;
 
-    let build = place.join("bpf-build");
+    let build = directory.join("bpf-build");
     let mut cargo = build_ebpf::bpf_cargo_in(tools, "build", &tree.join(programs), &build)?;
     cargo.args(["--release", "--bin", "kube-vip-ebpf"]);
     child::hidden(&mut cargo, &format!("compiling the eBPF programs with {name}"), "variant")?;
-    let object = place.join("kube-vip-ebpf.o");
+    let object = directory.join("kube-vip-ebpf.o");
     write(&object, &fs::read(build.join(BPF_TARGET).join("release/kube-vip-ebpf"))?)?;
 
     let mut cargo = child::cargo();

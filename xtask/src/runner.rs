@@ -154,19 +154,19 @@ fn run_group(
     let processors = thread::available_parallelism().map_or(1, usize::from);
     let mut limit = MAX_PER_CPU * processors;
     let (mut waiting, mut running) = (tests.iter(), Vec::<Running>::new());
-    let (mut idle, mut begun) = (Idle::watch(), Instant::now());
+    let (mut idle, mut started) = (Idle::watch(), Instant::now());
     loop {
         let has_room = match at_once {
             Some(count) => running.len() < count,
             None if running.len() < MIN_CONCURRENCY => true,
             None => {
                 let is_free = idle.share() >= MIN_IDLE && free_memory() >= MIN_FREE_MEMORY;
-                running.len() < limit && begun.elapsed() >= START_INTERVAL && is_free
+                running.len() < limit && started.elapsed() >= START_INTERVAL && is_free
             }
         };
         if has_room && let Some(test) = waiting.next() {
             running.push(Running::start(test)?);
-            begun = Instant::now();
+            started = Instant::now();
         }
         for mut test in std::mem::take(&mut running) {
             let Some(outcome) = test.outcome(options.timeout)? else {

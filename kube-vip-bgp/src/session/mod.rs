@@ -392,14 +392,14 @@ impl Session {
             let [old_hop, new_hop] =
                 [&advertised.next_hops, &self.next_hops].map(|hops| self.next_hop(hops, family));
             let (old, new) = (&advertised.offer.routes, &offer.routes);
-            let is_meant = |address: &&IpAddr| Family::of(address) == family;
+            let is_selected = |address: &&IpAddr| Family::of(address) == family;
             if let Some(next_hop) = new_hop {
                 let all = old_hop != new_hop
                     || advertised.attributes != self.settings.attributes
                     || advertised.offer.shutting_down != offer.shutting_down
                     || advertised.refresh.contains(&family);
                 let mut groups: BTreeMap<&Attributes, Vec<IpAddr>> = BTreeMap::new();
-                for (address, attributes) in new.iter().filter(|(it, _)| is_meant(it)) {
+                for (address, attributes) in new.iter().filter(|(it, _)| is_selected(it)) {
                     if all || old.get(address) != Some(attributes) {
                         groups.entry(attributes).or_default().push(*address);
                     }
@@ -414,7 +414,7 @@ impl Session {
             if old_hop.is_some() {
                 let is_gone = |address: &&IpAddr| new_hop.is_none() || !new.contains_key(address);
                 let gone: Vec<IpAddr> =
-                    old.keys().filter(is_meant).filter(is_gone).copied().collect();
+                    old.keys().filter(is_selected).filter(is_gone).copied().collect();
                 update::withdraw(&mut out, family, &gone);
             }
             if is_first {

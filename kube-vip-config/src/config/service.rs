@@ -124,8 +124,8 @@ impl Config {
 }
 
 fn warnings(service: &Arc<Service>) -> impl Iterator<Item = String> {
-    let troubles = service.troubles.iter().filter(|trouble| !trouble.waits);
-    troubles.map(|trouble| format!("Service {}: {}", service.name, trouble.text))
+    let conditions = service.troubles.iter().filter(|condition| !condition.waits);
+    conditions.map(|condition| format!("Service {}: {}", service.name, condition.text))
 }
 
 #[cfg(test)]

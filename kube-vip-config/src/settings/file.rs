@@ -64,15 +64,15 @@ impl File {
         file
     }
 
-    fn refused(place: String, message: &str) -> Self {
-        let problems = vec![Problem { place, message: message.to_owned() }];
+    fn refused(origin: String, message: &str) -> Self {
+        let problems = vec![Problem { place: origin, message: message.to_owned() }];
         Self { problems, ..Self::default() }
     }
 
     fn take(&mut self, name: &str, above: &str, entries: &[Entry]) {
         for Entry { key, line, value } in entries {
             let path = format!("{above}{key}");
-            let place = format!("{name}, line {line}: {path}");
+            let origin = format!("{name}, line {line}: {path}");
             let is = |known: &str| known.eq_ignore_ascii_case(&path);
             let inside = format!("{path}.").to_ascii_lowercase();
             let by_key = table::all().find(|it| it.key.is_some_and(is));
@@ -80,9 +80,11 @@ impl File {
             let setting = by_key.or_else(|| table::all().find(|it| it.variable.is_some_and(is)));
             if let Some(setting) = setting {
                 match text(setting.kind, value) {
-                    Ok(Some(text)) => self.values.push(Line { setting: setting.name, text, place }),
+                    Ok(Some(text)) => {
+                        self.values.push(Line { setting: setting.name, text, place: origin });
+                    }
                     Ok(None) => {}
-                    Err(message) => self.problems.push(Problem { place, message }),
+                    Err(message) => self.problems.push(Problem { place: origin, message }),
                 }
             } else if let Value::Map(entries) = &value.value
                 && keys().any(|known| known.to_ascii_lowercase().starts_with(&inside))
@@ -90,7 +92,7 @@ impl File {
                 self.take(name, &format!("{path}."), entries);
             } else if let Some(old) = OLD.iter().find(|it| it.place == NameKind::Key && is(it.name))
             {
-                self.notices.push(format!("{place}: {}", old.why));
+                self.notices.push(format!("{origin}: {}", old.why));
             } else {
                 let known: Vec<&str> = keys().collect();
                 let meant = nearest(&path, &known).map(|near| format!("; did you mean {near}?"));

@@ -16,29 +16,29 @@ impl Settings {
         let mut lines: Vec<String> = changed.filter_map(line).collect();
         let method = self.value("lb_fwdmethod");
         if self.is_on("lb_enable") && forwarding(&method.text).is_none() {
-            let (place, shown) = (method.place(), quote(&method.text));
-            lines.push(format!("{place}: {shown} is not a known forwarding method; using auto"));
+            let (origin, shown) = (method.place(), quote(&method.text));
+            lines.push(format!("{origin}: {shown} is not a known forwarding method; using auto"));
         }
         if self.is_on("lb_enable") && self.text("vip_leaderelectiontype") == "etcd" {
-            let place = self.value("lb_enable").place();
+            let origin = self.value("lb_enable").place();
             let why = "has no effect with etcd election, which provides no node list";
-            lines.push(format!("{place}: {why}"));
+            lines.push(format!("{origin}: {why}"));
         }
         let agreement = self.text("vip_leaderelectiontype");
         if self.is_on("svc_enable") && self.is_on("cp_enable") && agreement != "kubernetes" {
-            let place = self.value("svc_enable").place();
+            let origin = self.value("svc_enable").place();
             lines.push(format!(
-                "{place}: has no effect with {agreement} election; run a separate agent for Services"
+                "{origin}: has no effect with {agreement} election; run a separate agent for Services"
             ));
         }
         if self.is_on("svc_enable") && !self.is_on("cp_enable") && agreement != "kubernetes" {
-            let place = self.value("vip_leaderelectiontype").place();
-            lines.push(format!("{place}: has no effect without cp_enable; Services use Leases"));
+            let origin = self.value("vip_leaderelectiontype").place();
+            lines.push(format!("{origin}: has no effect without cp_enable; Services use Leases"));
         }
         let address = self.value("address");
         if self.is_on("svc_enable") && !self.is_on("cp_enable") && !address.text.is_empty() {
-            let place = address.place();
-            lines.push(format!("{place}: has no effect without cp_enable (--controlplane)"));
+            let origin = address.place();
+            lines.push(format!("{origin}: has no effect without cp_enable (--controlplane)"));
         }
         let mut vips = words::list(&address.text).chain(words::list(self.text("vip_address")));
         if self.is_on("vip_ddns") && !(self.is_on("cp_enable") && vips.any(looks_like_a_name)) {

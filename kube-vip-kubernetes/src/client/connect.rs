@@ -93,12 +93,12 @@ async fn resolves_to_vip(options: &ClientOptions, config: &Config) -> bool {
     if options.names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
         return true;
     }
-    let places = resolve(host).await;
-    if places.is_empty() || places.iter().any(|ip| options.vips.contains(ip)) {
+    let addresses = resolve(host).await;
+    if addresses.is_empty() || addresses.iter().any(|ip| options.vips.contains(ip)) {
         return true;
     }
     for name in &options.names {
-        if resolve(name).await.iter().any(|ip| places.contains(ip)) {
+        if resolve(name).await.iter().any(|ip| addresses.contains(ip)) {
             return true;
         }
     }

@@ -84,7 +84,7 @@ struct Sender(Arc<SharedQueue>);
 impl Drop for Sender {
     fn drop(&mut self) {
         self.0.queue().end();
-        self.0.news.notify_one();
+        self.0.notify.notify_one();
     }
 }
 
@@ -93,7 +93,7 @@ impl Drop for Sender {
 struct SharedQueue {
     queue: Mutex<Queue>,
     /// Wakes the writer for a new event or for shutdown.
-    news: Notify,
+    notify: Notify,
 }
 
 impl SharedQueue {
@@ -105,7 +105,8 @@ impl SharedQueue {
 impl Events {
     /// Starts the writer, with `node` as the reporting instance.
     pub fn start(server: Access, node: &str) -> Self {
-        let shared = Arc::new(SharedQueue { queue: Mutex::new(Queue::new()), news: Notify::new() });
+        let shared =
+            Arc::new(SharedQueue { queue: Mutex::new(Queue::new()), notify: Notify::new() });
         let (server, node) = (LazyClient::new(server), node.to_owned());
         let writer = Writer { server, node, series: HashMap::new(), denied: HashMap::new() };
         let task = tokio::spawn(writer.run(Arc::clone(&shared)));
@@ -117,7 +118,7 @@ impl Events {
     pub fn tell(&self, event: Event) -> bool {
         let Sender(shared) = &self.sender;
         let is_taken = shared.queue().put(event, Instant::now());
-        shared.news.notify_one();
+        shared.notify.notify_one();
         is_taken
     }
 
@@ -156,7 +157,7 @@ impl Writer {
                 Next::End => return,
                 Next::At(at) => {
                     tokio::select! {
-                        () = shared.news.notified() => {}
+                        () = shared.notify.notified() => {}
                         () = sleep_until(at.unwrap_or_else(Instant::now)), if at.is_some() => {}
                     }
                     continue;

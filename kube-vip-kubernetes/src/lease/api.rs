@@ -128,7 +128,7 @@ impl LeaseApi {
                 ObservedLease { lease: Some((version, _)) } if !looked => {
                     (Answer::Written(version), None)
                 }
-                sight => (Answer::Is(sight), None),
+                observed => (Answer::Is(observed), None),
             },
             // The Lease was changed, created or deleted concurrently. Reads cannot conflict.
             Err(kube::Error::Api(status))

@@ -229,7 +229,7 @@ impl Candidate {
     pub(super) fn apply(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
-            Event::Heard(sight) => self.on_watch_event(now, sight, actions),
+            Event::Heard(observed) => self.on_watch_event(now, observed, actions),
             Event::Answered(answer) => self.on_response(now, answer, actions),
             Event::Fit(fit) => {
                 if std::mem::replace(&mut self.fit, fit) != fit {
@@ -308,11 +308,11 @@ impl Candidate {
         observed.is_some_and(|observed| self.fit || observed.version.is_some())
     }
 
-    fn on_watch_event(&mut self, now: Now, sight: ObservedLease, actions: &mut Vec<Action>) {
-        if self.is_known(&sight) {
+    fn on_watch_event(&mut self, now: Now, observed: ObservedLease, actions: &mut Vec<Action>) {
+        if self.is_known(&observed) {
             return;
         }
-        let record = sight.lease.as_ref().map(|(_, record)| record);
+        let record = observed.lease.as_ref().map(|(_, record)| record);
         let tried = record.is_some_and(|record| self.sent(record).is_some());
         let edited = record.is_some_and(|record| self.is_edited(record));
         let old = |it: &Record| it.holder == self.name && it.renewed <= self.stamp;
@@ -328,19 +328,19 @@ impl Candidate {
             Some(Pending::Look { .. }) => false,
         };
         if adopts {
-            self.see(now, sight, actions);
+            self.see(now, observed, actions);
             self.plan(now);
         } else {
-            self.unverified = Some(sight);
+            self.unverified = Some(observed);
         }
     }
 
     fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
         let Some(pending) = self.pending.take() else { return };
         match answer {
-            Answer::Is(sight) => {
-                let changed = !self.is_known(&sight);
-                self.see(now, sight, actions);
+            Answer::Is(observed) => {
+                let changed = !self.is_known(&observed);
+                self.see(now, observed, actions);
                 if changed || pending != (Pending::Look { after_conflict: true }) {
                     self.plan(now);
                 }
@@ -358,8 +358,8 @@ impl Candidate {
             }
             // The watch has already delivered the conflicting write.
             Answer::Conflict if !self.holds() && self.unverified.is_some() => {
-                if let Some(sight) = self.unverified.take() {
-                    self.see(now, sight, actions);
+                if let Some(observed) = self.unverified.take() {
+                    self.see(now, observed, actions);
                 }
                 self.plan(now);
             }
@@ -381,20 +381,20 @@ impl Candidate {
         observed.is_some_and(|observed| record != observed && record.is_edit_of(observed))
     }
 
-    fn is_known(&self, sight: &ObservedLease) -> bool {
-        let version = sight.lease.as_ref().map(|(version, _)| version);
+    fn is_known(&self, lease: &ObservedLease) -> bool {
+        let version = lease.lease.as_ref().map(|(version, _)| version);
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
     /// Updates the observed state. Seeing one of this host's records confirms that write.
-    fn see(&mut self, now: Now, sight: ObservedLease, actions: &mut Vec<Action>) {
-        if self.is_known(&sight) {
+    fn see(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
+        if self.is_known(&lease) {
             return;
         }
-        let sent = sight.lease.as_ref().and_then(|(_, record)| self.sent(record));
+        let sent = lease.lease.as_ref().and_then(|(_, record)| self.sent(record));
         self.tried.clear();
         let before = self.observed.take();
-        let Some((version, record)) = sight.lease else {
+        let Some((version, record)) = lease.lease else {
             // The Lease was deleted. Its holder keeps its term, and recreates the Lease when it notices.
             let ours = self.term.is_some_and(|term| now.boot < term.until);
             let (record, free) = match before {

@@ -131,17 +131,17 @@ async fn run(
     let fence = Arc::clone(&gate);
     let elector = lease::stand(client, settings.election.clone(), fence);
     let events = Events::start(settings.election.server.clone(), &settings.node);
-    let mut standing = elector.standing();
+    let mut state = elector.standing();
     loop {
-        let now = standing.borrow_and_update().clone();
+        let now = state.borrow_and_update().clone();
         if let Standing::Owner { epoch } = now {
             let tenure = Leader::begin(epoch, &gate, &events, &settings, pools.clone(), &problems);
-            tenure.run(standing.clone(), ended.clone()).await;
+            tenure.run(state.clone(), ended.clone()).await;
             problems.send_replace(Problems::new());
         }
         tokio::select! {
             _ = ended.changed() => break,
-            Ok(()) = standing.changed() => {}
+            Ok(()) = state.changed() => {}
         }
     }
     elector.stop().await;
@@ -214,29 +214,25 @@ impl<'a> Leader<'a> {
     }
 
     /// Allocates until this host's election state changes, or until shutdown.
-    async fn run(
-        mut self,
-        mut standing: watch::Receiver<Standing>,
-        mut ended: watch::Receiver<()>,
-    ) {
+    async fn run(mut self, mut state: watch::Receiver<Standing>, mut ended: watch::Receiver<()>) {
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let (mut due, all_reported) = self.plan();
             let (all, now) = (due.len(), Instant::now());
             let is_contested = |due: &Due| self.limiter.next(&due.name, now) > now;
             let contested = due.extract_if(.., |due| is_contested(due)).map(|due| due.name);
             let contested: Vec<_> = contested.collect();
             self.report(&contested).await;
-            let pause = begun.elapsed() * PAUSE_FACTOR;
+            let pause = started.elapsed() * PAUSE_FACTOR;
             for some in due.chunks(MAX_CONCURRENT_WRITES) {
-                if standing.has_changed().unwrap_or(true) || ended.has_changed().is_err() {
+                if state.has_changed().unwrap_or(true) || ended.has_changed().is_err() {
                     return;
                 }
                 self.write(some).await;
             }
             let is_done = all == 0 && self.tried.is_empty() && all_reported;
             tokio::select! {
-                _ = standing.changed() => return,
+                _ = state.changed() => return,
                 _ = ended.changed() => return,
                 Ok(()) = self.services.changed() => {}
                 Ok(()) = self.pools.changed() => {}

@@ -133,7 +133,7 @@ async fn changes_are_batched_and_the_last_is_saved_on_close() {
     let [part, unchanged] = ["a", "unchanged"].map(|it| Part::<u32>::required(server.saved(), it));
     assert!(server.saved().restore().await);
     server.saved().start_saving();
-    let begun = Instant::now();
+    let started = Instant::now();
     for number in 1..=100 {
         part.set(number);
         unchanged.set(0);
@@ -142,5 +142,5 @@ async fn changes_are_batched_and_the_last_is_saved_on_close() {
     server.saved().close(true).await;
     assert_eq!(memory.read("a").unwrap().0, b"100");
     let writes = memory.writes.load(Ordering::SeqCst) as u64;
-    assert!(writes <= begun.elapsed().as_secs() + 2, "{writes} writes");
+    assert!(writes <= started.elapsed().as_secs() + 2, "{writes} writes");
 }

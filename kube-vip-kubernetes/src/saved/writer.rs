@@ -27,13 +27,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
             // Record which parts this agent runs without, as when RBAC forbids their lists.
             shared.required().iter().filter(|it| it.is_empty()).for_each(|it| it.mark_dirty());
         }
-        let (begun, state) = (Instant::now(), Arc::clone(&shared));
+        let (started, state) = (Instant::now(), Arc::clone(&shared));
         let write = move || {
             let is_closed = lock(&state.is_closed);
             (!*is_closed).then(|| save(&state))
         };
         let Ok(Some(result)) = spawn_blocking(write).await else { return };
-        let pause = (begun.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+        let pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
         match &result {
             Err(error) if !is_failing => log(error),
             Ok(()) if is_failing => info!("resumed saving the cluster state"),

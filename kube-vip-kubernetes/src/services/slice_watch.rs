@@ -92,7 +92,7 @@ async fn run(
                 continue;
             }
         };
-        let (begun, mut lacking) = (Instant::now(), Vec::new());
+        let (started, mut lacking) = (Instant::now(), Vec::new());
         {
             // Lock order: Services before slices.
             let services = services.borrow_and_update();
@@ -109,7 +109,7 @@ async fn run(
             });
         }
         let now = Instant::now();
-        rested = now + (now - begun) * PAUSE_FACTOR;
+        rested = now + (now - started) * PAUSE_FACTOR;
         let new = lacking.into_iter().filter(|name| !due.contains_key(name)).collect::<Vec<_>>();
         due.extend(new.into_iter().map(|name| {
             let at = limiter.take(&name, now);

@@ -58,9 +58,9 @@ impl Cached for Labelled {
     fn read(object: &EndpointSlice) -> Option<Self> {
         let name = service(object)?.into();
         // FQDN slices contain no IP addresses.
-        let is_meant = object.address_type.as_deref() != Some("FQDN");
+        let is_selected = object.address_type.as_deref() != Some("FQDN");
         let service = object.service.clone();
-        is_meant.then(|| Self { name, service, slice: Slice::read(object) })
+        is_selected.then(|| Self { name, service, slice: Slice::read(object) })
     }
 }
 

@@ -261,7 +261,7 @@ impl World {
                 self.hosts[host].request = 0;
                 Event::Answered(answer)
             }
-            SimEvent::Heard { sight, .. } => Event::Heard(sight),
+            SimEvent::Heard { sight: observed, .. } => Event::Heard(observed),
             SimEvent::Wakes { number, .. } if self.hosts[host].wakes != number => return Ok(()),
             SimEvent::Acts { actions, asked, .. } => return self.act(host, actions, asked),
             SimEvent::Fit { .. } => Event::Fit(true),
@@ -478,8 +478,8 @@ impl World {
             let it = &mut self.hosts[host];
             let at = (self.time + delay).max(it.heard + 1).max(it.cut);
             it.heard = at;
-            let (process, sight) = (it.life, self.sight());
-            self.schedule(at, SimEvent::Heard { host, process, sight });
+            let (process, observed) = (it.life, self.sight());
+            self.schedule(at, SimEvent::Heard { host, process, sight: observed });
         }
     }
 

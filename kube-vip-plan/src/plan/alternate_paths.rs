@@ -17,12 +17,12 @@ type AlternatePaths = BTreeMap<String, AlternatePath>;
 const MAX_ALTERNATE_PATHS: usize = 128;
 
 pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
-    let mut detours = tunnels(view, nodes);
+    let mut alternate_paths = tunnels(view, nodes);
     let links = links(view, nodes);
-    if detours.len() + links.len() <= MAX_ALTERNATE_PATHS {
-        detours.extend(links);
+    if alternate_paths.len() + links.len() <= MAX_ALTERNATE_PATHS {
+        alternate_paths.extend(links);
     }
-    detours
+    alternate_paths
 }
 
 /// Whether any load balancer forces tunnels, even to on-link peers.
@@ -62,7 +62,7 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let interfaces: BTreeSet<&String> = interfaces.collect();
     let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?.index)));
     let interfaces: Vec<(&String, u32)> = interfaces.collect();
-    let mut detours = AlternatePaths::new();
+    let mut alternate_paths = AlternatePaths::new();
     for peer in &config.remote_peers {
         let is_blocked = |v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked;
         if is_blocked(true) || is_blocked(false) {
@@ -78,12 +78,12 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
             let mut hops = addresses.iter().filter_map(|address| link(view, *address));
             if let Some(hop) = hops.find(|hop| hop.interface == *index) {
                 let (peer, hop) = (peer.clone(), Some(hop));
-                detours.insert(
+                alternate_paths.insert(
                     AlternatePath::over(name, &peer),
                     AlternatePath { peer, hop4: hop.clone(), hop6: hop },
                 );
             }
         }
     }
-    detours
+    alternate_paths
 }

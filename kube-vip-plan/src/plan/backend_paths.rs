@@ -41,12 +41,21 @@ impl<'a> Topology<'a> {
     pub(super) fn new(
         view: &'a View,
         nodes: &'a BTreeMap<String, Node>,
-        detours: &'a BTreeMap<String, AlternatePath>,
+        alternate_paths: &'a BTreeMap<String, AlternatePath>,
         vips: &'a Vips,
     ) -> Self {
         let hosts = view.config.peers().flat_map(|peer| &peer.addresses).copied().collect();
-        let (by_mac, ways) = (OnceCell::new(), RefCell::default());
-        Self { view, seed: seed::of(view), nodes, detours, vips, hosts, by_mac, ways }
+        let (by_mac, paths) = (OnceCell::new(), RefCell::default());
+        Self {
+            view,
+            seed: seed::of(view),
+            nodes,
+            detours: alternate_paths,
+            vips,
+            hosts,
+            by_mac,
+            ways: paths,
+        }
     }
 
     /// Whether an address is a virtual IP.
@@ -59,17 +68,17 @@ impl<'a> Topology<'a> {
         let (v4, preserves_client_ip) = (vip.is_ipv4(), nat::preserves_client_ip(balancer));
         let key = (v4, self.view.config.interface_of(&vip), preserves_client_ip);
         let mut known = self.ways.borrow_mut();
-        let ways = known.entry(key).or_insert_with(|| {
+        let paths = known.entry(key).or_insert_with(|| {
             let config = &self.view.config;
-            let way = |peer: &Peer| match peers::obstacle(self.seed, &self.view.probes, peer, v4) {
+            let path = |peer: &Peer| match peers::obstacle(self.seed, &self.view.probes, peer, v4) {
                 _ if peer.id == config.local_peer.id => ForwardingPath::Here,
                 None => self.to_peer(peer, vip),
                 Some(why) if preserves_client_ip => ForwardingPath::None(why),
                 Some(why) => nat::to_pods(self.view, peer, v4).unwrap_or(ForwardingPath::None(why)),
             };
-            Arc::new(config.peers().map(|peer| (peer.id.clone(), way(peer))).collect())
+            Arc::new(config.peers().map(|peer| (peer.id.clone(), path(peer))).collect())
         });
-        Arc::clone(ways)
+        Arc::clone(paths)
     }
 
     /// Determines a backend's host and forwarding path.
@@ -79,22 +88,22 @@ impl<'a> Topology<'a> {
         backend: &config::Backend,
         vip: IpAddr,
     ) -> Backend {
-        let Self { view, nodes, detours, .. } = *self;
+        let Self { view, nodes, detours: alternate_paths, .. } = *self;
         let config = &view.config;
         let address = backend.address;
         let at =
-            |node: Option<&str>, way| Backend::new(node.map(Symbol::from), backend.weight, way);
+            |node: Option<&str>, path| Backend::new(node.map(Symbol::from), backend.weight, path);
         let local = &config.local_peer;
         let own = || {
             view.links.values().any(|link| link.addresses.iter().any(|net| net.addr() == address))
         };
         if local.addresses.contains(&address) || own() && !self.is_virtual(&address) {
-            let way = if own() {
+            let path = if own() {
                 ForwardingPath::Here
             } else {
                 ForwardingPath::None(format!("{address} is no longer assigned to this host"))
             };
-            return at(Some(&local.id), way);
+            return at(Some(&local.id), path);
         }
         let method = balancer.forwarding;
         let excluded = |why: &str| {
@@ -108,7 +117,7 @@ impl<'a> Topology<'a> {
         }
         let runs_on = |peer: &&Peer| Some(&*peer.id) == host || peer.addresses.contains(&address);
         let peer = config.remote_peers.iter().find(runs_on);
-        let way = match (method, peer) {
+        let path = match (method, peer) {
             _ if config.wireguard.is_some() => wireguard::way(view, balancer),
             _ if method != Forwarding::Local && view.forwards.is_some() => {
                 let forwards = view.forwards.clone().unwrap_or_default();
@@ -132,7 +141,7 @@ impl<'a> Topology<'a> {
                         excluded("the peer can only be reached through a tunnel")
                     }
                     (Some(HopKind::Link), None) if method == Forwarding::Tunnel => {
-                        let tunnel = detours.get(&AlternatePath::tunnel(&peer.id));
+                        let tunnel = alternate_paths.get(&AlternatePath::tunnel(&peer.id));
                         match tunnel.and_then(|tunnel| tunnel.hop(v4)) {
                             Some(_) => ForwardingPath::Tunnel,
                             None => excluded("this host or the peer has no address of the family"),
@@ -143,7 +152,7 @@ impl<'a> Topology<'a> {
                     (_, Some(why)) if method == Forwarding::Auto => {
                         match nat::way(view, balancer, address, node) {
                             ForwardingPath::None(_) => ForwardingPath::None(why),
-                            way => way,
+                            path => path,
                         }
                     }
                     (_, Some(why)) => ForwardingPath::None(why),
@@ -151,7 +160,7 @@ impl<'a> Topology<'a> {
             }
             (Forwarding::Bypass, None) => excluded("packets are left to the kernel"),
         };
-        at(peer.map(|peer| peer.id.as_str()), way)
+        at(peer.map(|peer| peer.id.as_str()), path)
     }
 
     /// Infers a backend's host from the Pod CIDRs, or else from the next hop to its address.

@@ -30,9 +30,9 @@ impl<'a> Changes<'a> {
             return None;
         }
         let (old, new) = (&last.view.config, &view.config);
-        let standings = last.view.standings.changes(&view.standings).map(|it| it.key);
+        let roles = last.view.standings.changes(&view.standings).map(|it| it.key);
         let mut addresses: BTreeSet<IpAddr> =
-            collect_bounded(standings.chain(old.vips.differences(&new.vips)).copied())?
+            collect_bounded(roles.chain(old.vips.differences(&new.vips)).copied())?
                 .into_iter()
                 .collect();
         let changed = collect_bounded(old.services.changes(&new.services))?;
@@ -64,16 +64,16 @@ impl<'a> Changes<'a> {
         view: &View,
     ) -> Option<BTreeSet<TransportAddr>> {
         let (old, new) = (&last.view.ports, &view.ports);
-        let mut places = BTreeSet::from_iter(collect_bounded(old.changes(new).map(|it| *it.key))?);
+        let mut ports = BTreeSet::from_iter(collect_bounded(old.changes(new).map(|it| *it.key))?);
         let known = &last.desired.dataplane.frontends;
         for address in &self.addresses {
             let first = (*address, 0, Protocol::Tcp);
-            let known = known.starting_at(&first).map(|(place, _)| *place);
-            places.extend(known.take_while(|place| place.0 == *address));
-            let now = new.starting_at(&first).map(|(place, _)| *place);
-            places.extend(now.take_while(|place| place.0 == *address));
+            let known = known.starting_at(&first).map(|(transport_addr, _)| *transport_addr);
+            ports.extend(known.take_while(|transport_addr| transport_addr.0 == *address));
+            let now = new.starting_at(&first).map(|(transport_addr, _)| *transport_addr);
+            ports.extend(now.take_while(|transport_addr| transport_addr.0 == *address));
         }
-        Some(places)
+        Some(ports)
     }
 }
 

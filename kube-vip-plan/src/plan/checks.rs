@@ -22,17 +22,20 @@ pub fn local_server(config: &Config) -> Option<Check> {
 }
 
 /// The L4 backends' health, to report to peers. HTTP backends are excluded, since each proxy decides locally.
-pub fn sights(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeMap<String, CheckResult> {
+pub fn check_results(
+    config: &Config,
+    health: &BTreeMap<Check, Health>,
+) -> BTreeMap<String, CheckResult> {
     let mut sights = BTreeMap::new();
     for check in balanced(config) {
-        let sight = match health.get(&check) {
+        let result = match health.get(&check) {
             Some(Health { sure: true, up: true, .. }) => CheckResult::Up,
             Some(Health { sure: true, up: false, .. }) => CheckResult::Down,
             Some(_) | None => CheckResult::Unsure,
         };
         // Checks that differ only in timers or CA share a key; merge their results.
-        let known = sights.entry(check.question()).or_insert(sight);
-        *known = sight.max(*known);
+        let known = sights.entry(check.question()).or_insert(result);
+        *known = result.max(*known);
     }
     sights
 }

@@ -24,20 +24,23 @@ pub fn plan(view: &View) -> Desired {
 pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     let config = &view.config;
     let nodes = nodes::plan(view);
-    let detours = alternate_paths::plan(view, &nodes);
+    let alternate_paths = alternate_paths::plan(view, &nodes);
     let changes = last.as_ref().and_then(|last| Changes::since(last, view));
     let ownership = match (&last, &changes) {
         (Some(last), Some(changes)) => ownership::replan(view, last, changes),
         _ => ownership::plan(view),
     };
-    let Ownership { addresses, announcements, vips, statuses, news } = ownership;
+    let Ownership { addresses, announcements, vips, statuses, news: event_services } = ownership;
     let networks = match &last {
         Some(last) => last.desired.networks.after(&last.view.ports, &view.ports),
         None => BackendNetworks::default().after(&ServicePorts::new(), &view.ports),
     };
     let digest = seed::of(view);
-    let (frontends, hops) =
-        frontends::plan(&Topology::new(view, &nodes, &detours, &vips), last, changes.as_ref());
+    let (frontends, hops) = frontends::plan(
+        &Topology::new(view, &nodes, &alternate_paths, &vips),
+        last,
+        changes.as_ref(),
+    );
     let without_listener = frontends::without_listener(config, &frontends, &vips);
     // During a graceful restart, routers keep sending traffic, so addresses must not expire.
     let awaited = config.routing.as_ref().is_some_and(Routing::restarts_gracefully);
@@ -51,7 +54,7 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
         announcements,
         proxies: proxies::plan(view, &vips),
         statuses,
-        news,
+        news: event_services,
         networks,
         dataplane: DataPlane {
             uplinks: uplinks::plan(view),
@@ -75,10 +78,10 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
             addresses_expire,
             routes_expire,
             cut_off: view.cut_off,
-            mss: mss::of(view, &nodes, &detours),
-            stopped: frontends::stopped(view, &detours),
+            mss: mss::of(view, &nodes, &alternate_paths),
+            stopped: frontends::stopped(view, &alternate_paths),
             nodes,
-            detours,
+            detours: alternate_paths,
             drain_timeout: config.drain_timeout,
             probe_port: if config.remote_peers.is_empty() { 0 } else { config.local_peer.port },
             digest,
@@ -114,22 +117,22 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
             !dataplane.frontends.contains_key(port) && !offline.affect(balancer, port.0)
         });
     }
-    let places = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
+    let topology = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
     let mut frontends = Vec::with_capacity(changed.len());
-    let is_here = |place: &TransportAddr| dataplane.vips.contains_key(&place.0);
-    for (place, balancer) in changed.iter().filter(|(place, _)| is_here(place)) {
-        let is_needed = frontends::needs_frontend(places.vips, balancer, &place.0);
-        let known = match dataplane.frontends.get(place) {
+    let is_here = |address: &TransportAddr| dataplane.vips.contains_key(&address.0);
+    for (address, balancer) in changed.iter().filter(|(address, _)| is_here(address)) {
+        let is_needed = frontends::needs_frontend(topology.vips, balancer, &address.0);
+        let known = match dataplane.frontends.get(address) {
             Some(known) if is_needed => known,
             None if !is_needed => continue,
             _ => return false,
         };
-        let new = Arc::new(frontends::of_service(&places, balancer, place.0));
+        let new = Arc::new(frontends::of_service(&topology, balancer, address.0));
         // NAT next hops are computed across all ports.
         if known.has_hops() || new.has_hops() {
             return false;
         }
-        frontends.push((*place, new));
+        frontends.push((*address, new));
     }
     desired.dataplane.frontends.extend(frontends);
     true

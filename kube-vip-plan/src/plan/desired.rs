@@ -366,11 +366,11 @@ pub type NodePaths = BTreeMap<String, ForwardingPath>;
 impl Frontend {
     /// All backends of the frontend's IP family, ready or not, including `pods`.
     pub fn served_by(&self) -> Cow<'_, BTreeMap<SocketAddr, Backend>> {
-        let Some(Pods { balancer, v4, ways }) = &self.pods else {
+        let Some(Pods { balancer, v4, ways: paths }) = &self.pods else {
             return Cow::Borrowed(&self.backends);
         };
         let of = |it: &config::Backend| {
-            let way = ways.get(it.node.as_deref()?)?.clone();
+            let way = paths.get(it.node.as_deref()?)?.clone();
             let weight = if self.delegated.is_some() { 0 } else { it.weight };
             let backend = Backend::new(it.node, weight, way);
             Some((SocketAddr::new(it.address, it.port), backend))

@@ -14,8 +14,8 @@ use crate::view::View;
 
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Arc<Service>> {
     let services = view.config.services.values();
-    let news = services.filter(|it| emits_events(view, vips, it));
-    news.map(|it| (it.name.clone(), Arc::clone(it))).collect()
+    let event_services = services.filter(|it| emits_events(view, vips, it));
+    event_services.map(|it| (it.name.clone(), Arc::clone(it))).collect()
 }
 
 pub(super) fn emits_events(view: &View, vips: &Vips, service: &Service) -> bool {

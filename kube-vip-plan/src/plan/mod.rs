@@ -8,6 +8,7 @@ mod announcements;
 mod backend_paths;
 mod changes;
 mod checks;
+mod compat;
 mod compose;
 mod desired;
 mod events;
@@ -37,7 +38,8 @@ mod vips;
 
 pub use self::announcements::{Announcement, Announcements};
 pub use self::changes::has_foreign_addresses;
-pub use self::checks::{checks, is_left_to_host, local_server, sights, unready};
+pub use self::checks::{check_results, checks, is_left_to_host, local_server, unready};
+pub use self::compat::*;
 pub use self::compose::{follow, plan, replan};
 #[doc(inline)]
 pub use self::features::egress;
@@ -50,7 +52,7 @@ pub use self::networks::BackendNetworks;
 pub use self::nodes::{run_on_peers, wanted};
 pub use self::ownership::{is_unassigned, unbalanced};
 pub use self::paths::degradation;
-pub use self::peers::{standings, targets};
+pub use self::peers::{peer_obstacles, targets};
 pub use self::previous::PreviousPlan;
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
@@ -60,14 +62,3 @@ pub use desired::{
     HeldAddress, HopKind, Mss, NetworkPlan, NextHop, Node, NodePaths, Pods, Proxy, Uplink,
     Upstream, Vip,
 };
-
-#[deprecated = "renamed to `ForwardingPath`"]
-pub type Way = ForwardingPath;
-#[deprecated = "renamed to `NodePaths`"]
-pub type Ways = NodePaths;
-#[deprecated = "renamed to `AlternatePath`"]
-pub type Detour = AlternatePath;
-#[deprecated = "renamed to `HopKind`"]
-pub type Through = HopKind;
-#[deprecated = "renamed to `PreviousPlan`"]
-pub type Last<'a> = PreviousPlan<'a>;

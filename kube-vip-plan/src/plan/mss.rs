@@ -16,9 +16,9 @@ const TCP: u32 = 20;
 pub(super) fn of(
     view: &View,
     nodes: &BTreeMap<String, Node>,
-    detours: &BTreeMap<String, AlternatePath>,
+    alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> Mss {
-    let configured = plan(view.config.mss_clamp, nodes, detours);
+    let configured = plan(view.config.mss_clamp, nodes, alternate_paths);
     // Tunnels to routed peers are expected, and left to `mssClamp`.
     let tunnelling = view.config.remote_peers.iter().filter(|peer| {
         paths::needs_tunnel(&view.probes, peer)
@@ -38,9 +38,9 @@ pub(super) fn of(
 fn plan(
     clamp: MssClamp,
     nodes: &BTreeMap<String, Node>,
-    detours: &BTreeMap<String, AlternatePath>,
+    alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> Mss {
-    let narrowest = |v4| narrowest(nodes, detours, v4);
+    let narrowest = |v4| narrowest(nodes, alternate_paths, v4);
     match clamp {
         MssClamp::Off => Mss::default(),
         MssClamp::To(most) => Mss { v4: most, v6: most.saturating_sub((HEADER6 - HEADER4) as u16) },
@@ -58,11 +58,11 @@ fn fits(mtu: u32, headers: u32) -> u16 {
 
 fn narrowest(
     nodes: &BTreeMap<String, Node>,
-    detours: &BTreeMap<String, AlternatePath>,
+    alternate_paths: &BTreeMap<String, AlternatePath>,
     v4: bool,
 ) -> Option<u32> {
     let hops = nodes.values().filter(|node| !node.local).filter_map(|node| node.hop(v4));
-    let hops = hops.chain(detours.values().filter_map(|detour| detour.hop(v4)));
+    let hops = hops.chain(alternate_paths.values().filter_map(|alternate| alternate.hop(v4)));
     hops.filter(|hop| hop.through == HopKind::Tunnel).map(|hop| hop.mtu).min()
 }
 
@@ -72,7 +72,7 @@ mod tests {
     use crate::plan::NextHop;
     use crate::view::Mac;
 
-    fn peers(ways: &[(HopKind, u32)]) -> BTreeMap<String, Node> {
+    fn peers(paths: &[(HopKind, u32)]) -> BTreeMap<String, Node> {
         let node = |(through, mtu): &(HopKind, u32)| {
             let (mac, through) = (Mac([2, 0, 0, 0, 0, 1]), *through);
             let hop = NextHop { mac, interface: 1, through, mtu: *mtu, full: *mtu };
@@ -85,7 +85,7 @@ mod tests {
                 linked: false,
             }
         };
-        ways.iter().enumerate().map(|(n, way)| (format!("n{n}"), node(way))).collect()
+        paths.iter().enumerate().map(|(n, way)| (format!("n{n}"), node(way))).collect()
     }
 
     #[test]

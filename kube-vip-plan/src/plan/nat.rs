@@ -73,9 +73,9 @@ pub(super) fn by_nftables(view: &View, forwards: &IpForwarding, address: IpAddr)
 
 /// Whether nftables would forward to remote backends, as `[IPv4, IPv6]`.
 pub fn forwarded(config: &Config) -> [bool; 2] {
-    let ways = [Forwarding::Local, Forwarding::Bypass];
+    let paths = [Forwarding::Local, Forwarding::Bypass];
     let balancers = config.load_balancers.iter();
-    let balancers = balancers.filter(|it| !ways.contains(&it.forwarding));
+    let balancers = balancers.filter(|it| !paths.contains(&it.forwarding));
     let backends = balancers.flat_map(|balancer| balancer.backends.iter()).map(|it| it.address);
     let elsewhere = backends.filter(|address| !config.local_peer.addresses.contains(address));
     let elsewhere: Vec<_> = elsewhere.collect();

@@ -50,12 +50,13 @@ pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>
     for vip in changes.addresses.iter().chain(with_changed_ports) {
         exchange(&mut addresses, hold(old, before, vip), hold(view, &vips, vip));
     }
-    let (mut statuses, mut news) = (desired.statuses.clone(), desired.news.clone());
+    let (mut statuses, mut event_services) = (desired.statuses.clone(), desired.news.clone());
     for (name, service) in &changes.services {
         statuses.set(name, service.and_then(|it| statuses::of(view, &vips, it)));
-        news.set(name, service.filter(|it| events::emits_events(view, &vips, it)).cloned());
+        event_services
+            .set(name, service.filter(|it| events::emits_events(view, &vips, it)).cloned());
     }
-    Ownership { addresses, announcements, vips, statuses, news }
+    Ownership { addresses, announcements, vips, statuses, news: event_services }
 }
 
 /// The interface assignment of a VIP, if this host should have it.

@@ -73,7 +73,7 @@ fn versions(config: &Config) -> impl Iterator<Item = bool> + use<> {
 }
 
 /// Each peer's id and probed address, with the reason if it is unusable.
-pub fn standings<'a>(
+pub fn peer_obstacles<'a>(
     config: &'a Config,
     digest: u64,
     probes: &Probes,

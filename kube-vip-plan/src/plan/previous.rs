@@ -17,8 +17,8 @@ pub struct PreviousPlan<'a> {
 
 impl<'a> PreviousPlan<'a> {
     /// Whether all inputs to backend paths are unchanged, apart from the Services.
-    pub(super) fn has_same_paths(&self, places: &Topology<'_>) -> bool {
-        let Topology { view, seed, nodes, detours, .. } = *places;
+    pub(super) fn has_same_paths(&self, topology: &Topology<'_>) -> bool {
+        let Topology { view, seed, nodes, detours: alternate_paths, .. } = *topology;
         let (old, new, dataplane) = (&self.view.config, &view.config, &self.desired.dataplane);
         let has_moved = |vip: &IpAddr| {
             let records = old.vips.get(vip).zip(new.vips.get(vip));
@@ -37,7 +37,7 @@ impl<'a> PreviousPlan<'a> {
         };
         config
             && dataplane.digest == seed
-            && (&dataplane.nodes, &dataplane.detours) == (nodes, detours)
+            && (&dataplane.nodes, &dataplane.detours) == (nodes, alternate_paths)
             && self.view.hops == view.hops
             && links(self.view) == links(view)
             && here(self.view) == here(view)
@@ -45,28 +45,28 @@ impl<'a> PreviousPlan<'a> {
     }
 
     /// Whether a backend's address has become, or stopped being, a VIP.
-    pub(super) fn moves_backend(&self, places: &Topology<'_>) -> bool {
-        let changes = self.desired.dataplane.vips.changes(places.vips);
+    pub(super) fn moves_backend(&self, topology: &Topology<'_>) -> bool {
+        let changes = self.desired.dataplane.vips.changes(topology.vips);
         let moved = changes.filter(|it| it.old.is_none() || it.new.is_none());
         // The old index suffices, because ports with changed backends are replanned anyway.
         let moved = moved.map(|it| *it.key).filter(|it| self.desired.networks.may_have(*it));
         let moved: Vec<IpAddr> = moved.collect();
-        let mut backends = places.view.ports.values().flat_map(|it| it.backends.iter());
+        let mut backends = topology.view.ports.values().flat_map(|it| it.backends.iter());
         !moved.is_empty() && backends.any(|it| moved.binary_search(&it.address).is_ok())
     }
 
     /// Whether a Service port is unchanged, by pointer comparison.
     pub(super) fn has_same_pods(
         &self,
-        place: &TransportAddr,
+        address: &TransportAddr,
         balancer: &Arc<LoadBalancer>,
     ) -> bool {
-        self.view.ports.get(place).is_some_and(|known| Arc::ptr_eq(known, balancer))
+        self.view.ports.get(address).is_some_and(|known| Arc::ptr_eq(known, balancer))
     }
 
     /// The previous frontend of a Service port.
-    pub(super) fn frontend(&self, place: &TransportAddr) -> Option<&'a Arc<Frontend>> {
-        let known = self.desired.dataplane.frontends.get(place);
+    pub(super) fn frontend(&self, address: &TransportAddr) -> Option<&'a Arc<Frontend>> {
+        let known = self.desired.dataplane.frontends.get(address);
         // A host-address frontend shadows a Service on the same port, and must not be reused for it.
         known.filter(|known| !known.host_address)
     }

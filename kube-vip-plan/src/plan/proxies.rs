@@ -13,14 +13,14 @@ pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     let config = &view.config;
     let mut proxies = BTreeMap::new();
     for balancer in &config.http_balancers {
-        let places: Vec<(IpAddr, bool)> = match balancer.bind_to_vip {
+        let ports: Vec<(IpAddr, bool)> = match balancer.bind_to_vip {
             true => config.vips.addresses().map(|vip| (*vip, is_owned(vips, vip))).collect(),
             false => vec![(Ipv6Addr::UNSPECIFIED.into(), true)],
         };
         let at = |(address, here)| {
             (SocketAddr::new(address, balancer.port), Proxy { here, ..proxy(view, balancer) })
         };
-        proxies.extend(places.into_iter().map(at));
+        proxies.extend(ports.into_iter().map(at));
     }
     proxies
 }

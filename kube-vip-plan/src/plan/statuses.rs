@@ -51,8 +51,9 @@ impl Wanted for Status {
         if !self.served {
             return true_status.clone().unwrap_or_default();
         }
-        let place = |vip: &IpAddr| Ingress { place: vip.to_string().into(), ports: ports.clone() };
-        vips.iter().chain(&self.external()).map(place).collect()
+        let address =
+            |vip: &IpAddr| Ingress { place: vip.to_string().into(), ports: ports.clone() };
+        vips.iter().chain(&self.external()).map(address).collect()
     }
 
     fn annotations(&self) -> Vec<(&'static str, Option<String>)> {

@@ -44,10 +44,10 @@ pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
 /// `here` yields the indices of the interfaces that have the address.
 fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item = u32>) -> Vip {
     let config = &view.config;
-    let standing = view.standings.get(address);
+    let role = view.standings.get(address);
     let macvlan = config.vips.macvlan(address);
     let has_virtual_mac = macvlan.is_some();
-    let (grant, owner) = match standing {
+    let (grant, owner) = match role {
         Some(VipRole::Owner { .. }) if macvlan.is_some_and(|it| !sublinks::is_up(view, it)) => {
             (None, None)
         }
@@ -79,7 +79,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     // from announcing the VIP.
     let stays = config.election == (Election::Lease { keeps_address: true })
         && view.fenced
-        && standing == Some(&VipRole::Follower { owner: None });
+        && role == Some(&VipRole::Follower { owner: None });
     let its_link = link(view, address).map(|link| link.index);
     // Pass traffic to the kernel only if the address is actually assigned.
     let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);

@@ -20,8 +20,8 @@ const STALE_AFTER: Duration = Duration::from_secs(3);
 impl Node {
     /// Sets the local health check results, by check key, and reports changes to the leader at once. The aggregate is
     /// [`Cluster::unready`](crate::cluster::Cluster).
-    pub fn set_sights(&self, sights: &BTreeMap<String, CheckResult>) {
-        if self.inner.reporter().see(sights) {
+    pub fn set_sights(&self, results: &BTreeMap<String, CheckResult>) {
+        if self.inner.reporter().see(results) {
             self.inner.ask.notify_one();
         }
     }
@@ -30,8 +30,8 @@ impl Node {
     /// cluster.
     pub async fn catch_up(&self, within: Duration) {
         if self.inner.store.cluster().is_some() {
-            let mut standing = self.standing();
-            let _ = timeout(within, standing.wait_for(|standing| standing.agreeing)).await;
+            let mut status = self.standing();
+            let _ = timeout(within, status.wait_for(|status| status.agreeing)).await;
         }
     }
 }

@@ -176,7 +176,7 @@ impl Inner {
 
     /// Sends a heartbeat to every voter, and records each acknowledgement with the send time.
     async fn heartbeat(self: &Arc<Self>, beats: u32) {
-        let begun = {
+        let started = {
             let mut lead = self.lead();
             lead.as_mut().map(|tenure| {
                 let sent = self.clock.now();
@@ -184,7 +184,7 @@ impl Inner {
                 (tenure.id(), sent, tenure.ledger().voters().all())
             })
         };
-        let Some((id, sent, voters)) = begun else { return };
+        let Some((id, sent, voters)) = started else { return };
         if self.acknowledge(id).await {
             self.acknowledged(id, id.leader, sent);
         }
@@ -232,14 +232,14 @@ impl Inner {
             let asked = inner.clock.now();
             let index = inner.applied.borrow().index;
             let ask = inner.holder().ask(index);
-            let news = inner.reporter().news(leader);
-            let question = RenewRequest { ask, news: news.clone() };
+            let report = inner.reporter().news(leader);
+            let request = RenewRequest { ask, news: report.clone() };
             let reply = if leader.leader == inner.store.node() {
-                inner.answer(&question)
+                inner.answer(&request)
             } else {
                 let Some(client) = inner.links.peer(leader.leader) else { return };
                 let (lane, within) = (inner.links.urgent(), inner.settings.timing.lease);
-                match inner.links.call(&client, lane, &Request::Ask(question), within).await {
+                match inner.links.call(&client, lane, &Request::Ask(request), within).await {
                     Ok(Response::Answer(reply)) => Some(reply),
                     _ => None,
                 }
@@ -250,7 +250,7 @@ impl Inner {
                 keyring.agree(seed);
             }
             let applied = inner.applied.borrow().clone();
-            inner.reporter().heard(&news, heard);
+            inner.reporter().heard(&report, heard);
             if agreed.is_some_and(|index| applied.index >= index) {
                 inner.mark_synced(asked);
             }

@@ -37,14 +37,14 @@ pub fn question(bytes: &[u8]) {
         let heard: Request = serde_json::from_slice(&sent).expect("a serialized request parses");
         assert_eq!(serde_json::to_vec(&heard).ok(), Some(sent));
         let command = match request {
-            Request::Ask(RenewRequest { ask, news }) => {
+            Request::Ask(RenewRequest { ask, news: report }) => {
                 let answer = tenure.answer(&ask, &cluster, now);
                 let held = answer.granted.iter().map(|granted| granted.held);
                 let own: BTreeSet<_> = cluster.of(ask.node).collect();
                 assert!(held.chain(answer.release).all(|it| own.contains(&(it.vip, it.epoch))));
-                let heard = aggregator.take(ask.node, &news);
+                let heard = aggregator.take(ask.node, &report);
                 assert_eq!(
-                    aggregator.take(ask.node, &news),
+                    aggregator.take(ask.node, &report),
                     heard,
                     "duplicate reports are idempotent"
                 );

@@ -160,15 +160,15 @@ impl Inner {
     }
 
     /// Handles a grant request. Returns `None` unless this host is the leader and has applied an entry of its term.
-    pub(super) fn answer(self: &Arc<Self>, question: &RenewRequest) -> Option<RenewResponse> {
-        let RenewRequest { ask, news } = question;
+    pub(super) fn answer(self: &Arc<Self>, request: &RenewRequest) -> Option<RenewResponse> {
+        let RenewRequest { ask, news: report } = request;
         let applied = self.applied.borrow().clone();
         let reply = {
             let mut lead = self.lead();
             let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()))?;
             let now = self.clock.now();
             let answer = tenure.answer(ask, &applied.cluster, now);
-            let heard = self.aggregator(tenure.id()).take(ask.node, news);
+            let heard = self.aggregator(tenure.id()).take(ask.node, report);
             let agreed = tenure.grants_until(now).map(|_| applied.index);
             let seed = self.settings.protection.keyring().map(Keyring::seed);
             RenewResponse { answer, heard, agreed, seed }

@@ -127,10 +127,10 @@ impl Inner {
         };
         if self.store.cluster().is_none() && known.is_none() && may_begin {
             for _ in 0..if all && reached > 0 { 1 } else { BOOTSTRAP_PROBES } {
-                if let Some(sight) = self.settings.lookout.look().await {
+                if let Some(owner) = self.settings.lookout.look().await {
                     self.set_error(Some(format!(
                         "not bootstrapping a cluster, because a VIP may already have an \
-                         owner: {sight}"
+                         owner: {owner}"
                     )));
                     return;
                 }

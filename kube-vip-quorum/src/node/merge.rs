@@ -23,11 +23,11 @@ impl Inner {
         }
         for peer in self.configured() {
             if self.is_elsewhere(&peer).await
-                && let Some(sight) = self.settings.lookout.look().await
+                && let Some(owner) = self.settings.lookout.look().await
             {
                 let name = peer.name;
                 let why = format!(
-                    "{sight}, and {name} belongs to another cluster: leaving this \
+                    "{owner}, and {name} belongs to another cluster: leaving this \
                      single-member cluster to join it"
                 );
                 *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
@@ -52,8 +52,8 @@ impl Inner {
     /// handshake.
     async fn is_elsewhere(&self, peer: &Peer) -> bool {
         let client = self.links.clusterless_client(&peer.addresses);
-        let question = Request::Canvass { last: None };
-        let _ = self.links.call(&client, Lane::Bulk, &question, RPC_TIMEOUT).await;
+        let request = Request::Canvass { last: None };
+        let _ = self.links.call(&client, Lane::Bulk, &request, RPC_TIMEOUT).await;
         let cluster = client.met().and_then(|hello| hello.cluster);
         cluster.is_some() && cluster != self.store.cluster()
     }

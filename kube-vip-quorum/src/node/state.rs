@@ -134,7 +134,7 @@ impl Inner {
         let differing = differing.chain(agreed.keys().filter(|vip| !own.contains_key(vip)));
         // There is no mismatch before a leader has written its VIP list.
         let differing = differing.filter(|_| !agreed.is_empty());
-        self.standing.send_if_modified(|standing| {
+        self.standing.send_if_modified(|status| {
             let next = NodeStatus {
                 role,
                 agreeing: !failed && self.is_synced(now),
@@ -147,10 +147,10 @@ impl Inner {
                 changing: membership.get_joint_config().len() > 1,
                 differing: differing.copied().collect(),
                 strangers,
-                trouble: standing.trouble.clone(),
+                trouble: status.trouble.clone(),
                 failed,
             };
-            if standing.differing != next.differing && !next.differing.is_empty() {
+            if status.differing != next.differing && !next.differing.is_empty() {
                 let all: Vec<_> = next.differing.iter().map(ToString::to_string).collect();
                 tracing::warn!(
                     vips = %all.join(","),
@@ -158,8 +158,8 @@ impl Inner {
                      holds only the VIPs in its own configuration"
                 );
             }
-            let changed = *standing != next;
-            *standing = next;
+            let changed = *status != next;
+            *status = next;
             changed
         });
     }
@@ -194,9 +194,9 @@ impl Inner {
             // Never clear a fatal error.
             return false;
         }
-        self.standing.send_if_modified(|standing| {
-            let changed = standing.trouble != error;
-            standing.trouble = error;
+        self.standing.send_if_modified(|status| {
+            let changed = status.trouble != error;
+            status.trouble = error;
             changed
         })
     }

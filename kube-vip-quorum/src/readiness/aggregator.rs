@@ -37,31 +37,31 @@ impl HealthAggregator {
     }
 
     /// Merges a host's report and returns the sequence number to acknowledge.
-    pub fn take(&mut self, node: NodeId, news: &HealthReport) -> u64 {
+    pub fn take(&mut self, node: NodeId, report: &HealthReport) -> u64 {
         let heard = self.hosts.entry(node).or_default();
-        if heard.life != news.life {
-            *heard = HostReports { life: news.life, ..HostReports::default() };
+        if heard.life != report.life {
+            *heard = HostReports { life: report.life, ..HostReports::default() };
             self.evaluated = None;
         }
-        if heard.newest < news.newest {
-            heard.newest = news.newest;
+        if heard.newest < report.newest {
+            heard.newest = report.newest;
             self.evaluated = None;
         }
         // Reports may be reordered. Skip known changes, and ignore a report after a gap; the host resends it.
-        if news.after <= heard.number {
-            for (number, (backend, sight)) in
-                news.changes.range((Excluded(heard.number), Unbounded))
+        if report.after <= heard.number {
+            for (number, (backend, result)) in
+                report.changes.range((Excluded(heard.number), Unbounded))
             {
-                match sight {
-                    Some(sight) => drop(heard.sights.insert(backend.clone(), *sight)),
+                match result {
+                    Some(result) => drop(heard.sights.insert(backend.clone(), *result)),
                     None => drop(heard.sights.remove(backend)),
                 }
                 heard.number = *number;
                 self.evaluated = None;
             }
             // Sequence numbers of removed backends are skipped for a leader that never knew them.
-            if heard.number < news.until {
-                heard.number = news.until;
+            if heard.number < report.until {
+                heard.number = report.until;
                 self.evaluated = None;
             }
         }
@@ -76,19 +76,19 @@ impl HealthAggregator {
         {
             return Verdicts::new();
         }
-        let (told, silent): (Vec<_>, Vec<_>) = alive
+        let (reported, silent): (Vec<_>, Vec<_>) = alive
             .iter()
             .map(|node| self.hosts.get(node))
             .partition(|heard| heard.is_some_and(|heard| heard.number == heard.newest));
-        let told: Vec<_> = told.into_iter().flatten().collect();
-        let seen_down = told.iter().flat_map(|heard| &heard.sights);
-        let seen_down = seen_down.filter(|(_, sight)| **sight == CheckResult::Down);
+        let reported: Vec<_> = reported.into_iter().flatten().collect();
+        let seen_down = reported.iter().flat_map(|heard| &heard.sights);
+        let seen_down = seen_down.filter(|(_, result)| **result == CheckResult::Down);
         // Only backends that are unready or reported down can change state.
         let doubtful: BTreeSet<_> = seen_down.map(|(backend, _)| backend).chain(unready).collect();
         let verdict = |backend: &String| {
             let mut count = Count { unsure: silent.len(), ..Count::default() };
-            let sights = told.iter().filter_map(|heard| heard.sights.get(backend));
-            sights.for_each(|sight| count.add(*sight));
+            let results = reported.iter().filter_map(|heard| heard.sights.get(backend));
+            results.for_each(|result| count.add(*result));
             let was = !unready.contains(backend);
             let is = count.is_ready(was);
             (is != was).then(|| (backend.clone(), is))

@@ -76,8 +76,8 @@ impl Count {
         }
     }
 
-    fn add(&mut self, sight: CheckResult) {
-        match sight {
+    fn add(&mut self, result: CheckResult) {
+        match result {
             CheckResult::Up => self.up += 1,
             CheckResult::Unsure => self.unsure += 1,
             CheckResult::Down => self.down += 1,

@@ -32,18 +32,18 @@ impl HealthReporter {
     }
 
     /// Replaces the local results. Returns true if any changed.
-    pub fn see(&mut self, sights: &BTreeMap<String, CheckResult>) -> bool {
+    pub fn see(&mut self, results: &BTreeMap<String, CheckResult>) -> bool {
         let before = self.newest;
-        for (backend, (number, sight)) in &mut self.seen {
-            if sight.is_some() && !sights.contains_key(backend) {
+        for (backend, (number, result)) in &mut self.seen {
+            if result.is_some() && !results.contains_key(backend) {
                 self.newest += 1;
-                (*number, *sight) = (self.newest, None);
+                (*number, *result) = (self.newest, None);
             }
         }
-        for (backend, sight) in sights {
-            if self.seen.get(backend).is_none_or(|(_, last)| *last != Some(*sight)) {
+        for (backend, result) in results {
+            if self.seen.get(backend).is_none_or(|(_, last)| *last != Some(*result)) {
                 self.newest += 1;
-                self.seen.insert(backend.clone(), (self.newest, Some(*sight)));
+                self.seen.insert(backend.clone(), (self.newest, Some(*result)));
             }
         }
         self.newest != before
@@ -58,13 +58,13 @@ impl HealthReporter {
         let mut changes = BTreeMap::new();
         if after < self.newest {
             let new = self.seen.iter().filter(|(_, (number, _))| *number > after);
-            changes.extend(new.map(|(backend, (number, sight))| (*number, (backend, *sight))));
+            changes.extend(new.map(|(backend, (number, result))| (*number, (backend, *result))));
         }
         // `until` also covers the sequence numbers of pruned entries, which need not be sent.
         let rest = changes.keys().nth(MAX_CHANGES).copied();
         let until = rest.map_or(self.newest, |next| next - 1);
         let first = changes.into_iter().take(MAX_CHANGES);
-        let changes = first.map(|(number, (backend, sight))| (number, (backend.clone(), sight)));
+        let changes = first.map(|(number, (backend, result))| (number, (backend.clone(), result)));
         HealthReport {
             life: self.life,
             after,
@@ -75,26 +75,26 @@ impl HealthReporter {
     }
 
     /// Handles the leader's acknowledgement of `news` up to sequence number `number`.
-    pub fn heard(&mut self, news: &HealthReport, number: u64) {
-        if news.life != self.life {
+    pub fn heard(&mut self, report: &HealthReport, number: u64) {
+        if report.life != self.life {
             return;
         }
         // The acknowledgement went backwards: a delayed report from an earlier process reset the leader's state. It
         // may now include backends whose removal was already pruned here, so resync in full.
-        if number < news.after {
+        if number < report.after {
             self.begin(self.leader);
             return;
         }
         // Responses may be reordered.
         self.heard = self.heard.max(number);
         let heard = self.heard;
-        self.seen.retain(|_, (change, sight)| sight.is_some() || *change > heard);
+        self.seen.retain(|_, (change, result)| result.is_some() || *change > heard);
     }
 
     /// Starts a new session, so that the leader discards its state for this host and receives all results.
     fn begin(&mut self, leader: LeaderTerm) {
         self.life = self.life.wrapping_add(SESSION_ID_STEP);
         (self.leader, self.heard) = (leader, 0);
-        self.seen.retain(|_, (_, sight)| sight.is_some());
+        self.seen.retain(|_, (_, result)| result.is_some());
     }
 }

@@ -40,12 +40,12 @@ fn more_than_half_have_to_see_it_down() {
 #[test]
 fn the_highest_sequence_number_can_be_repeated() {
     let mut aggregator = HealthAggregator::new(LEADER);
-    let news = HealthReport { until: u64::MAX, newest: u64::MAX, ..HealthReport::default() };
-    assert_eq!([(); 2].map(|()| aggregator.take(1, &news)), [u64::MAX; 2]);
+    let report = HealthReport { until: u64::MAX, newest: u64::MAX, ..HealthReport::default() };
+    assert_eq!([(); 2].map(|()| aggregator.take(1, &report)), [u64::MAX; 2]);
 }
 
 fn sights(all: &[(&str, CheckResult)]) -> BTreeMap<String, CheckResult> {
-    all.iter().map(|(backend, sight)| ((*backend).to_owned(), *sight)).collect()
+    all.iter().map(|(backend, result)| ((*backend).to_owned(), *result)).collect()
 }
 
 /// Hosts numbered from 1, and their leader's committed state.
@@ -69,8 +69,8 @@ impl Hosts {
     fn round(&mut self, alive: &[NodeId]) -> Verdicts {
         for node in alive {
             let reporter = self.reporters.get_mut(node).unwrap();
-            let news = reporter.news(self.aggregator.tenure());
-            reporter.heard(&news, self.aggregator.take(*node, &news));
+            let report = reporter.news(self.aggregator.tenure());
+            reporter.heard(&report, self.aggregator.take(*node, &report));
         }
         let verdicts = self.aggregator.judge(alive.iter().copied().collect(), &self.unready);
         for (backend, ready) in &verdicts {
@@ -100,8 +100,8 @@ fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
 
     // A new leader receives one host's report before the others.
     hosts.aggregator = HealthAggregator::new(LeaderTerm { term: 2, leader: 3 });
-    let news = hosts.reporters.get_mut(&3).unwrap().news(hosts.aggregator.tenure());
-    hosts.aggregator.take(3, &news);
+    let report = hosts.reporters.get_mut(&3).unwrap().news(hosts.aggregator.tenure());
+    hosts.aggregator.take(3, &report);
     assert_eq!(hosts.aggregator.judge([1, 2, 3].into(), &hosts.unready), Verdicts::new());
     assert_eq!(hosts.round(&[1, 2, 3]), Verdicts::new());
     // A host that is gone does not count: one against one is not more than half.
@@ -157,9 +157,9 @@ fn reordered_responses_cause_no_resend() {
     let first = reporter.news(LEADER);
     reporter.see(&sights(&[("a", CheckResult::Down)]));
     let second = reporter.news(LEADER);
-    let answers = [&first, &second].map(|news| (news, aggregator.take(1, news)));
-    for (news, number) in answers.into_iter().rev() {
-        reporter.heard(news, number);
+    let answers = [&first, &second].map(|report| (report, aggregator.take(1, report)));
+    for (report, number) in answers.into_iter().rev() {
+        reporter.heard(report, number);
     }
     assert_eq!(reporter.news(LEADER).changes, BTreeMap::new());
 }
@@ -168,22 +168,22 @@ fn reordered_responses_cause_no_resend() {
 fn ten_thousand_backends_are_reported_in_small_messages() {
     let names: Vec<_> =
         (0..10_000).map(|n| format!("tcp://10.0.{}.{}:80", n / 256, n % 256)).collect();
-    let all = |sight| names.iter().map(|name| (name.clone(), sight)).collect();
+    let all = |result| names.iter().map(|name| (name.clone(), result)).collect();
     let mut hosts = Hosts::new(1);
     hosts.reporters.get_mut(&1).unwrap().see(&all(CheckResult::Down));
     let mut rounds = 0;
-    let question = |hosts: &mut Hosts| {
-        let news = hosts.reporters.get_mut(&1).unwrap().news(LEADER);
-        serde_json::to_vec(&news).unwrap().len()
+    let request = |hosts: &mut Hosts| {
+        let report = hosts.reporters.get_mut(&1).unwrap().news(LEADER);
+        serde_json::to_vec(&report).unwrap().len()
     };
     while hosts.unready.len() < names.len() {
-        let size = question(&mut hosts);
+        let size = request(&mut hosts);
         assert!(size < 20_000, "{size} bytes with one question");
         hosts.round(&[1]);
         rounds += 1;
     }
     assert_eq!(rounds, 10_000_usize.div_ceil(256));
-    let idle = question(&mut hosts);
+    let idle = request(&mut hosts);
     assert!(idle < 100, "{idle} bytes when nothing has changed");
 }
 
@@ -201,8 +201,9 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let sight = prop::sample::select(vec![CheckResult::Up, CheckResult::Unsure, CheckResult::Down]);
-    let sights = prop::collection::btree_map("[a-e]", sight, 0..5);
+    let result =
+        prop::sample::select(vec![CheckResult::Up, CheckResult::Unsure, CheckResult::Down]);
+    let sights = prop::collection::btree_map("[a-e]", result, 0..5);
     prop_oneof![
         3 => sights.prop_map(Step::See),
         3 => Just(Step::Ask),
@@ -227,10 +228,10 @@ proptest! {
                 }
                 Step::Ask => on_their_way.push(reporter.news(aggregator.tenure())),
                 Step::Arrive(at, back) if !on_their_way.is_empty() => {
-                    let news = at.get(&on_their_way);
-                    let number = aggregator.take(1, news);
+                    let report = at.get(&on_their_way);
+                    let number = aggregator.take(1, report);
                     if back {
-                        reporter.heard(news, number);
+                        reporter.heard(report, number);
                     }
                 }
                 Step::Arrive(..) => {}
@@ -249,11 +250,11 @@ proptest! {
         }
         // The network recovers. Send three reports, since the first may hit a stale session.
         for _ in 0..3 {
-            let news = reporter.news(aggregator.tenure());
-            reporter.heard(&news, aggregator.take(1, &news));
+            let report = reporter.news(aggregator.tenure());
+            reporter.heard(&report, aggregator.take(1, &report));
         }
         let mut again = aggregator.clone();
-        let down = sees.iter().filter(|(_, sight)| **sight == CheckResult::Down);
+        let down = sees.iter().filter(|(_, result)| **result == CheckResult::Down);
         let down: Verdicts = down.map(|(backend, _)| (backend.clone(), false)).collect();
         prop_assert_eq!(aggregator.judge([1].into(), &BTreeSet::new()), down);
         // Backends that are up or no longer checked become ready again.

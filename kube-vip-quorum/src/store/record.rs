@@ -127,22 +127,22 @@ mod tests {
                 file.truncate(cut);
             }
             let complete = ends.iter().filter(|end| **end <= cut).count();
-            let begun = complete.checked_sub(1).map_or(0, |last| ends[last]);
+            let started = complete.checked_sub(1).map_or(0, |last| ends[last]);
             let (found, whole) = decode(&file).unwrap();
             prop_assert_eq!(&found[..], &payloads[..complete]);
-            prop_assert_eq!(whole, begun);
+            prop_assert_eq!(whole, started);
         }
 
         #[test]
         fn damage_is_never_taken_for_a_torn_tail(
             payloads in payloads(),
-            place in any::<prop::sample::Index>(),
+            index in any::<prop::sample::Index>(),
             bit in 0u8..8,
         ) {
             let mut file = file(&payloads);
-            let place = place.index(file.len());
-            file[place] ^= 1 << bit;
-            prop_assert!(decode(&file).is_err(), "byte {place} bit {bit}");
+            let index = index.index(file.len());
+            file[index] ^= 1 << bit;
+            prop_assert!(decode(&file).is_err(), "byte {index} bit {bit}");
         }
 
         #[test]

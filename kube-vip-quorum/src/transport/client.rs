@@ -171,7 +171,7 @@ impl Target {
     async fn connect(&self) -> Result<(Reader, Writer), CallError> {
         let mut error = CallError::Broken;
         // Prefer a handshake error, which is more informative than a failure to connect to another address.
-        let mut told = false;
+        let mut reported = false;
         for address in &self.addresses {
             let unreachable = |why: String| CallError::Unreachable { address: *address, why };
             let connecting = async {
@@ -191,22 +191,22 @@ impl Target {
             };
             match timeout(CONNECT_TIMEOUT, connecting).await {
                 Ok(Ok((reader, writer, peer))) => {
-                    let is_meant = self.node.is_none_or(|node| node == peer.node);
+                    let is_selected = self.node.is_none_or(|node| node == peer.node);
                     let name = peer.name.clone();
                     *lock(&self.met) = Some(peer);
-                    if is_meant {
+                    if is_selected {
                         return Ok((reader, writer));
                     }
-                    told = true;
+                    reported = true;
                     error = unreachable(format!(
                         "{name} has a different node ID: its state directory was replaced"
                     ));
                 }
-                Ok(Err((tells, why))) if tells || !told => {
-                    told |= tells;
+                Ok(Err((tells, why))) if tells || !reported => {
+                    reported |= tells;
                     error = unreachable(why);
                 }
-                Err(_) if !told => {
+                Err(_) if !reported => {
                     error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}"));
                 }
                 Ok(Err(_)) | Err(_) => {}

@@ -210,8 +210,8 @@ impl Hosts {
         self.until(&format!("{voters} voters and every VIP owned"), |hosts| {
             let vips = hosts.settings["n1"].vips.keys();
             hosts.nodes.keys().all(|name| {
-                let standing = hosts.standing(name);
-                !standing.changing && standing.voters().count() == voters
+                let status = hosts.standing(name);
+                !status.changing && status.voters().count() == voters
             }) && vips.clone().all(|vip| hosts.kernels.owner(*vip).is_some())
         })
         .await;

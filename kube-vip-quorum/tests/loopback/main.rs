@@ -43,10 +43,10 @@ async fn hosts_find_each_other_and_share_the_vips() {
     let leader = hosts.leader().unwrap();
     for name in hosts.running() {
         hosts.until("without trouble", |it| it.standing(&name).trouble.is_none()).await;
-        let standing = hosts.standing(&name);
-        assert_eq!(standing.leader, Some(leader.clone()));
-        assert_eq!(standing.learners().count(), 0);
-        assert_eq!((standing.differing, standing.strangers), (vec![], vec![] as Vec<String>));
+        let status = hosts.standing(&name);
+        assert_eq!(status.leader, Some(leader.clone()));
+        assert_eq!(status.learners().count(), 0);
+        assert_eq!((status.differing, status.strangers), (vec![], vec![] as Vec<String>));
     }
 }
 
@@ -214,8 +214,8 @@ async fn backend_is_left_out_by_all_hosts_when_most_see_it_down_and_under_any_le
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
-    let see = |hosts: &Hosts, name: &str, sight| {
-        hosts.node(name).set_sights(&[(BACKEND.to_owned(), sight)].into());
+    let see = |hosts: &Hosts, name: &str, result| {
+        hosts.node(name).set_sights(&[(BACKEND.to_owned(), result)].into());
     };
     let is_out = |hosts: &Hosts| -> BTreeSet<bool> {
         let out =
@@ -325,8 +325,8 @@ async fn a_host_with_another_lease_is_refused_with_the_cause() {
     hosts.start_all().await;
     hosts
         .until("outside", |it| {
-            let trouble = it.standing("n2").trouble;
-            trouble.is_some_and(|why| why.contains("n1 has a lease of 180ms, but this host has 1s"))
+            let error = it.standing("n2").trouble;
+            error.is_some_and(|why| why.contains("n1 has a lease of 180ms, but this host has 1s"))
         })
         .await;
     assert_eq!(hosts.standing("n2").role, Role::Outside);
@@ -393,8 +393,8 @@ async fn secret_rotation_causes_no_interruption() {
     let both: Secrets = format!("{} {}", new.text(), old.oldest().text()).parse().unwrap();
     let stays = |hosts: &Hosts, step: &str| {
         for name in &names {
-            let standing = hosts.standing(name);
-            let is = (standing.term, standing.voters().count(), standing.seed);
+            let status = hosts.standing(name);
+            let is = (status.term, status.voters().count(), status.seed);
             assert_eq!(is, (term, 3, seed), "{step}: {name}");
             assert_eq!(hosts.kernels.owner(vip(1)), owner, "{step}: {name}");
         }
@@ -491,8 +491,8 @@ async fn no_cluster_is_bootstrapped_while_a_vip_has_an_owner() {
     let owned = Arc::new(AtomicBool::new(true));
     let asked = Arc::clone(&owned);
     hosts.settings("n1").lookout = BootstrapProbe::new(move || {
-        let sight = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
-        Box::pin(async move { sight })
+        let result = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
+        Box::pin(async move { result })
     });
     hosts.start("n1").await;
     hosts
@@ -543,8 +543,8 @@ async fn a_single_member_cluster_merges_only_into_one_that_owns_a_vip() {
     assert_ne!(first, second);
     // n1 must not merge until it detects a VIP owner, since the other cluster may be stale.
     hosts.settings("n1").lookout = BootstrapProbe::new(move || {
-        let sight = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
-        Box::pin(async move { sight })
+        let result = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
+        Box::pin(async move { result })
     });
     hosts.kill("n1").await;
     hosts.start("n1").await;

@@ -35,7 +35,7 @@ impl Agent {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
         let applied = state.connections.revert(&mut state.desired.dataplane);
-        let before = changed.iter().filter_map(|(place, _)| state.view.ports.get(place));
+        let before = changed.iter().filter_map(|(address, _)| state.view.ports.get(address));
         let mut all = before.chain(changed.iter().map(|(_, balancer)| balancer));
         let follows = self.has_planned
             && state.failures.is_empty()

@@ -68,31 +68,31 @@ impl ConflictDetector {
     /// counts as new when its epoch is `first_epoch`.
     pub(super) fn withhold_conflicts(
         &mut self,
-        standings: &mut VipRoles,
+        roles: &mut VipRoles,
         first_epoch: u64,
         is_verified: impl Fn(&IpAddr) -> Option<bool>,
     ) {
         for vip in self.unverified() {
-            let is_new = match standings.get(&vip) {
+            let is_new = match roles.get(&vip) {
                 Some(VipRole::Owner { epoch }) => *epoch == first_epoch,
                 Some(VipRole::Follower { owner: Some(_) }) => false,
                 Some(VipRole::Follower { owner: None }) | None => continue,
             };
             let is_new = is_verified(&vip).map_or(is_new, |is_verified| !is_verified);
-            let owns = matches!(standings.get(&vip), Some(VipRole::Owner { .. }));
+            let owns = matches!(roles.get(&vip), Some(VipRole::Owner { .. }));
             let answer = self.answers.borrow().get(&vip).cloned();
             match answer {
                 _ if !is_new => self.settle(&vip),
                 Some(ProbeResult::Nobody) => self.settle(&vip),
                 _ if !owns => {}
                 Some(ProbeResult::Somebody(mac)) => {
-                    standings.insert(vip, VipRole::Follower { owner: None });
+                    roles.insert(vip, VipRole::Follower { owner: None });
                     if self.taken.insert(vip, mac) != Some(mac) {
                         error!("{}", taken(vip, mac));
                     }
                 }
                 None => {
-                    standings.insert(vip, VipRole::Follower { owner: None });
+                    roles.insert(vip, VipRole::Follower { owner: None });
                 }
             }
         }
@@ -134,7 +134,7 @@ mod tests {
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
 
     /// Returns whether this host owns the VIP and whether probing continues.
-    fn evaluate(answer: Option<ProbeResult>, standing: VipRole, epoch: u64) -> (bool, bool) {
+    fn evaluate(answer: Option<ProbeResult>, state: VipRole, epoch: u64) -> (bool, bool) {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.100\n";
         let config = Config::parse(text, "test", "a").unwrap();
         let links = Links::from([("eth0".to_owned(), link(2, &["10.0.0.1/24"]))]);
@@ -146,9 +146,9 @@ mod tests {
             taken: BTreeMap::new(),
         };
         conflict_detector.ask(&config, &links);
-        let mut standings: VipRoles = [(VIP, standing)].into();
-        conflict_detector.withhold_conflicts(&mut standings, epoch, |_| None);
-        let owns = matches!(standings.get(&VIP), Some(VipRole::Owner { .. }));
+        let mut roles: VipRoles = [(VIP, state)].into();
+        conflict_detector.withhold_conflicts(&mut roles, epoch, |_| None);
+        let owns = matches!(roles.get(&VIP), Some(VipRole::Owner { .. }));
         let asks = !conflict_detector.questions.borrow().addresses.is_empty();
         assert_eq!(conflict_detector.notice().is_some(), !conflict_detector.taken.is_empty());
         (owns, asks)

@@ -56,7 +56,7 @@ fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use
         if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
     let socket = socket.context("failed to open a packet socket to announce VIPs")?;
     let fence = dataplane.fence();
-    Ok(LinkAnnouncer::new(socket, move |vip| fence.lets_speak(vip)))
+    Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)))
 }
 
 impl Drivers {
@@ -118,9 +118,9 @@ impl Drivers {
     ) -> anyhow::Result<()> {
         tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.log();
         if let Some(peers) = &self.peers
-            && let Some(world) = self.dataplane.world(&desired.dataplane, config)
+            && let Some(snapshot) = self.dataplane.snapshot(&desired.dataplane, config)
         {
-            peers.show(MapSnapshot { awaits_ipv6, ..world });
+            peers.set_snapshot(MapSnapshot { awaits_ipv6, ..snapshot });
         }
         Ok(())
     }

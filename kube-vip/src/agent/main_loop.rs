@@ -158,8 +158,10 @@ impl Agent {
         drop(state);
         self.election.tick(&self.written, &ports).await;
         // A successful first health check does not wake the main loop, so report it here.
-        if let Some(member) = self.election.member().filter(|member| member.was_unsure()) {
-            member.tell(&plan::sights(&self.written, &self.sources.health.borrow()));
+        if let Some(member) = self.election.member().filter(|member| member.has_undecided_checks())
+        {
+            member
+                .report_health(&plan::check_results(&self.written, &self.sources.health.borrow()));
         }
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;

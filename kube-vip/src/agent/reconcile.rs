@@ -141,24 +141,27 @@ impl Agent {
         state.quorum = self.election.member().map(|member| member.standing());
         state.vrrp = self.election.vrrp().map(|it| it.status(&self.written)).unwrap_or_default();
         self.election.settle(&self.written);
-        let mut standings = match self.phase {
+        let mut roles = match self.phase {
             Phase::Preparing => VipRoles::default(),
             Phase::Serving | Phase::Leaving => self.election.standings(&self.written),
         };
         if let Some(conflict_detector) = &mut self.conflict_detector {
             conflict_detector.withhold_conflicts(
-                &mut standings,
+                &mut roles,
                 self.election.summary().first_epoch,
                 |vip| self.election.is_verified(vip),
             );
             self.election.set_unverified(&conflict_detector.unverified());
         }
-        Elected { standings, unready: self.election.member().and_then(|member| member.unready()) }
+        Elected {
+            standings: roles,
+            unready: self.election.member().and_then(|member| member.unready()),
+        }
     }
 
     /// Collects the current observations for the planner.
     fn view(&self, state: &State, elected: Elected, forwards: Option<IpForwarding>) -> View {
-        let (Elected { standings, unready }, summary) = (elected, self.election.summary());
+        let (Elected { standings: roles, unready }, summary) = (elected, self.election.summary());
         let config = match lacks_ipv6(state) {
             true => Arc::new(state.config.of_ipv4()),
             false => Arc::clone(&state.config),
@@ -178,9 +181,10 @@ impl Agent {
             hops,
             probes,
             health: self.sources.health.borrow().clone(),
-            unready: unready.or_else(|| self.sources.said.borrow().clone().counts(&standings)),
+            unready: unready
+                .or_else(|| self.sources.owner_readiness.borrow().clone().counts(&roles)),
             secret: summary.seed,
-            standings,
+            standings: roles,
             leads: summary.leads,
             fenced: state.is_fenced(),
             has_service_proxy: *self.sources.has_service_proxy.borrow(),
@@ -216,18 +220,18 @@ impl Agent {
     /// Sends this host's health check results to its peers.
     fn share_health(&mut self, state: &State, view: &View) {
         if let Some(member) = self.election.member() {
-            member.tell(&plan::sights(&self.written, &view.health));
+            member.report_health(&plan::check_results(&self.written, &view.health));
         } else if let Some(peers) = &state.drivers.peers {
             let owns = view.standings.values().any(|it| matches!(it, VipRole::Owner { .. }));
-            peers.leave_out(owns.then(|| plan::unready(&view.config, &view.health)));
+            peers.report_excluded(owns.then(|| plan::unready(&view.config, &view.health)));
         }
     }
 
     /// Lowers this host's election priority while it is degraded, unhealthy or catching up.
     pub(super) fn set_priority(&mut self, state: &State, view: &View) {
         let catching_up = |peers: &Peers| {
-            let standings = self.election.standings(&self.written);
-            peers.awaits(standings.values().filter_map(|standing| match standing {
+            let roles = self.election.standings(&self.written);
+            peers.awaits(roles.values().filter_map(|role| match role {
                 VipRole::Follower { owner } => owner.as_deref(),
                 VipRole::Owner { .. } => None,
             }))

@@ -86,8 +86,8 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
 }
 
 /// Handles queries from the HTTP endpoints in order, skipping those that have timed out.
-pub(super) async fn serve_queries(state: &Mutex<State>, mut questions: mpsc::Receiver<HttpQuery>) {
-    while let Some(question) = questions.recv().await {
+pub(super) async fn serve_queries(state: &Mutex<State>, mut queries: mpsc::Receiver<HttpQuery>) {
+    while let Some(question) = queries.recv().await {
         let state = state.lock().await;
         match question {
             HttpQuery::Status(answer) if !answer.is_closed() => {

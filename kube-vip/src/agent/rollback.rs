@@ -40,7 +40,7 @@ pub(super) struct Rollback {
 
 impl Rollback {
     pub(super) fn of(driver: Driver, vips: &Vips, links: &Links) -> Self {
-        let goes_on = driver.unavailable.is_none() && !driver.begins_anew();
+        let goes_on = driver.unavailable.is_none() && !driver.started_empty();
         let mut here = links.values().flat_map(|link| &link.addresses);
         let stays = goes_on || here.any(|net| vips.contains(&net.addr()));
         Self { driver, stays }

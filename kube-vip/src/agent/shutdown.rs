@@ -59,11 +59,11 @@ impl Agent {
         }
     }
 
-    pub(super) async fn end(mut self, ending: ShutdownMode) {
+    pub(super) async fn end(mut self, mode: ShutdownMode) {
         for announcer in &mut self.state.lock().await.drivers.announcers {
-            announcer.leave(matches!(ending, ShutdownMode::Keep));
+            announcer.leave(matches!(mode, ShutdownMode::Keep));
         }
-        let takeover = match ending {
+        let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
             ShutdownMode::Keep => None,
         };
@@ -71,7 +71,7 @@ impl Agent {
         if let Some(takeover) = takeover {
             self.await_takeover(takeover).await;
         }
-        match ending {
+        match mode {
             ShutdownMode::Clear => info!("shutting down; restoring the host"),
             ShutdownMode::Keep => info!(
                 "shutting down; the data plane stays for the next agent (`kube-vip cleanup` \
@@ -82,7 +82,7 @@ impl Agent {
         self.ipv6_upgrade.settle().await;
         let mut state = self.state.lock().await;
         state.drivers.stop_announcing().await;
-        match ending {
+        match mode {
             ShutdownMode::Clear => {
                 // Let peers stop forwarding to this host first, so that no packet is lost.
                 if self.sources.has_probe_targets() {

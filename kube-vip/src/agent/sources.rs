@@ -44,10 +44,10 @@ pub(super) struct Sources {
     pub(super) health: watch::Receiver<Healths>,
     checks: watch::Sender<BTreeSet<Check>>,
     /// Backends that the owner has excluded, with Lease election.
-    pub(super) said: watch::Receiver<OwnerReadiness>,
+    pub(super) owner_readiness: watch::Receiver<OwnerReadiness>,
     /// The other interfaces that answer ARP on an uplink's segment.
     pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
-    arp_question: watch::Sender<FluxProbe>,
+    flux_probe: watch::Sender<FluxProbe>,
     /// Host filter rules that name a balanced VIP.
     firewall: watch::Receiver<Warnings>,
     balanced: watch::Sender<Balanced>,
@@ -60,7 +60,7 @@ impl Sources {
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = watch::Sender::new(plan::checks(config));
-        let (targets, arp_question) = (watch::Sender::default(), watch::Sender::default());
+        let (targets, flux_probe) = (watch::Sender::default(), watch::Sender::default());
         let background = watch::Sender::default();
         let (probes, notifier) = probes::follow(targets.subscribe());
         let balanced = watch::Sender::default();
@@ -82,9 +82,9 @@ impl Sources {
             monitored,
             health: health::follow(checks.subscribe()),
             checks,
-            said: watch::Sender::default().subscribe(),
-            arp_flux: arp_flux::follow(arp_question.subscribe()),
-            arp_question,
+            owner_readiness: watch::Sender::default().subscribe(),
+            arp_flux: arp_flux::follow(flux_probe.subscribe()),
+            flux_probe,
             firewall: firewall::follow(balanced.subscribe()),
             balanced,
             features: Arc::default(),
@@ -104,7 +104,7 @@ impl Sources {
 
     /// Probes the uplinks' segments for other interfaces of this host that answer ARP.
     pub(super) fn look_for_arp_flux(&self, uplinks: &[&String]) {
-        update(&self.arp_question, FluxProbe::of(uplinks, &self.links.borrow()));
+        update(&self.flux_probe, FluxProbe::of(uplinks, &self.links.borrow()));
     }
 
     /// Sets the peers to probe.
@@ -167,7 +167,7 @@ impl Sources {
     /// Waits for an observation since [`Self::mark_seen`]. Cancel safe.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
-            Ok(()) = self.said.changed() => {}
+            Ok(()) = self.owner_readiness.changed() => {}
             Ok(()) = self.links.changed() => {}
             Ok(()) = self.hops.changed() => {}
             Ok(()) = self.probes.changed() => {}
@@ -182,7 +182,7 @@ impl Sources {
 
     /// To be called before the observations are read, so that none is missed.
     pub(super) fn mark_seen(&mut self) {
-        self.said.mark_unchanged();
+        self.owner_readiness.mark_unchanged();
         self.links.mark_unchanged();
         self.hops.mark_unchanged();
         self.probes.mark_unchanged();

@@ -124,7 +124,7 @@ pub(super) async fn run(
     let mut clock_writer = dataplane.clock_writer();
     clock_writer.set()?;
     // A previous agent has already run conflict detection for inherited VIPs. A Lease records which ones.
-    let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
+    let is_inherited = dataplane.unavailable.is_none() && !dataplane.started_empty();
     let has_lease = matches!(candidacy, Some(Candidacy { by: ElectionStore::Lease { .. }, .. }));
     let conflict_detector =
         (has_lease || !is_inherited).then(|| ConflictDetector::start(&config, &links));
@@ -169,7 +169,7 @@ pub(super) async fn run(
         None => peers(election.member(), discovery, claim_key, &mut dataplane),
     };
     if let Some(peers) = &peers {
-        sources.said = peers.said();
+        sources.owner_readiness = peers.owner_readiness();
     }
     addresses.set_progress(heartbeat.clone());
     addresses.end_with(signals.received());
@@ -198,7 +198,7 @@ pub(super) async fn run(
         drivers.peers.as_deref().map(Peers::bulletin),
     );
     let state = State::new(&name, view, sources.probes.clone(), connections, drivers, cluster, api);
-    let (ask, questions) = mpsc::channel(QUERY_QUEUE_LEN);
+    let (ask, queries) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
         state: Arc::new(Mutex::new(state)),
         sources,
@@ -225,7 +225,7 @@ pub(super) async fn run(
         has_planned: false,
         phase: Phase::Serving,
     };
-    let (mut tasks, claims) = agent.spawn_tasks(socket, questions, dump).await;
+    let (mut tasks, claims) = agent.spawn_tasks(socket, queries, dump).await;
     tasks.set.spawn(monitoring);
     let ordered = Arc::clone(&agent.state.lock().await.ordered);
     let mut events = Events { changes, claims, contested, late: Arc::new(Notify::new()), ordered };
@@ -238,10 +238,10 @@ pub(super) async fn run(
         agent.prepare().await;
     }
 
-    let ending = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
+    let mode = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
     tasks.set.shutdown().await;
-    agent.end(ending).await;
-    saved::close(&saved_state, &instance, ending).await;
+    agent.end(mode).await;
+    saved::close(&saved_state, &instance, mode).await;
     Ok(())
 }
 
@@ -338,9 +338,10 @@ fn peers(
         }
         None => {
             // To place Service Leases, agents must know which of them are alive, even with nothing to replicate.
-            let travels = dataplane.travels();
-            let discovery = discovery.filter(|it| travels.is_some() || it.key == SERVICES_PEER)?;
-            Peers::discover_with_key(discovery, travels, claim_key)
+            let replication_maps = dataplane.travels();
+            let discovery =
+                discovery.filter(|it| replication_maps.is_some() || it.key == SERVICES_PEER)?;
+            Peers::discover_with_key(discovery, replication_maps, claim_key)
         }
     };
     Some(Arc::new(peers))
@@ -351,7 +352,7 @@ impl Agent {
     async fn spawn_tasks(
         &mut self,
         socket: AgentSocket,
-        questions: mpsc::Receiver<HttpQuery>,
+        queries: mpsc::Receiver<HttpQuery>,
         dump: Signal,
     ) -> (Tasks, mpsc::Receiver<Claim>) {
         let ((claims, heard), (moved, to_verify)) =
@@ -374,7 +375,7 @@ impl Agent {
                     |request| requests::reply(&state, &heartbeat, orders.as_ref(), request),
                     |name| diagnose::steps(Arc::clone(&state), name),
                 ),
-                requests::serve_queries(&state, questions),
+                requests::serve_queries(&state, queries),
                 requests::dump(&state, dump),
             );
         });
@@ -385,7 +386,7 @@ impl Agent {
     /// clients. An inherited data plane already has tables.
     async fn prepare(&mut self) {
         self.sources.resolved(&self.written.remote_peers).await;
-        if self.state.lock().await.drivers.dataplane.begins_anew() {
+        if self.state.lock().await.drivers.dataplane.started_empty() {
             self.phase = Phase::Preparing;
             self.reconcile().await;
             self.phase = Phase::Serving;

@@ -74,10 +74,10 @@ impl Agent {
             takeover.read_announcements();
             // Routes are not announced on the link.
             if self.written.routing.is_some() {
-                let standings = self.election.standings(&self.written);
+                let roles = self.election.standings(&self.written);
                 let local = self.written.local_peer.id.as_str();
                 takeover.pending.retain(|vip| {
-                    !matches!(standings.get(vip), Some(VipRole::Follower { owner: Some(it) }) if it.as_str() != local)
+                    !matches!(roles.get(vip), Some(VipRole::Follower { owner: Some(it) }) if it.as_str() != local)
                 });
             }
             let Some(vip) = takeover.pending.first() else { return };

@@ -121,8 +121,8 @@ fn text(quorum: &QuorumStatus) -> String {
         let _ =
             writeln!(text, "{stranger:width$}  membership differs from this host's configuration");
     }
-    if let Some(trouble) = &quorum.trouble {
-        let _ = writeln!(text, "{trouble}");
+    if let Some(error) = &quorum.trouble {
+        let _ = writeln!(text, "{error}");
     }
     text
 }

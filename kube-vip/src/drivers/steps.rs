@@ -161,7 +161,7 @@ impl Driver for dataplane::Driver {
                 if has_peers
                     && (is_retry || changes != Changes::default() || from.dataplane != to.dataplane)
                 {
-                    outcome.snapshot = self.world(&to.dataplane, config);
+                    outcome.snapshot = self.snapshot(&to.dataplane, config);
                 }
                 changes.log();
             }
@@ -188,7 +188,7 @@ impl Driver for dataplane::Driver {
 impl Driver for Option<Arc<Peers>> {
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         if let (Some(peers), Some(snapshot)) = (self, outcome.snapshot.take()) {
-            peers.show(MapSnapshot { awaits_ipv6: transition.awaits_ipv6, ..snapshot });
+            peers.set_snapshot(MapSnapshot { awaits_ipv6: transition.awaits_ipv6, ..snapshot });
         }
     }
 }

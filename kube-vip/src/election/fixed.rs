@@ -51,11 +51,11 @@ impl Election for Fixed {
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
-        let standing = match is_owner(config) {
+        let state = match is_owner(config) {
             true => VipRole::Owner { epoch: EPOCH },
             false => VipRole::Follower { owner: None },
         };
-        config.vips.addresses().map(|vip| (*vip, standing)).collect()
+        config.vips.addresses().map(|vip| (*vip, state)).collect()
     }
 
     fn summary(&self) -> Summary {

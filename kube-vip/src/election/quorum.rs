@@ -117,7 +117,7 @@ impl Member {
         let node = start(&settings, &fence).await?;
         // Catch up first, or the initial tables would include backends that the other hosts exclude.
         node.catch_up(CATCH_UP_TIMEOUT).await;
-        let (standing, applied) = (node.standing(), node.applied());
+        let (status, applied) = (node.standing(), node.applied());
         let orders = watch::Sender::new(Some(node.orders()));
         let post = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
@@ -131,7 +131,7 @@ impl Member {
             settings,
             fence,
             node: Some(node),
-            standing,
+            standing: status,
             applied,
             orders,
             post,
@@ -160,15 +160,15 @@ impl Member {
     }
 
     /// Reports the local health check results to the leader.
-    pub fn tell(&mut self, sights: &BTreeMap<String, CheckResult>) {
-        self.unsure = sights.values().any(|sight| *sight == CheckResult::Unsure);
+    pub fn report_health(&mut self, results: &BTreeMap<String, CheckResult>) {
+        self.unsure = results.values().any(|result| *result == CheckResult::Unsure);
         if let Some(node) = &self.node {
-            node.set_sights(sights);
+            node.set_sights(results);
         }
     }
 
     /// Whether the last health report had undecided backends.
-    pub fn was_unsure(&self) -> bool {
+    pub fn has_undecided_checks(&self) -> bool {
         self.unsure
     }
 
@@ -326,10 +326,10 @@ impl Election for Member {
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
-        let (standing, applied) = (self.standing.borrow(), self.applied.borrow());
+        let (status, applied) = (self.standing.borrow(), self.applied.borrow());
         let cluster = &applied.cluster;
         let of = |vip| {
-            if let Some(epoch) = standing.holding.get(vip) {
+            if let Some(epoch) = status.holding.get(vip) {
                 return VipRole::Owner { epoch: *epoch };
             }
             // A VIP assigned to this host has no owner until it is granted.

@@ -117,11 +117,11 @@ async fn follow(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<S
     let (mut before, mut told) = (None, None);
     loop {
         sleep(POLL_INTERVAL).await;
-        let place = path.clone();
+        let location = path.clone();
         // The read may block on a hung file system.
         let look = spawn_blocking(move || {
-            let secrets = read_path(&place).map_err(|error| format!("{error:#}"));
-            (secrets, exposure(&place))
+            let secrets = read_path(&location).map_err(|error| format!("{error:#}"));
+            (secrets, exposure(&location))
         });
         let Ok((now, open)) = look.await else { continue };
         note(&exposed, open);

@@ -28,14 +28,14 @@ pub fn run_dir() -> PathBuf {
 }
 
 fn choose(is_read_only: impl Fn(&Path) -> bool) -> &'static str {
-    let there = |place: &str| is_read_only(Path::new(place));
+    let there = |directory: &str| is_read_only(Path::new(directory));
     if there(DEFAULT_RUN_DIR) && !there(SHARED_MEMORY) { SHARED_MEMORY } else { DEFAULT_RUN_DIR }
 }
 
 /// Whether the path, or its nearest existing ancestor, is on a read-only file system.
 fn is_read_only(path: &Path) -> bool {
-    let found = path.ancestors().find_map(|place| statvfs(place).ok());
-    found.is_some_and(|place| place.flags().contains(FsFlags::ST_RDONLY))
+    let found = path.ancestors().find_map(|directory| statvfs(directory).ok());
+    found.is_some_and(|directory| directory.flags().contains(FsFlags::ST_RDONLY))
 }
 
 /// Creates the directory. An existing default directory, which older versions left world-readable, is restricted to
@@ -97,8 +97,8 @@ fn holder(line: &str, device: u64, inode: u64) -> Option<u32> {
         return None;
     }
     let pid = words.nth(2)?.parse().ok()?;
-    let mut place = words.next()?.split(':');
-    let mut number = |radix| u64::from_str_radix(place.next()?, radix).ok();
+    let mut directory = words.next()?.split(':');
+    let mut number = |radix| u64::from_str_radix(directory.next()?, radix).ok();
     let (major, minor, node) = (number(16)?, number(16)?, number(10)?);
     (libc::makedev(major as u32, minor as u32) == device && node == inode).then_some(pid)
 }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_read_only_root_has_a_fallback_directory() {
         assert_eq!(choose(|_| false), DEFAULT_RUN_DIR);
-        assert_eq!(choose(|place| place.starts_with("/run")), SHARED_MEMORY);
+        assert_eq!(choose(|directory| directory.starts_with("/run")), SHARED_MEMORY);
         // If neither is writable, the error should name the default.
         assert_eq!(choose(|_| true), DEFAULT_RUN_DIR);
         assert!(!is_read_only(Path::new("/dev/shm/a/b/c")));

@@ -24,7 +24,7 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
 pub(crate) fn exposure(path: &Path) -> Option<String> {
     const READ: u32 = 0o4;
     const ENTER: u32 = 0o1;
-    let place = fs::canonicalize(path).ok()?;
+    let location = fs::canonicalize(path).ok()?;
     let may = |path: &Path, right: u32| {
         fs::metadata(path).is_ok_and(|it| {
             // Assume that only root is in group 0.
@@ -32,9 +32,11 @@ pub(crate) fn exposure(path: &Path) -> Option<String> {
             it.mode() & (right | group) != 0
         })
     };
-    let is_open = may(&place, READ) && place.ancestors().skip(1).all(|above| may(above, ENTER));
+    let is_open =
+        may(&location, READ) && location.ancestors().skip(1).all(|above| may(above, ENTER));
     is_open.then(|| {
-        let (path, mode) = (path.display(), fs::metadata(&place).map_or(0, |it| it.mode() & 0o777));
+        let (path, mode) =
+            (path.display(), fs::metadata(&location).map_or(0, |it| it.mode() & 0o777));
         format!(
             "{path} has mode {mode:04o}: other users of this host can read the secret and use \
              it to take over every VIP; run `chmod 600 {path}`"

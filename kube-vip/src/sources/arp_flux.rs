@@ -95,28 +95,28 @@ pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet
     tokio::spawn(async move {
         let mut is_open = asked.changed().await.is_ok();
         while is_open {
-            let question = asked.borrow_and_update().clone();
+            let inputs = asked.borrow_and_update().clone();
             is_open = tokio::select! {
                 changed = asked.changed() => changed.is_ok(),
-                () = probe(question, &found) => asked.changed().await.is_ok(),
+                () = probe(inputs, &found) => asked.changed().await.is_ok(),
             };
         }
     });
     receiver
 }
 
-async fn probe(question: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
+async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
-        let asked = question.clone();
+        let asked = inputs.clone();
         let answered = spawn_blocking(move || asked.responders()).await.map_err(io::Error::other);
         let mut now = answered.flatten().unwrap_or_else(|error| {
             warn!(%error, "failed to probe for ARP flux");
             BTreeSet::new()
         });
-        now.extend(question.parents.iter().cloned());
+        now.extend(inputs.parents.iter().cloned());
         found.send_if_modified(|before| {
-            now.extend(before.iter().filter(|name| question.others.contains_key(*name)).cloned());
+            now.extend(before.iter().filter(|name| inputs.others.contains_key(*name)).cloned());
             std::mem::replace(before, now) != *before
         });
     }
@@ -144,9 +144,9 @@ mod tests {
             ("pod", kind("veth", link(5, &["fe80::1/64"]))),
         ];
         let links = links.map(|(name, link)| (name.to_owned(), link)).into();
-        let question = FluxProbe::of(&[&"mv0".to_owned()], &links);
-        assert_eq!(question.address, "10.0.0.1".parse().ok());
-        assert!(question.others.keys().eq(["eth0", "wlan0"]), "{question:?}");
-        assert!(question.parents.iter().eq(["eth0"]), "{question:?}");
+        let inputs = FluxProbe::of(&[&"mv0".to_owned()], &links);
+        assert_eq!(inputs.address, "10.0.0.1".parse().ok());
+        assert!(inputs.others.keys().eq(["eth0", "wlan0"]), "{inputs:?}");
+        assert!(inputs.parents.iter().eq(["eth0"]), "{inputs:?}");
     }
 }

@@ -127,8 +127,8 @@ async fn follow_one(
             }
             look_up(&name, mode).await
         };
-        let trouble = answer.map(|addresses| history.note(&addresses, Instant::now())).err();
-        let new = Resolution { addresses: history.addresses(), trouble };
+        let error = answer.map(|addresses| history.note(&addresses, Instant::now())).err();
+        let new = Resolution { addresses: history.addresses(), trouble: error };
         names.send_if_modified(|names| match names.get_mut(&name) {
             Some(place) if *place != new => {
                 log_change(&name, place, &new);

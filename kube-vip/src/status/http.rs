@@ -86,11 +86,11 @@ impl HttpServer {
     /// Creates a server without listeners. The main loop counts as stalled once its heartbeat, `beat`, is older than
     /// `stall_timeout`.
     pub fn new(
-        questions: mpsc::Sender<HttpQuery>,
+        queries: mpsc::Sender<HttpQuery>,
         beat: watch::Receiver<Instant>,
         stall_timeout: Duration,
     ) -> Self {
-        let source = Source { questions, beat, stall_timeout };
+        let source = Source { questions: queries, beat, stall_timeout };
         Self { source, listeners: BTreeMap::new(), failed: BTreeMap::new() }
     }
 
@@ -310,12 +310,12 @@ impl Source {
     /// Queries the agent. Returns `None` on timeout.
     async fn ask<T>(
         &self,
-        question: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
+        query: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
         limit: Duration,
     ) -> Option<T> {
         let (sender, answer) = oneshot::channel();
         let asked = async {
-            self.questions.send(question(sender)).await.ok()?;
+            self.questions.send(query(sender)).await.ok()?;
             answer.await.ok()
         };
         timeout(limit, asked).await.ok().flatten()
@@ -348,18 +348,18 @@ mod tests {
         endpoints: Endpoints,
         path: &str,
     ) -> (u16, String) {
-        let (questions, mut asked) = mpsc::channel(1);
+        let (queries, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now() - silent);
-        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };
         let agent = tokio::spawn(async move {
-            while let Some(question) = asked.recv().await {
-                match (question, &verdict) {
+            while let Some(query) = asked.recv().await {
+                match (query, &verdict) {
                     (HttpQuery::Status(answer), _) => drop(answer.send(example())),
                     (HttpQuery::Verdict(answer), Some(verdict)) => {
                         drop(answer.send(verdict.clone()));
                     }
                     // Keep the channel open without replying.
-                    (question, _) => std::mem::forget(question),
+                    (query, _) => std::mem::forget(query),
                 }
             }
         });
@@ -385,10 +385,10 @@ mod tests {
             (None, 9, ok, busy),
         ] {
             let silent = Duration::from_secs(silent);
-            for (path, (status, said)) in [("/healthz", healthz), ("/readyz", readyz)] {
+            for (path, (status, reported)) in [("/healthz", healthz), ("/readyz", readyz)] {
                 for endpoints in [Endpoints::All, Endpoints::Health] {
                     let found = ask(verdict.clone(), silent, endpoints, path).await;
-                    assert_eq!(found, (status, said.to_owned()), "{path} {verdict:?}");
+                    assert_eq!(found, (status, reported.to_owned()), "{path} {verdict:?}");
                 }
             }
         }
@@ -398,8 +398,8 @@ mod tests {
             Endpoints::Health,
             "/healthz",
         );
-        let said = "the agent's main loop has stalled for 12 s\n";
-        assert_eq!(hangs.await, (503, said.to_owned()));
+        let reported = "the agent's main loop has stalled for 12 s\n";
+        assert_eq!(hangs.await, (503, reported.to_owned()));
     }
 
     #[tokio::test]
@@ -417,21 +417,21 @@ mod tests {
 
     #[tokio::test]
     async fn details_can_be_limited_to_local_clients() {
-        let (questions, mut asked) = mpsc::channel(1);
+        let (queries, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
         tokio::spawn(async move {
             while let Some(HttpQuery::Status(answer)) = asked.recv().await {
                 let _ = answer.send(example());
             }
         });
-        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };
         let listener = TcpListener::bind(("::", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let served = tokio::spawn(serve(listener, Endpoints::Public, source));
         for address in ["127.0.0.1", "::1"] {
             let mut stream = TcpStream::connect((address, port)).await.unwrap();
-            let question = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
-            stream.write_all(question).await.unwrap();
+            let query = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
+            stream.write_all(query).await.unwrap();
             let mut page = String::new();
             stream.read_to_string(&mut page).await.unwrap();
             assert!(page.contains("kube_vip_backends{"), "{page}");
@@ -448,9 +448,9 @@ mod tests {
     async fn idle_connections_block_no_client() {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
-        let (questions, _asked) = mpsc::channel(1);
+        let (queries, _asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
-        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };
         let serving = tokio::spawn(serve(socket, Endpoints::Health, source));
         let mut silent = Vec::new();
         for _ in 0..2 * MAX_CONNECTIONS {

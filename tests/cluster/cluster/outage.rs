@@ -32,7 +32,7 @@ fn a_service_answers_while_the_only_control_plane_node_reboots() -> Result<()> {
         let holder = |site: &Site| site.kubectl("n1", &format!("-n kube-system {holder}"));
         let expect_pods = |site: &Site, count: usize| {
             site.client().run(&["ip", "neighbour", "flush", "all"])?;
-            let burst = Burst::new(SocketAddr::from((ADDRESS, 80)), 60).patience(MAX_OUTAGE);
+            let burst = Burst::new(SocketAddr::from((ADDRESS, 80)), 60).timeout(MAX_OUTAGE);
             let report = client.connect(burst)?;
             report.expect_all(60)?;
             ensure!(report.by_host.len() >= count, "not every Pod was visited: {report}");

@@ -69,7 +69,7 @@ fn a_daemon_set_serves_them_beside_the_static_pods() -> Result<()> {
         let client = Client::start(site.client())?;
         let target = SocketAddr::from((ADDRESS, 80));
         let visits = || {
-            let report = client.connect(Burst::new(target, 60).patience(Duration::from_secs(3)))?;
+            let report = client.connect(Burst::new(target, 60).timeout(Duration::from_secs(3)))?;
             report.expect_all(60)?;
             report.expect_client(site.client().v4())?;
             ensure!(report.by_host.len() == NODES.len(), "not every Pod was visited: {report}");

@@ -50,8 +50,8 @@ pub(super) fn pack_go(program: &Path, to: &Path) -> Result<PathBuf> {
 fn name(program: &Path) -> Result<String> {
     let words = "kubeadm init --interface eth0 --address 10.0.0.1 --controlplane --arp";
     let output = Command::new(program).args(words.split(' ')).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "`kube-vip {words}` failed: {said}");
+    let reported = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "`kube-vip {words}` failed: {reported}");
     let manifest = String::from_utf8(output.stdout)?;
     let name = manifest.lines().find_map(|line| line.trim().strip_prefix("image: "));
     Ok(name.context("a manifest without an image")?.trim_matches('"').to_owned())

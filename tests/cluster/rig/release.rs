@@ -49,8 +49,8 @@ impl Release {
     fn with(program: PathBuf, kubeadm: PathBuf) -> Result<Self> {
         let ask = |words: &[&str]| -> Result<String> {
             let output = Command::new(&kubeadm).args(words).output().context("running kubeadm")?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.success(), "`kubeadm {}` failed: {said}", words.join(" "));
+            let reported = String::from_utf8_lossy(&output.stderr);
+            ensure!(output.status.success(), "`kubeadm {}` failed: {reported}", words.join(" "));
             Ok(String::from_utf8(output.stdout)?)
         };
         let version = ask(&["version", "-o", "short"])?.trim().to_owned();

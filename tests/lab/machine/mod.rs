@@ -205,9 +205,9 @@ impl Machine {
     }
 
     /// Runs the VM to completion, passing `arguments` to init. Returns the console output.
-    pub fn run(self, arguments: &[impl AsRef<str>], patience: Duration) -> Result<String> {
+    pub fn run(self, arguments: &[impl AsRef<str>], timeout: Duration) -> Result<String> {
         let mut all = String::new();
-        self.watch(arguments, patience, |line| {
+        self.watch(arguments, timeout, |line| {
             // Stream the output, because VMs are slow.
             eprintln!("{line}");
             all.extend([line, "\n"]);
@@ -220,7 +220,7 @@ impl Machine {
     pub fn watch(
         self,
         arguments: &[impl AsRef<str>],
-        patience: Duration,
+        timeout: Duration,
         mut read: impl FnMut(&str) -> Result<()> + Send,
     ) -> Result<()> {
         let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
@@ -242,7 +242,7 @@ impl Machine {
                 has_failed.store(result.is_err(), Ordering::Relaxed);
                 result
             });
-            let deadline = Instant::now() + patience;
+            let deadline = Instant::now() + timeout;
             let is_over = || has_failed.load(Ordering::Relaxed) || Instant::now() >= deadline;
             (wait_or_kill(&mut child, is_over), reader.join())
         });
@@ -252,7 +252,7 @@ impl Machine {
         match status? {
             Some(status) if status.success() => Ok(()),
             Some(status) => bail!("qemu ended with {status}: {errors}"),
-            None => bail!("Linux {name} was not done within {patience:?}, see above"),
+            None => bail!("Linux {name} was not done within {timeout:?}, see above"),
         }
     }
 }

@@ -25,10 +25,10 @@ pub fn look_elsewhere(
     let program = env::current_exe().context("failed to locate the current executable")?;
     let mut machine = Machine::new(kernel, &[], &program)?;
     machine.file(OBJECT, object);
-    let said = machine.run(arguments, TIMEOUT)?;
-    let figures = said.lines().filter_map(|line| line.strip_prefix(MARK)).map(str::parse);
+    let output = machine.run(arguments, TIMEOUT)?;
+    let figures = output.lines().filter_map(|line| line.strip_prefix(MARK)).map(str::parse);
     let figures: Vec<Figures> = figures.collect::<Result<_>>()?;
-    ensure!(said.contains(DONE), "Linux {} ended before all were seen, see above", kernel.name);
+    ensure!(output.contains(DONE), "Linux {} ended before all were seen, see above", kernel.name);
     Ok(figures)
 }
 

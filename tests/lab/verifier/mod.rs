@@ -261,9 +261,9 @@ fn short(name: &str) -> &str {
 /// The last log line, ignoring statistics.
 fn conclusion(log: &str) -> &str {
     let statistics = ["verification time", "stack depth", "subprog ", "processed "];
-    let said = log.lines().filter(|line| !line.trim().is_empty());
-    let mut said = said.filter(|line| !statistics.iter().any(|start| line.starts_with(start)));
-    said.next_back().unwrap_or("empty verifier log")
+    let output = log.lines().filter(|line| !line.trim().is_empty());
+    let mut output = output.filter(|line| !statistics.iter().any(|start| line.starts_with(start)));
+    output.next_back().unwrap_or("empty verifier log")
 }
 
 fn tail(text: &str, lines: usize) -> String {

@@ -226,11 +226,11 @@ impl Run<'_> {
             (true, _) => "leaving, on its way",
         };
         *self.agreed.verdicts.entry(name).or_default() += 1;
-        let said = &mut self.said[frame.host];
+        let prediction = &mut self.said[frame.host];
         for reason in &expected.counted {
-            *said.reasons.entry(*reason).or_default() += 1;
+            *prediction.reasons.entry(*reason).or_default() += 1;
         }
-        said.conflicts.extend(expected.conflict);
+        prediction.conflicts.extend(expected.conflict);
         // The content of a dropped frame is irrelevant.
         let same = verdict == Verdict::Drop || out == expected.frame;
         if verdict != expected.verdict || !same {
@@ -245,13 +245,13 @@ impl Run<'_> {
 
     /// Counters and flows of a host since the run began.
     fn sums(&mut self, host: usize) -> Result<(), String> {
-        let (kernel, said) = (&self.rig.kernels[host], &self.said[host]);
+        let (kernel, prediction) = (&self.rig.kernels[host], &self.said[host]);
         let mut counts = kernel.counts().since(&self.rig.counted[host]);
         // Event rate limiting depends on timing; `events` checks events separately.
         counts.reasons.remove(&Reason::EventSuppressed);
         let has = &self.hosts[host].has;
         let expected = Counts {
-            reasons: said.reasons.clone(),
+            reasons: prediction.reasons.clone(),
             arrived: has.arrived.clone(),
             sent: has.sent.clone(),
             replied: has.replied.clone(),

@@ -40,7 +40,7 @@ pub(super) fn handle(host: &Host, frame: &Frame) -> Action {
     let (mac, sender) = (arp.sender.0, IpAddr::from(Ipv4Addr::from(arp.sender.1)));
     // Any ARP operation claims the sender's address.
     if let Some(vip) = host.virtual_ip(sender) {
-        if host.may_speak(vip, mac) {
+        if host.may_announce(vip, mac) {
             return Action::Untouched;
         }
         return Action::Conflict(Conflict { by_nd: false, address: sender, mac });

@@ -111,8 +111,8 @@ pub(super) fn handle(
             return deliver(host, frame, ip, endpoint, from_agent);
         }
         let position = position.unwrap_or(onward(ip));
-        let told = host.is.strays.get(&flow(ip, &transport)).copied();
-        if let Some(end) = second_chance(host, frame, ip, slot, told, position) {
+        let reported = host.is.strays.get(&flow(ip, &transport)).copied();
+        if let Some(end) = second_chance(host, frame, ip, slot, reported, position) {
             return end;
         }
         if settling {
@@ -298,12 +298,12 @@ fn second_chance(
     frame: &Frame,
     ip: &Ip,
     slot: Slot,
-    told: Option<u32>,
+    reported: Option<u32>,
     position: u8,
 ) -> Option<Action> {
     // Only the low byte is the node id.
-    let told = told.map(|id| id & 0xff).filter(|id| *id != 0);
-    if slot.node == THIS && slot.past == [0; 4] && told.is_none() {
+    let reported = reported.map(|id| id & 0xff).filter(|id| *id != 0);
+    if slot.node == THIS && slot.past == [0; 4] && reported.is_none() {
         return None;
     }
     if host.is_anothers(frame.to) {
@@ -324,7 +324,7 @@ fn second_chance(
     if position >= LAST {
         return None;
     }
-    let (id, reason) = match told.filter(reached) {
+    let (id, reason) = match reported.filter(reached) {
         Some(id) => (id, Reason::StrayLed),
         None => {
             let candidates = [&[slot.node][..], &slot.past].concat();

@@ -382,7 +382,7 @@ impl Host {
 
     /// Whether `mac` may claim the VIP: the owner may, or any agent while the owner is unknown. Any address may if
     /// the owner could be an unknown host.
-    pub(crate) fn may_speak(&self, vip: Vip, mac: Mac) -> bool {
+    pub(crate) fn may_announce(&self, vip: Vip, mac: Mac) -> bool {
         let known = self.is.peers.get(&mac);
         vip.owner == ANYONE || known.is_some_and(|node| vip.owner == 0 || vip.owner == *node)
     }

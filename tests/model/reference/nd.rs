@@ -46,7 +46,7 @@ pub(super) fn handle(host: &Host, frame: &Frame, ip: &Ip) -> Action {
             Some([kind, 1, mac @ ..]) if *kind == if advertises { 2 } else { 1 } => *mac,
             _ => frame.from,
         };
-        if host.may_speak(vip, mac) {
+        if host.may_announce(vip, mac) {
             return Action::Untouched;
         }
         return Action::Conflict(Conflict { by_nd: true, address: speaks_for, mac });

@@ -158,7 +158,7 @@ fn a_flood_at_half_of_saturation_is_not_noticed() -> Result<()> {
             }
             let flood = attack.begin(cluster, Some(most / 2))?;
             let burst = |port| {
-                Burst::new((attack.vip, port), 1000).at_once(20).patience(Duration::from_secs(5))
+                Burst::new((attack.vip, port), 1000).at_once(20).timeout(Duration::from_secs(5))
             };
             let opened = cluster.client.connect(burst(80))?.answers();
             let answered = cluster.client.send(burst(53))?.answers();
@@ -204,7 +204,7 @@ fn recovered(cluster: &Cluster, vip: IpAddr) -> Result<Duration> {
     let begin = Instant::now();
     loop {
         // Shorter than the SYN retransmission timeout.
-        let burst = Burst::new((vip, 80), 20).patience(Duration::from_millis(500));
+        let burst = Burst::new((vip, 80), 20).timeout(Duration::from_millis(500));
         let opened = cluster.client.connect(burst)?;
         let so_far = begin.elapsed();
         if opened.answers() == 20 {

@@ -55,8 +55,8 @@ fn all_say(cluster: &mut Cluster, node: &str, up: bool) -> Result<Vec<Value>> {
 fn because(statuses: &[Value], node: &str, error: &str) -> Result<()> {
     for backend in statuses.iter().flat_map(|status| of(status, node)) {
         let health = &backend["health"];
-        let said = health["error"].as_str().is_some_and(|said| said.contains(error));
-        ensure!(said && backend["reason"] == health["error"], "no {error:?}: {backend:#}");
+        let output = health["error"].as_str().is_some_and(|output| output.contains(error));
+        ensure!(output && backend["reason"] == health["error"], "no {error:?}: {backend:#}");
     }
     Ok(())
 }
@@ -84,8 +84,8 @@ fn a_server_that_stops_is_left_out_until_it_is_back() -> Result<()> {
             because(&statuses, "n2", "connect: connection refused")?;
             for agent in cluster.agents.all() {
                 let log = agent.log();
-                let said = "backend is down: connecting to 10.77.0.12:8080 failed 3 times";
-                ensure!(log.contains(said), "{log}");
+                let output = "backend is down: connecting to 10.77.0.12:8080 failed 3 times";
+                ensure!(log.contains(output), "{log}");
             }
             served_by(cluster, &["n1", "n3"])?;
             let held = cluster.client.connect(Burst::new((VIPS[0], 80), 300).hold())?;
@@ -272,8 +272,8 @@ fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
                 ensure!(agent.log().contains("failing open"), "{}", agent.log());
             }
             let clients = |cluster: &Cluster| -> Result<Vec<Attempt>> {
-                let patience = Duration::from_millis(700);
-                let one = |vip| Attempt::to(cluster.host("c1"), (vip, 80).into(), patience);
+                let timeout = Duration::from_millis(700);
+                let one = |vip| Attempt::to(cluster.host("c1"), (vip, 80).into(), timeout);
                 VIPS.into_iter().map(one).collect()
             };
             // The backend's own kernel refuses.

@@ -61,9 +61,9 @@ fn url(address: IpAddr, port: u16, path: &str) -> String {
 
 /// Runs curl against `/who` and parses one JSON response per line.
 fn ask(host: &Host, arguments: &[&str]) -> Result<Vec<Value>> {
-    let said = host.run(&[&["curl", "-sS", "--fail", "-m", "20"], arguments].concat())?;
+    let output = host.run(&[&["curl", "-sS", "--fail", "-m", "20"], arguments].concat())?;
     let lines =
-        said.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned()));
+        output.lines().map(|line| serde_json::from_str(line).with_context(|| line.to_owned()));
     lines.collect()
 }
 
@@ -204,14 +204,17 @@ fn a_dead_backend_is_skipped_and_clients_get_an_error_without_any() -> Result<()
         })?;
         sites.clear();
         let one = url(VIPS[0], PORT, "/who");
-        let told = status_of(client, &one)?;
-        println!("{told}");
-        ensure!(told.ends_with(" 502") && told.contains("app: failed to connect to any backend"));
+        let reported = status_of(client, &one)?;
+        println!("{reported}");
+        ensure!(
+            reported.ends_with(" 502")
+                && reported.contains("app: failed to connect to any backend")
+        );
         eventually(SETTLE_TIMEOUT, "503", || {
-            let told = status_of(client, &one)?;
+            let reported = status_of(client, &one)?;
             ensure!(
-                told.ends_with(" 503") && told.contains("app: no backend is available"),
-                "{told}"
+                reported.ends_with(" 503") && reported.contains("app: no backend is available"),
+                "{reported}"
             );
             Ok(())
         })?;
@@ -306,18 +309,20 @@ fn ambiguous_requests_are_refused() -> Result<()> {
                 "POST /who HTTP/1.1\r\nHost: x\r\nContent-Length: -1\r\n\r\n",
             ),
         ] {
-            let said = raw(client, text)?;
-            ensure!(said.starts_with("HTTP/1.1 400"), "{what}: {said}");
+            let output = raw(client, text)?;
+            ensure!(output.starts_with("HTTP/1.1 400"), "{what}: {output}");
         }
         let two = "POST /who HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\
                    Transfer-Encoding: chunked\r\n\r\n0\r\n\r\nGET /who HTTP/1.1\r\nHost: x\r\n\r\n";
-        let said = raw(client, two)?;
-        ensure!(said.matches("HTTP/1.1 200").count() == 1 && said.contains("connection: close"));
-        ensure!(!said.contains("\"content-length\"") && said.contains("chunked"), "{said}");
+        let output = raw(client, two)?;
+        ensure!(
+            output.matches("HTTP/1.1 200").count() == 1 && output.contains("connection: close")
+        );
+        ensure!(!output.contains("\"content-length\"") && output.contains("chunked"), "{output}");
         let packed =
             "POST /who HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n";
-        let said = raw(client, packed)?;
-        ensure!(said.starts_with("HTTP/1.1 501"), "{said}");
+        let output = raw(client, packed)?;
+        ensure!(output.starts_with("HTTP/1.1 501"), "{output}");
         let old = raw(client, "GET /who HTTP/1.0\r\n\r\n")?;
         ensure!(old.starts_with("HTTP/1.0 200") || old.starts_with("HTTP/1.1 200"), "{old}");
         let whole = raw(
@@ -345,9 +350,9 @@ fn early_hints_reach_the_client() -> Result<()> {
     });
     Cluster::start_as(lab, &[], Setup { adapt, ..Setup::default() })?.explain(|cluster| {
         eventually(SETTLE_TIMEOUT, "both answers", || {
-            let said = raw(cluster.host("c1"), "GET / HTTP/1.1\r\nHost: x\r\n\r\n")?;
-            ensure!(said.starts_with("HTTP/1.1 103") && said.contains("</a.css>"), "{said}");
-            ensure!(said.contains("HTTP/1.1 200"), "{said}");
+            let output = raw(cluster.host("c1"), "GET / HTTP/1.1\r\nHost: x\r\n\r\n")?;
+            ensure!(output.starts_with("HTTP/1.1 103") && output.contains("</a.css>"), "{output}");
+            ensure!(output.contains("HTTP/1.1 200"), "{output}");
             Ok(())
         })
     })

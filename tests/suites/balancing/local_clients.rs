@@ -354,11 +354,11 @@ fn an_obstacle_is_reported_and_packets_use_the_owner() -> Result<()> {
         ] {
             let agent = cluster.agents.on("n2");
             agent.rewrite_with(&config.replace(here, keys))?;
-            let said = |status: &Value| {
+            let output = |status: &Value| {
                 let found = status["clients"]["reason"].as_str();
                 found.is_some_and(|found| found.starts_with(reason))
             };
-            let status = agent.wait_until(reason, said)?;
+            let status = agent.wait_until(reason, output)?;
             ensure!(status["clients"]["way"] == "owner" && status["ready"] == true, "{status}");
             let table = agent.cli(&["status"])?;
             ensure!(table.contains("\nclients on this host: through the owner ("), "{table}");

@@ -127,7 +127,7 @@ fn port_exhaustion_is_reported_and_breaks_no_connection() -> Result<()> {
         report.expect_all(PORTS)?;
         report.expect_client(cluster.host("n1").v4())?;
         let mut held = report.held;
-        let one_more = Burst::new((vip, 80), 1).patience(Duration::from_secs(3));
+        let one_more = Burst::new((vip, 80), 1).timeout(Duration::from_secs(3));
         let report = cluster.client.connect(one_more)?;
         ensure!(report.answers() == 0, "a connection more than there are ports");
         let agent = cluster.agents.on("n1");
@@ -332,8 +332,8 @@ fn sixty_thousand_connections_at_once_to_one_backend() -> Result<()> {
         clients.iter_mut().chain(&mut servers).try_for_each(Worker::go)?;
         let mut served = 0;
         for server in &mut servers {
-            let said = server.says("served")?;
-            served += said.split(' ').nth(1).context("a number")?.parse::<usize>()?;
+            let output = server.says("served")?;
+            served += output.split(' ').nth(1).context("a number")?.parse::<usize>()?;
         }
         clients.iter_mut().try_for_each(|client| client.says("answered").map(drop))?;
         println!("all have answered after {:.1} s", began.elapsed().as_secs_f64());

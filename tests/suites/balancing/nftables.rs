@@ -176,10 +176,10 @@ fn connections_are_spread_over_all_hosts_and_none_fails() -> Result<()> {
         let status = site.n1().status()?;
         let plane = &status["data_plane"];
         ensure!(plane["kind"] == "nftables", "{plane}");
-        let said = site.n1().cli(&["status"])?;
-        println!("{said}");
+        let output = site.n1().cli(&["status"])?;
+        println!("{output}");
         for part in ["nftables NAT", "capability BPF is missing", "hostPath", "/sys/fs/cgroup"] {
-            ensure!(said.contains(part), "no {part:?} in {said}");
+            ensure!(output.contains(part), "no {part:?} in {output}");
         }
         ensure!(site.n1().stop()?.success());
         before.expect_same(&owner.snapshot()?)
@@ -475,9 +475,9 @@ fn disabled_forwarding_is_enabled_or_reported() -> Result<()> {
         report.expect_all(100)?;
         report.expect_even(nodes, tolerance)?;
     }
-    let said = status["frontends"].to_string();
-    ensure!(said.contains("net.ipv6.conf."), "{said}");
-    ensure!(!said.contains("net.ipv4.conf."), "{said}");
+    let output = status["frontends"].to_string();
+    ensure!(output.contains("net.ipv6.conf."), "{output}");
+    ensure!(!output.contains("net.ipv4.conf."), "{output}");
     Ok(())
 }
 
@@ -570,8 +570,8 @@ fn an_advertised_default_route_survives_forwarding_or_is_named() -> Result<()> {
             Ok(())
         })?;
         let mut agent = Agent::start_as(node, &Config::of(&lab, node, &all).to_string(), &launch)?;
-        let said = agent.wait_ready()?["frontends"].to_string();
-        ensure!(said.contains("accept_ra to 2") == is_refused, "accept_ra={accept_ra}: {said}");
+        let output = agent.wait_ready()?["frontends"].to_string();
+        ensure!(output.contains("accept_ra to 2") == is_refused, "accept_ra={accept_ra}: {output}");
         let forwards = node.shell("cat /proc/sys/net/ipv6/conf/all/forwarding")?.trim() == "1";
         ensure!(forwards != is_refused, "accept_ra={accept_ra}, forwarding={forwards}");
         ensure!(node.shell("ip -6 route show default")?.contains("proto ra"), "the route is gone");

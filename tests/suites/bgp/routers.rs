@@ -48,8 +48,8 @@ fn bird_dials_a_passive_node_at_any_port_with_password_and_bfd() -> Result<()> {
             Ok(())
         })?;
         ensure!(first.agent.stop()?.success());
-        let said = router.birdc("show protocols")?;
-        ensure!(said.contains("Administrative shutdown"), "{said}");
+        let reported = router.birdc("show protocols")?;
+        ensure!(reported.contains("Administrative shutdown"), "{reported}");
         Ok(())
     })
 }

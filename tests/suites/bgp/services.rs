@@ -41,8 +41,8 @@ fn a_router_that_reshuffles_breaks_no_connection() -> Result<()> {
 #[test]
 fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> Result<()> {
     Routed::start(3, &[])?.explain(|routed| {
-        let wishes = format!("{BOTH}, kube-vip.io/bgp-communities: '65001:7, no-export', kube-vip.io/bgp-med: many");
-        routed.cluster.serve("web", "web", &annotated(&wishes))?;
+        let requests = format!("{BOTH}, kube-vip.io/bgp-communities: '65001:7, no-export', kube-vip.io/bgp-med: many");
+        routed.cluster.serve("web", "web", &annotated(&requests))?;
         routed.cluster.expect_event("web", "NoEndpoints", "no ready endpoints")?;
         routed.cluster.expect_status("web", &["10.99.0.1", "fd99::1"])?;
         routed.expect_paths(&VIPS, &[])?;
@@ -64,8 +64,8 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
         cluster.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
         let table = cluster.agent("n3").cli(&["status"])?;
         ensure!(table.lines().any(|it| it.contains("/web ") && it.contains("any node")), "{table}");
-        let said = cluster.agent("n3").cli(&["explain", "tcp", "10.77.2.201:40000", "10.99.0.1:80"])?;
-        ensure!(said.contains("any node, by the router's choice"), "{said}");
+        let reported = cluster.agent("n3").cli(&["explain", "tcp", "10.77.2.201:40000", "10.99.0.1:80"])?;
+        ensure!(reported.contains("any node, by the router's choice"), "{reported}");
         println!("{}", cluster.agent("n3").cli(&["status"])?);
         let events = cluster.admin.get("/api/v1/events?fieldSelector=reason%3DBGPSessionUp")?;
         ensure!(events["items"].as_array().is_some_and(|all| all.len() >= NODES.len()), "{events}");
@@ -288,7 +288,7 @@ fn without_ebpf_kube_proxy_serves_the_traffic() -> Result<()> {
             routed
                 .cluster
                 .client
-                .connect(Burst::new((VIPS[0], 80), 50).patience(Duration::from_secs(2)))?
+                .connect(Burst::new((VIPS[0], 80), 50).timeout(Duration::from_secs(2)))?
                 .expect_all(50)
         })?;
         ensure!(!routed.cluster.lab.host("n1").run(&["ip", "address"])?.contains("10.99.0.1"));

@@ -133,7 +133,7 @@ impl Cluster {
         const COUNT: usize = 60;
         let client = &self.services.client;
         for &target in &service.targets {
-            let burst = || Burst::new(target, COUNT).patience(Duration::from_secs(1));
+            let burst = || Burst::new(target, COUNT).timeout(Duration::from_secs(1));
             let source = client.host().address_like(target.ip());
             eventually(TIMEOUT, &format!("{target} served by {balancer:?}"), || {
                 for send in [lab::Client::connect, lab::Client::send] {

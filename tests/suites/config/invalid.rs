@@ -379,11 +379,11 @@ fn an_agent_that_has_too_few_file_descriptors_leaves_nothing() -> Result<()> {
         let mut command = node.command("timeout");
         command.args(["3", "prlimit", &limit]).arg(&program).args(["start", "-c", &path]);
         let output = command.output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        let last = said.lines().last().unwrap_or_default();
+        let text = String::from_utf8_lossy(&output.stderr);
+        let last = text.lines().last().unwrap_or_default();
         println!("{most}: {:?} {last}", output.status.code());
         reached.insert(output.status.code());
-        before.expect_same(&node.snapshot()?).with_context(|| format!("{most}:\n{said}"))?;
+        before.expect_same(&node.snapshot()?).with_context(|| format!("{most}:\n{text}"))?;
     }
     ensure!(reached.contains(&Some(1)) && reached.contains(&Some(124)), "{reached:?}");
     Ok(())

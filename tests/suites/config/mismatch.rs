@@ -19,14 +19,15 @@ fn config(lab: &Lab, name: &str) -> Config {
 
 /// Waits until the agent reports a quorum error that contains all of `named`.
 fn troubled(agent: &mut Agent, named: &[&str]) -> Result<()> {
-    let said = |status: &Value| status["quorum"]["trouble"].as_str().unwrap_or_default().to_owned();
+    let reported =
+        |status: &Value| status["quorum"]["trouble"].as_str().unwrap_or_default().to_owned();
     let status = agent.wait_until(&format!("{named:?}"), |status| {
-        let said = said(status);
-        named.iter().all(|name| said.contains(name))
+        let reported = reported(status);
+        named.iter().all(|name| reported.contains(name))
     })?;
-    println!("{}", said(&status));
+    println!("{}", reported(&status));
     ensure!(status["vips"].as_array().context("vips")?.iter().all(|vip| vip["owned"] == false));
-    ensure!(agent.cli(&["status"])?.contains(&said(&status)), "it is not in the table");
+    ensure!(agent.cli(&["status"])?.contains(&reported(&status)), "it is not in the table");
     Ok(())
 }
 

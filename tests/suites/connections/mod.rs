@@ -21,7 +21,7 @@ fn vips() -> [IpAddr; 2] {
 }
 
 fn burst(vip: IpAddr) -> Burst {
-    Burst::new((vip, 80), COUNT).patience(Duration::from_millis(300))
+    Burst::new((vip, 80), COUNT).timeout(Duration::from_millis(300))
 }
 
 /// Repeats a burst until all of it is answered, and prints how long that took.

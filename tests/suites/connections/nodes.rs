@@ -86,7 +86,7 @@ pub(super) fn missing_routes(cluster: &mut Services) -> Result<()> {
         cluster.client.connect(remote().at_once(8))?;
     }
     expect_steps(node, "web", 0, &["warning reply path n1 has no default route"])?;
-    cluster.client.connect(remote().at_once(COUNT).patience(Duration::from_millis(3500)))?;
+    cluster.client.connect(remote().at_once(COUNT).timeout(Duration::from_millis(3500)))?;
     Doctor::on(node).expect("link", "n1 has no default route")?;
     expect_steps(node, "web", 1, &["error reply path"])?;
     node.shell(&format!("ip route add default via {}", client.v4()))?;

@@ -182,8 +182,8 @@ fn an_unknown_peer_gets_no_reply_under_any_name() -> Result<()> {
         let card: Value = serde_json::from_str(&cluster.card("n1")?)?;
         let key: PublicKey = serde_json::from_value(card["key"].clone())?;
         for name in ["n2", "c1"] {
-            let said = intrude(cluster.lab.host("c1"), cluster.lab.host("n1"), key, name)?;
-            ensure!(said.contains("unknown or outdated public key"), "{said}");
+            let reported = intrude(cluster.lab.host("c1"), cluster.lab.host("n1"), key, name)?;
+            ensure!(reported.contains("unknown or outdated public key"), "{reported}");
         }
         let log = cluster.agent("n1")?.log();
         ensure!(log.contains("rejected a peer connection"), "n1 did not log the rejection");

@@ -81,7 +81,7 @@ fn a_service_follows_its_dns_name_and_an_unresolved_one_affects_no_other() -> Re
         cluster.serve("lost", "web", &named("nowhere.lab"))?;
         cluster.serve("web", "web", &named(NAME))?;
         cluster.expect_all_pods(at(140))?;
-        cluster.expect_told("web", &["10.77.0.140"])?;
+        cluster.expect_ingress("web", &["10.77.0.140"])?;
         cluster.expect_event("lost", "NameNotFound", "nowhere.lab")?;
 
         lead(&cluster.lab, &[web(at(141))])?;

@@ -137,8 +137,8 @@ fn begin(vip: IpAddr) -> Result<()> {
         let expect_nodes = |wanted: &str| -> Result<()> {
             for from in [client, node] {
                 eventually(TIMEOUT, "an answer through the VIP", || nodes(from))?;
-                let said = nodes(from)?;
-                ensure!(said == wanted, "{said:?} instead of {wanted:?}");
+                let reported = nodes(from)?;
+                ensure!(reported == wanted, "{reported:?} instead of {wanted:?}");
             }
             Ok(())
         };

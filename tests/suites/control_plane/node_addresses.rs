@@ -258,8 +258,8 @@ fn waiting_for_the_api_server_is_reported() -> Result<()> {
     let launch = managing(node, &server.kubeconfig(), &[("cp_enable", "false")]);
     let agent = Agent::start_as(node, "", &launch)?;
     eventually(TIMEOUT, "the startup status", || {
-        let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
-        ensure!(said.contains("waiting for the API server"), "{said}");
+        let reported = agent.cli(&["status"]).err().context("it answers")?.to_string();
+        ensure!(reported.contains("waiting for the API server"), "{reported}");
         Ok(())
     })?;
     agent.cli(&["status", "--alive"])?;
@@ -278,8 +278,8 @@ fn forbidden_endpoint_slices_are_reported() -> Result<()> {
     let manifest = print("daemonset --services --inCluster --arp --interface eth0")?;
     let agent = Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?)?;
     eventually(TIMEOUT, "the startup status", || {
-        let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
-        ensure!(said.contains("waiting for the API server; see its log"), "{said}");
+        let reported = agent.cli(&["status"]).err().context("it answers")?.to_string();
+        ensure!(reported.contains("waiting for the API server; see its log"), "{reported}");
         ensure!(agent.log().contains("cannot list resource \"endpointslices\""), "not in the log");
         Ok(())
     })

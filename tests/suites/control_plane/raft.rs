@@ -203,8 +203,8 @@ fn a_reinstalled_first_node_bootstraps_no_second_cluster() -> Result<()> {
         let agent = nodes.agent("n1");
         agent.restart()?;
         agent.wait_until("n1 sees that there is an owner", |status| {
-            let trouble = status["quorum"]["trouble"].as_str().unwrap_or_default();
-            trouble.contains("answers for")
+            let error = status["quorum"]["trouble"].as_str().unwrap_or_default();
+            error.contains("answers for")
         })?;
         std::thread::sleep(Duration::from_secs(3));
         nodes.server()?.restart()?;

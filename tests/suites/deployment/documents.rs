@@ -185,7 +185,7 @@ fn three_plain_hosts_share_an_address() -> Result<()> {
     let report = Client::start(lab.host("c1"))?.connect(Burst::new((VIPS[0], 80), 300))?;
     report.expect_all(300)?;
     report.expect_even(&names, 0.5)?;
-    let said = readers[0].types(look)?;
-    ensure!(said.contains(&VIPS[0].to_string()), "{said}");
+    let reported = readers[0].types(look)?;
+    ensure!(reported.contains(&VIPS[0].to_string()), "{reported}");
     Ok(())
 }

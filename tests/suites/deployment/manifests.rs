@@ -332,8 +332,8 @@ fn an_agent_that_may_not_watch_leases_serves_and_warns_once() -> Result<()> {
     for agent in &agents {
         let log = agent.log();
         let complaint = "failed to watch Lease kube-system/plndr-cp-lock; updates may be delayed";
-        let said = log.matches(complaint).count();
-        ensure!(said == 1, "said {said} times:\n{log}");
+        let reported = log.matches(complaint).count();
+        ensure!(reported == 1, "said {reported} times:\n{log}");
     }
     Ok(())
 }
@@ -355,10 +355,10 @@ fn hand_over_twice(
     let owner = eventually(TIMEOUT, "an owner", || lab.owner_of(VIPS[0]))?;
     let questions = OwnerPoller::start(lab.host("c1"), VIPS[0])?;
     let next = hand_over(lab, agents, &owner)?;
-    let told = |agent: &Agent| agent.log().matches("manifest rbac --features events").count();
+    let reported = |agent: &Agent| agent.log().matches("manifest rbac --features events").count();
     let agent = agents.iter().find(|it| it.host().name() == next).context("no agent")?;
     eventually(TIMEOUT, "the warning about events", || {
-        ensure!(told(agent) == 1, "{} times", told(agent));
+        ensure!(reported(agent) == 1, "{} times", reported(agent));
         Ok(())
     })?;
     ensure!(agent.log().contains("create and patch for events"), "the permission is not named");

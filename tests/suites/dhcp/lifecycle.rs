@@ -196,7 +196,7 @@ fn two_hundred_services_get_leases() -> Result<()> {
             Daemon::dnsmasq(cluster.lab.host("x2"), &["dhcp-range=10.78.1.1,10.78.1.250,1h"])?;
         cluster.run_pod("n1", "web")?;
         cluster.serve("fixed", "web", &annotated(&["loadbalancerIPs=10.77.0.110"]))?;
-        cluster.expect_told("fixed", &["10.77.0.110"])?;
+        cluster.expect_ingress("fixed", &["10.77.0.110"])?;
         let node = annotation(cluster, "fixed", "vipHost")?;
         let memory = |cluster: &mut Services| {
             sleep(Duration::from_secs(12));

@@ -86,14 +86,14 @@ fn a_new_owner_announces_in_every_form_at_once_in_a_burst_and_then_at_the_interv
     leader.wait_ready()?;
     thread::sleep(BURST + 4 * INTERVAL);
     let frames = capture.finish()?;
-    let told = frames.iter().filter_map(|frame| Some((frame.at, announced(frame)?)));
-    let told = told.collect::<Vec<_>>();
+    let reported = frames.iter().filter_map(|frame| Some((frame.at, announced(frame)?)));
+    let reported = reported.collect::<Vec<_>>();
     for form in FORMS {
         let by = |mac: Mac| {
-            let found = told.iter().filter(move |(_, found)| *found == (form, mac));
+            let found = reported.iter().filter(move |(_, found)| *found == (form, mac));
             found.map(|(at, _)| *at).collect::<Vec<_>>()
         };
-        let elsewhere = told.iter().filter(|(_, found)| found.0 == form).count();
+        let elsewhere = reported.iter().filter(|(_, found)| found.0 == form).count();
         let times = by(lab.host("n1").mac());
         ensure!(times.len() == elsewhere, "{form:?}: another host announces");
         let first = *times.first().with_context(|| format!("no {form:?}"))?;
@@ -161,7 +161,7 @@ fn nothing_is_announced_where_that_is_switched_off() -> Result<()> {
     for vip in VIPS {
         ensure!(owner(lab.host("c1"), vip)? == lab.host("n1").mac());
     }
-    let told = capture.finish()?.iter().filter_map(announced).collect::<Vec<_>>();
-    ensure!(told.is_empty(), "{told:?}");
+    let reported = capture.finish()?.iter().filter_map(announced).collect::<Vec<_>>();
+    ensure!(reported.is_empty(), "{reported:?}");
     Ok(())
 }

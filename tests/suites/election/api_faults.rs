@@ -146,14 +146,14 @@ fn edit(plane: &ControlPlane, spec: &str) -> Result<()> {
 
 fn a_stranger_takes_the_lease(plane: &mut ControlPlane) -> Result<()> {
     plane.owner()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     edit(plane, r#"{"holderIdentity":"stranger","leaseDurationSeconds":5}"#)?;
     eventually(TIMEOUT, "nobody answers beside the stranger", || {
         ensure!(who_has(plane.lab.host("c1"), VIPS[0])?.is_empty(), "there is an answer");
         Ok(())
     })?;
     plane.owner()?;
-    let waited = begun.elapsed();
+    let waited = started.elapsed();
     ensure!(waited >= LEASE_DURATION, "taken from the stranger after {waited:?}");
     Ok(())
 }

@@ -84,11 +84,11 @@ fn a_claim_causes_one_prompt_warning_with_the_claimant() -> Result<()> {
         let (stranger, node) = (cluster.host("c1").clone(), cluster.host("n1").clone());
         for (claim, vip, frame) in claims(&stranger, &node) {
             let agent = cluster.agents.on("n1");
-            let (said, counted) = (warnings(agent).len(), counter(agent, "address_conflict")?);
+            let (reported, counted) = (warnings(agent).len(), counter(agent, "address_conflict")?);
             let sent = Instant::now();
             stranger.send_frame("eth0", &frame)?;
             let new = eventually(Duration::from_secs(1), "a warning", || {
-                let new = warnings(agent).split_off(said);
+                let new = warnings(agent).split_off(reported);
                 ensure!(!new.is_empty(), "{claim} of {vip} is not in the log");
                 Ok(new)
             })?;
@@ -98,7 +98,7 @@ fn a_claim_causes_one_prompt_warning_with_the_claimant() -> Result<()> {
             }
             ensure!(new[0].contains("WARN"), "{}", new[0]);
             std::thread::sleep(Duration::from_millis(300));
-            ensure!(warnings(agent).len() == said + 1, "{claim}: said more than once");
+            ensure!(warnings(agent).len() == reported + 1, "{claim}: said more than once");
             let risen = counter(agent, "address_conflict")? - counted;
             ensure!(risen == 1, "{claim} was counted {risen} times");
             let table = node.run(&["ip", "neigh"])?;
@@ -153,7 +153,7 @@ fn repeated_claims_are_all_counted_and_rarely_logged() -> Result<()> {
             (advertisement(stranger.mac(), v6()), VIPS[1]),
         ] {
             let agent = cluster.agents.on("n1");
-            let (said, counted) = (warnings(agent).len(), counter(agent, "address_conflict")?);
+            let (reported, counted) = (warnings(agent).len(), counter(agent, "address_conflict")?);
             let began = Instant::now();
             // Send in batches that fit the lab's queues.
             for _ in 0..CLAIMS / 50 {
@@ -166,10 +166,10 @@ fn repeated_claims_are_all_counted_and_rarely_logged() -> Result<()> {
                 ensure!(risen == CLAIMS, "{risen} of {CLAIMS} claims of {vip} were counted");
                 Ok(())
             })?;
-            let told = warnings(agent).len() - said;
+            let received = warnings(agent).len() - reported;
             let most = took.as_millis() as usize / 100 + 2;
-            println!("{vip}: {CLAIMS} claims in {took:?}, {told} warnings");
-            ensure!((1..=most).contains(&told), "{told} warnings in {took:?}");
+            println!("{vip}: {CLAIMS} claims in {took:?}, {received} warnings");
+            ensure!((1..=most).contains(&received), "{received} warnings in {took:?}");
             ensure!(counter(agent, "event_suppressed")? > 0, "nothing was held back");
         }
         Ok(())
@@ -234,14 +234,14 @@ fn a_vip_is_defended_at_once_but_once_in_ten_seconds_and_never_against_an_agent(
                 let status = cluster.agents.on("n1").status()?;
                 let vips = status["vips"].as_array().into_iter().flatten();
                 let of_vip = vips.filter(|one| one["address"] == vip.to_string());
-                let said: Vec<_> =
+                let reported: Vec<_> =
                     of_vip.flat_map(|vip| vip["conflicts"].as_array()).flatten().collect();
-                let its = said.iter().filter(|one| {
+                let its = reported.iter().filter(|one| {
                     one["mac"] == claimer.mac().to_string()
                         && one["interface"] == "eth0"
                         && one["peer"].as_str() == peer_id
                 });
-                ensure!(its.count() == 1, "{vip}: {said:?}");
+                ensure!(its.count() == 1, "{vip}: {reported:?}");
             }
         }
         Ok(())
@@ -257,9 +257,9 @@ fn duplicate_address_detection_finds_the_vip() -> Result<()> {
         stranger.send_frame("eth0", &probe)?;
         std::thread::sleep(Duration::from_millis(300));
         let answers = capture.finish()?.into_iter().filter(|frame| {
-            let told = matches!(frame.seen.what, FramePayload::Arp { operation: 2, sender, at, .. }
+            let received = matches!(frame.seen.what, FramePayload::Arp { operation: 2, sender, at, .. }
                 if sender == v4() && at == node.mac());
-            told && !frame.sent && frame.seen.to == stranger.mac()
+            received && !frame.sent && frame.seen.to == stranger.mac()
         });
         let answers = answers.count();
         ensure!(answers == 1, "{answers} answers to a probe");
@@ -277,8 +277,8 @@ fn duplicate_address_detection_finds_the_vip() -> Result<()> {
             Ok(())
         })?;
         // Duplicate address probes must not count as conflicts.
-        let said = warnings(cluster.agents.on("n1"));
-        ensure!(said.is_empty(), "{said:?}");
+        let reported = warnings(cluster.agents.on("n1"));
+        ensure!(reported.is_empty(), "{reported:?}");
         Ok(())
     })
 }

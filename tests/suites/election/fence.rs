@@ -124,8 +124,8 @@ fn freeze_and_thaw(hosts: &mut Hosts, name: &str) -> Result<()> {
     let frames = capture.finish()?;
     ensure!(!frames.is_empty(), "nothing was captured");
     for vip in VIPS {
-        let said = frames.iter().filter(|frame| claims(frame, &host, vip)).count();
-        ensure!(said == 0, "{name} said {said} times after its thaw that it has {vip}");
+        let reported = frames.iter().filter(|frame| claims(frame, &host, vip)).count();
+        ensure!(reported == 0, "{name} said {reported} times after its thaw that it has {vip}");
         let now = eventually(SETTLE_TIMEOUT, "an owner", || hosts.lab.owner_of(vip))?;
         ensure!(now != name, "{name} owns {vip} again");
     }

@@ -50,7 +50,7 @@ impl Electors {
         let old = eventually(TIMEOUT, "a holder", || {
             holder(&self.intervals()?).map(|interval| interval.host.clone())
         })?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let ours = self.ours.iter().position(|one| one.name() == old);
         let aside = aside && ours.is_some();
         let others = || self.ours.iter().filter(|one| aside && one.name() != old);
@@ -61,7 +61,7 @@ impl Electors {
             (None, true) => self.client_go.kill()?,
             (None, false) => self.client_go.release()?,
         }
-        let mut asked = begun;
+        let mut asked = started;
         let next = eventually(TIMEOUT, "another holder", || {
             // Retry the release: client-go may have lost the Lease just before the request and reacquired it since.
             if ours.is_none() && !dies && asked.elapsed() > SHORT.lease {
@@ -73,7 +73,7 @@ impl Electors {
             ensure!(next.host != old, "still {next:?}");
             Ok(next.host.clone())
         })?;
-        let took = begun.elapsed();
+        let took = started.elapsed();
         self.ours.iter().filter(|_| aside).for_each(|one| one.set_eligible(true));
         match (ours, dies) {
             (Some(one), true) => self.ours[one].restart()?,
@@ -142,9 +142,9 @@ fn an_owner_keeps_the_lease_while_the_api_server_is_away_and_gets_it_back() -> R
     ensure!(intervals.len() == 1, "interrupted: {intervals:?}");
 
     server.process().kill()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     owns(false)?;
-    let kept = begun.elapsed();
+    let kept = started.elapsed();
     println!("kept for {kept:?} without an API server");
     ensure!(kept > timing.renew && kept < timing.lease, "{kept:?}");
     server.restart()?;

@@ -24,7 +24,7 @@ fn voters(agent: &Agent) -> Result<Vec<String>> {
 /// Runs a command that must fail, and returns its error.
 fn refused(agent: &Agent, arguments: &[&str]) -> Result<String> {
     match agent.cli(arguments) {
-        Ok(said) => bail!("{arguments:?} worked: {said}"),
+        Ok(reported) => bail!("{arguments:?} worked: {reported}"),
         Err(error) => Ok(format!("{error:#}")),
     }
 }
@@ -73,8 +73,8 @@ fn a_host_joins_by_command_or_file_and_leaves() -> Result<()> {
         let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         let mut fourth = fourth(cluster)?;
         fourth.wait_until("n4 is told how to join", |status| {
-            let trouble = status["quorum"]["trouble"].as_str().unwrap_or_default();
-            trouble.contains("kube-vip peers add n4")
+            let error = status["quorum"]["trouble"].as_str().unwrap_or_default();
+            error.contains("kube-vip peers add n4")
         })?;
         let began = Instant::now();
         cluster.agents.on("n2").cli(&["peers", "add", "n4"])?;
@@ -100,8 +100,8 @@ fn a_host_joins_by_command_or_file_and_leaves() -> Result<()> {
             Ok(())
         })?;
         fourth.wait_until("n4 is told that it is outside", |status| {
-            let trouble = status["quorum"]["trouble"].as_str().unwrap_or_default();
-            trouble.contains("kube-vip peers add n4")
+            let error = status["quorum"]["trouble"].as_str().unwrap_or_default();
+            error.contains("kube-vip peers add n4")
         })?;
 
         // Add n4 through the configuration; edit all files, since any host may be the leader.
@@ -170,9 +170,9 @@ fn vips_move_on_request_and_leave_a_drained_host() -> Result<()> {
             let to = format!("n{}", 1 + round % 3);
             let asked = cluster.agents.on(["n1", "n2", "n3"][round / 3 % 3]);
             let text = asked.cli(&["move", &vip.to_string(), &to, "-o", "json"])?;
-            let said: Value = serde_json::from_str(&text)?;
-            ensure!(said["to"] == to.as_str(), "{said}");
-            moved.push(said["milliseconds"].as_u64().context("milliseconds")?);
+            let reported: Value = serde_json::from_str(&text)?;
+            ensure!(reported["to"] == to.as_str(), "{reported}");
+            moved.push(reported["milliseconds"].as_u64().context("milliseconds")?);
             eventually(SETTLE_TIMEOUT, "the new owner", || {
                 let owner = cluster.lab.owner_of(vip)?;
                 ensure!(owner == to, "{owner} answers, {to} was told to");
@@ -193,8 +193,8 @@ fn vips_move_on_request_and_leave_a_drained_host() -> Result<()> {
             (vec!["drain", "n9"], "unknown host \"n9\"; the members are n1, n2, n3"),
             (vec!["peers", "remove", "n9"], "unknown host \"n9\"; the members are n1, n2, n3"),
         ] {
-            let said = refused(agent, &arguments)?;
-            ensure!(said.contains(named), "{arguments:?}: {said}");
+            let reported = refused(agent, &arguments)?;
+            ensure!(reported.contains(named), "{arguments:?}: {reported}");
         }
         // Draining persists across a restart.
         ensure!(agent.stop()?.success(), "n1 exited with an error");
@@ -226,8 +226,8 @@ fn a_host_whose_disk_was_full_takes_part_again() -> Result<()> {
                 let _ = cluster.agents.on(&leader).cli(&["move", &VIPS[0].to_string(), to]);
             }
             let quorum = cluster.agents.on(full).status()?["quorum"].clone();
-            let trouble = quorum["trouble"].as_str().unwrap_or_default();
-            ensure!(trouble.contains("No space left") && quorum["role"] != "voter", "{quorum}");
+            let error = quorum["trouble"].as_str().unwrap_or_default();
+            ensure!(error.contains("No space left") && quorum["role"] != "voter", "{quorum}");
             Ok(())
         })?;
         node.shell(&format!("rm {STATE_DIR}/zeros"))?;

@@ -23,8 +23,8 @@ fn expect_one_at_most(heard: &[ProbeResult]) -> Result<()> {
     Ok(())
 }
 
-fn silent_within(lab: &Lab, vip: IpAddr, patience: Duration) -> Result<()> {
-    eventually(patience, "silence", || {
+fn silent_within(lab: &Lab, vip: IpAddr, timeout: Duration) -> Result<()> {
+    eventually(timeout, "silence", || {
         let answers = who_has(lab.host("c1"), vip)?;
         ensure!(answers.is_empty(), "{answers:?} still answers for {vip}");
         Ok(())
@@ -80,11 +80,11 @@ fn two_hosts_never_answer_while_agents_restart() -> Result<()> {
         std::thread::sleep(Duration::from_secs(1));
         answered_by(&lab, "n1")
     };
-    let told = story();
+    let reported = story();
     for watch in watches {
         expect_one_at_most(&watch?.finish()?)?;
     }
-    told
+    reported
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn watches_and_requests_recover_from_a_silent_api_server() -> Result<()> {
         let pod = cluster.run_pod("n1", "web")?;
         let annotations = |ip| format!("annotations: {{kube-vip.io/loadbalancerIPs: {ip}}}");
         cluster.serve("web", "web", &annotations(WEB))?;
-        cluster.expect_told("web", &[WEB])?;
+        cluster.expect_ingress("web", &[WEB])?;
         expect_backend(cluster)?;
         expect_idle(cluster)?;
 
@@ -53,7 +53,7 @@ fn watches_and_requests_recover_from_a_silent_api_server() -> Result<()> {
         expect_backend(cluster)?;
         println!("all views recovered after {:?}", since.elapsed());
         cluster.expect_all_pods(WEB.parse()?)?;
-        cluster.expect_told("new", &["10.77.0.111"])?;
+        cluster.expect_ingress("new", &["10.77.0.111"])?;
         questions.finish().map(drop)
     })
 }

@@ -39,7 +39,7 @@ fn with_service() -> Result<Services> {
     cluster.run_pod("n1", "web")?;
     create(&cluster, "a", 80)?;
     owner(&cluster, &NODES)?;
-    cluster.expect_told("a", &ADDRESSES)?;
+    cluster.expect_ingress("a", &ADDRESSES)?;
     Ok(cluster)
 }
 

@@ -16,7 +16,7 @@ fn move_pod(cluster: &mut Services, node: &str, address: &str) -> Result<()> {
     old.iter().try_for_each(|pod| cluster.end_pod(pod))?;
     let target = (address.parse::<std::net::IpAddr>()?, 80);
     eventually(TIMEOUT, &format!("connections to the Pod on {node}"), || {
-        cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
+        cluster.client.connect(Burst::new(target, 20).timeout(TIMEOUT / 60))?.expect_all(20)
     })
 }
 

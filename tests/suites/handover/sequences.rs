@@ -44,7 +44,7 @@ fn begin(cluster: &mut Services, name: &str) -> Result<String> {
     cluster.run_pod("n1", "web")?;
     create(cluster, name, 80)?;
     let owner = owner(cluster, &NODES)?;
-    cluster.expect_told(name, &ADDRESSES)?;
+    cluster.expect_ingress(name, &ADDRESSES)?;
     Ok(owner)
 }
 
@@ -92,7 +92,7 @@ fn silent_watches(cluster: &mut Services) -> Result<()> {
         create(cluster, "f", 80)?;
         sleep(3 * LEASE);
         server.run(&["nft", "flush", "table", "ip", "silence"])?;
-        cluster.expect_told("f", &ADDRESSES)
+        cluster.expect_ingress("f", &ADDRESSES)
     });
     result.and(owner(cluster, &NODES).map(drop))
 }

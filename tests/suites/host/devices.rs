@@ -18,7 +18,7 @@ pub(crate) fn expect_served(cluster: &Cluster) -> Result<()> {
     VIPS.into_iter().try_for_each(|vip| {
         eventually(2 * TIMEOUT, &format!("all backends behind {vip}"), || {
             owner(cluster.host("c1"), vip)?;
-            let burst = Burst::new((vip, 80), COUNT).patience(Duration::from_secs(2));
+            let burst = Burst::new((vip, 80), COUNT).timeout(Duration::from_secs(2));
             let report = cluster.client.connect(burst)?;
             report.expect_all(COUNT)?;
             ensure!(report.by_host.keys().eq(nodes()), "only {:?}", report.by_host);

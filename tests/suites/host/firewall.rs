@@ -34,7 +34,7 @@ fn await_warnings(agent: &mut Agent, count: usize) -> Result<Vec<String>> {
 }
 
 fn expect_none_served(client: &Client) -> Result<()> {
-    let report = client.connect(Burst::new((VIPS[0], 80), 30).patience(Duration::from_secs(1)))?;
+    let report = client.connect(Burst::new((VIPS[0], 80), 30).timeout(Duration::from_secs(1)))?;
     ensure!(report.answers() == 0, "{report}");
     Ok(())
 }

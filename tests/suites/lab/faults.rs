@@ -230,8 +230,8 @@ impl Victim {
             .stdout(std::process::Stdio::null())
             .stderr(std::process::Stdio::null())
             .spawn()?;
-        let patience = Duration::from_secs(10);
-        let text = eventually(patience, "the other lab", || Ok(fs::read_to_string(&note)?))?;
+        let timeout = Duration::from_secs(10);
+        let text = eventually(timeout, "the other lab", || Ok(fs::read_to_string(&note)?))?;
         fs::remove_file(&note)?;
         let mut words = text.split(' ');
         let mut next = || words.next().context("the note is short");

@@ -33,7 +33,7 @@ fn keeping(config: &mut Config) {
 }
 
 fn connects(client: &Client, vip: IpAddr, count: usize) -> Result<()> {
-    let burst = Burst::new((vip, 80), count).patience(Duration::from_secs(2));
+    let burst = Burst::new((vip, 80), count).timeout(Duration::from_secs(2));
     client.connect(burst.reset())?.expect_all(count).with_context(|| vip.to_string())
 }
 
@@ -249,21 +249,21 @@ fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()>
         eventually(2 * SETTLE_TIMEOUT, "an owner", answers).with_context(|| agent.log())?;
         let pid = agent.process().pid();
         for line in [&["cleanup", "--instance", "control-plane"][..], &["cleanup", "--all"]] {
-            let said = match agent.cli(line) {
+            let output = match agent.cli(line) {
                 // This container leaves no files on the host, so `--all` finds nothing.
-                Ok(said) if script == UNPRIVILEGED && line.contains(&"--all") => said,
-                Ok(said) => anyhow::bail!("{line:?} was done: {said}"),
+                Ok(output) if script == UNPRIVILEGED && line.contains(&"--all") => output,
+                Ok(output) => anyhow::bail!("{line:?} was done: {output}"),
                 Err(error) => error.to_string(),
             };
-            println!("{said}");
+            println!("{output}");
             let named =
-                said.contains(&format!("kill -INT {pid}")) || said == "nothing to clean up\n";
-            ensure!(named, "{line:?} does not say how to end it: {said}");
+                output.contains(&format!("kill -INT {pid}")) || output == "nothing to clean up\n";
+            ensure!(named, "{line:?} does not say how to end it: {output}");
             answers().with_context(|| format!("after {line:?}"))?;
         }
         if script == PRIVILEGED {
-            let said = agent.cli(&["cleanup"])?;
-            ensure!(said.contains("kube-vip cleanup --instance control-plane"), "{said}");
+            let output = agent.cli(&["cleanup"])?;
+            ensure!(output.contains("kube-vip cleanup --instance control-plane"), "{output}");
         }
         agent.process().signal(Signal::SIGINT)?;
         agent.process().wait(lab::TIMEOUT)?.context("it did not end")?;
@@ -277,7 +277,7 @@ fn keep_connecting(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(u
     let (mut count, mut lost) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
         // Time out before the first retransmission, so that any lost segment counts.
-        let burst = Burst::new((vip, 80), PART).patience(Duration::from_millis(900));
+        let burst = Burst::new((vip, 80), PART).timeout(Duration::from_millis(900));
         let report = client.connect(burst.reset())?;
         for failure in &report.failures {
             println!("after {count}: {} {}", failure.stage, failure.reason);

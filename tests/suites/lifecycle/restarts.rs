@@ -84,9 +84,9 @@ fn an_agent_stops_promptly_during_startup() -> Result<()> {
             agent.process().kill()?;
             agent.restart()?;
             std::thread::sleep(moment);
-            let told = Instant::now();
+            let reported = Instant::now();
             agent.process().terminate(TIMEOUT / 2)?;
-            slowest = slowest.max(told.elapsed());
+            slowest = slowest.max(reported.elapsed());
         }
         println!("ended within {slowest:?}");
         Ok(())

@@ -120,7 +120,7 @@ fn connect(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(usize, Du
     const PART: usize = 50;
     let (mut count, mut slowest) = (0, Duration::ZERO);
     while !stop.load(Ordering::Relaxed) {
-        let burst = Burst::new((vip, 80), PART).at_once(4).patience(Duration::from_secs(2));
+        let burst = Burst::new((vip, 80), PART).at_once(4).timeout(Duration::from_secs(2));
         let report = client.connect(burst.reset())?;
         report.expect_all(PART).with_context(|| format!("after {count}"))?;
         slowest = slowest.max(report.connect_time(1.0));

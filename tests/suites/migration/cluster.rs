@@ -170,7 +170,7 @@ impl Cluster {
         const COUNT: usize = 40;
         eventually(timeout, "all connections served", || {
             self.vips.iter().try_for_each(|vip| {
-                let burst = Burst::new((*vip, 80), COUNT).patience(Duration::from_secs(1));
+                let burst = Burst::new((*vip, 80), COUNT).timeout(Duration::from_secs(1));
                 let report = client.connect(burst)?;
                 report.expect_all(COUNT)?;
                 ensure!(report.by_host.len() == self.nodes.len(), "{report}");

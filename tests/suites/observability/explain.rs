@@ -32,12 +32,12 @@ fn explained(
 }
 
 /// The backend host that an explanation predicts.
-fn server<'a>(cluster: &'a Cluster, said: &Value) -> Result<&'a Host> {
-    let address = match said["way"]["kind"].as_str() {
-        Some("delivered") => &said["way"]["backend"],
-        Some("translated") => &said["way"]["destination"],
-        Some("forwarded") => &said["frontend"]["backend"]["address"],
-        _ => anyhow::bail!("no backend: {said:#}"),
+fn server<'a>(cluster: &'a Cluster, prediction: &Value) -> Result<&'a Host> {
+    let address = match prediction["way"]["kind"].as_str() {
+        Some("delivered") => &prediction["way"]["backend"],
+        Some("translated") => &prediction["way"]["destination"],
+        Some("forwarded") => &prediction["frontend"]["backend"]["address"],
+        _ => anyhow::bail!("no backend: {prediction:#}"),
     };
     let address: SocketAddr = address.as_str().context("no address")?.parse()?;
     let mut hosts = ["n1", "n2", "n3", "x1"].iter().map(|name| cluster.host(name));
@@ -64,31 +64,31 @@ fn explain_predicts_the_backend() -> Result<()> {
                 (SocketAddr::new(vip, 80), SocketAddr::new(client.address_like(vip), port));
             // Retry, since the previous connection's last packets may still change the counters.
             let mut counted = 0;
-            let said = loop {
+            let prediction = loop {
                 let before = packets(cluster)?;
-                let said = explained(cluster, "n1", from, vip)?;
+                let prediction = explained(cluster, "n1", from, vip)?;
                 if packets(cluster)? == before {
-                    break said;
+                    break prediction;
                 }
                 counted += 1;
                 ensure!(counted < 20, "explain changes the packet counters");
             };
-            ensure!(said["record"].is_null(), "there is no connection yet: {said:#}");
-            let kind = said["way"]["kind"].as_str().unwrap_or_default();
+            ensure!(prediction["record"].is_null(), "there is no connection yet: {prediction:#}");
+            let kind = prediction["way"]["kind"].as_str().unwrap_or_default();
             kinds.insert(kind.to_owned());
             if !tried.insert((vip, kind.to_owned())) && is_brief() {
                 continue;
             }
 
-            let expected = server(cluster, &said)?.name().to_owned();
-            let patience = Duration::from_secs(5);
-            let mut connection = Connection::open_from(&client, vip, Some(from), patience)?;
+            let expected = server(cluster, &prediction)?.name().to_owned();
+            let timeout = Duration::from_secs(5);
+            let mut connection = Connection::open_from(&client, vip, Some(from), timeout)?;
             let who = connection.who()?;
-            ensure!(who.host == expected, "{from} got to {}: {said:#}", who.host);
+            ensure!(who.host == expected, "{from} got to {}: {prediction:#}", who.host);
 
             // The flow is now recorded, and its path is unchanged.
             let next = explained(cluster, "n1", from, vip)?;
-            ensure!(next["way"] == said["way"], "{next:#}\nbefore:\n{said:#}");
+            ensure!(next["way"] == prediction["way"], "{next:#}\nbefore:\n{prediction:#}");
             let (there, record) = match kind {
                 "forwarded" => (explained(cluster, &expected, from, vip)?, "delivered"),
                 _ => (next, kind),

@@ -105,18 +105,21 @@ fn detach(lab: Lab, links: &[(&str, &str)]) -> Result<()> {
         for (pin, what) in links {
             let detach = format!("bpftool link detach pinned {directory}/{pin}-*");
             // Retry, since the agent may reattach the program before `/healthz` is read.
-            let said = eventually(TIMEOUT, "/healthz to say so", || {
+            let reported = eventually(TIMEOUT, "/healthz to say so", || {
                 node.shell(&detach)?;
-                let (status, said) = health(&node, "/healthz")?;
-                ensure!(status == 503, "{status} {said}");
-                Ok(said)
+                let (status, reported) = health(&node, "/healthz")?;
+                ensure!(status == 503, "{status} {reported}");
+                Ok(reported)
             })?;
-            ensure!(said == format!("eth0: another process has detached the {what}\n"), "{said:?}");
+            ensure!(
+                reported == format!("eth0: another process has detached the {what}\n"),
+                "{reported:?}"
+            );
             ensure!(health(&node, "/readyz")?.0 == 503 || health(&node, "/healthz")?.0 == 200);
             let detached = Instant::now();
             eventually(2 * TIMEOUT, "the agent to repair it", || {
-                let (status, said) = health(&node, "/healthz")?;
-                ensure!(status == 200, "{status} {said}");
+                let (status, reported) = health(&node, "/healthz")?;
+                ensure!(status == 200, "{status} {reported}");
                 Ok(())
             })?;
             println!("{what}: attached again after {:?}", detached.elapsed());

@@ -58,7 +58,7 @@ fn failing_services_and_a_missing_agent_fire_alerts() -> Result<()> {
                 name,
                 &format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}"),
             )?;
-            cluster.expect_told(name, &[address])?;
+            cluster.expect_ingress(name, &[address])?;
         }
         let host = cluster.lab.host("c1").clone();
         expect_series(&host, "count(kube_vip_ready) == 3")?;

@@ -44,7 +44,7 @@ fn doctor_finds_nothing_else_wrong_with_gos_manifest() -> Result<()> {
                 "web",
                 "annotations: {kube-vip.io/loadbalancerIPs: 10.77.0.110}",
             )?;
-            cluster.expect_told("web", &["10.77.0.110"])?;
+            cluster.expect_ingress("web", &["10.77.0.110"])?;
             cluster.lab.nodes().try_for_each(|node| Doctor::on(node).expect_only(&["capabilities"]))
         })
     })

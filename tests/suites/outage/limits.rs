@@ -191,7 +191,7 @@ fn an_owner_that_loses_one_of_two_cards_hands_over() -> Result<()> {
         let metadata = "annotations: {kube-vip.io/loadbalancerIPs: 10.77.200.110, \
                         kube-vip.io/serviceInterface: eth1}";
         cluster.serve("side", "web", metadata)?;
-        cluster.expect_told("side", &["10.77.200.110"])?;
+        cluster.expect_ingress("side", &["10.77.200.110"])?;
         let owner = settle(cluster, "link")?;
         cluster.power_off(API)?;
         briefly(cluster, "the owner's first card is unplugged", |cluster| {

@@ -240,7 +240,7 @@ fn node_boots_without_the_api(cluster: &mut Services, node: &str) -> Result<()> 
     let (code, text) = page("/readyz")?;
     ensure!(health.0 == 200, "{health:?}");
     ensure!(code == 503 && text.contains("waiting for the API server"), "{code} {text}");
-    let burst = Burst::new(SocketAddr::new(web()[0], 80), 60).patience(LIMIT);
+    let burst = Burst::new(SocketAddr::new(web()[0], 80), 60).timeout(LIMIT);
     let report = cluster.client.connect(burst)?;
     ensure!(report.by_host.keys().all(|pod| !pod.starts_with(node)), "{report}");
     report.expect_all(60)

@@ -26,15 +26,15 @@ fn out_of_pools(cluster: &mut Services) -> Result<()> {
     };
     set_pools(cluster, "10.77.0.120-10.77.0.120,fd77::120-fd77::120")?;
     cluster.serve_with("moved", "web", WITHOUT_PODS, "ipFamilyPolicy: SingleStack")?;
-    cluster.expect_told("moved", &["10.77.0.120"])?;
+    cluster.expect_ingress("moved", &["10.77.0.120"])?;
     change("moved", json!({"loadBalancerIP": "10.77.0.130"}))?;
-    cluster.expect_told("moved", &["10.77.0.130"])?;
+    cluster.expect_ingress("moved", &["10.77.0.130"])?;
     cluster.expect_owner("10.77.0.130")?;
 
     cluster.serve_with("dual", "web", WITHOUT_PODS, "ipFamilyPolicy: SingleStack")?;
-    cluster.expect_told("dual", &["10.77.0.120"])?;
+    cluster.expect_ingress("dual", &["10.77.0.120"])?;
     change("dual", json!({"ipFamilyPolicy": "RequireDualStack"}))?;
-    cluster.expect_told("dual", &["10.77.0.120", "fd77::120"])?;
+    cluster.expect_ingress("dual", &["10.77.0.120", "fd77::120"])?;
 
     set_pools(cluster, "10.77.0.140-10.77.0.141,fd77::120-fd77::120")?;
     cluster.expect_event("dual", "AddressOutsidePool", "10.77.0.120")?;
@@ -56,7 +56,7 @@ fn annotations(cluster: &mut Services) -> Result<()> {
         "AnnotationUnclear",
         "did you mean kube-vip.io/loadbalancerIPs?",
     )?;
-    cluster.expect_told("served", &["10.77.0.171"])?;
+    cluster.expect_ingress("served", &["10.77.0.171"])?;
     let status = eventually(TIMEOUT, "a status", || cluster.status_of("n1"))?.to_string();
     ensure!(status.contains("10.77.0.171") && !status.contains("10.77.0.170"), "{status}");
     Ok(())

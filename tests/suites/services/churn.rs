@@ -191,7 +191,7 @@ impl Churn<'_> {
                     return Ok(());
                 }
                 let target = SocketAddr::new(wanted.address, 80);
-                let burst = Burst::new(target, 30 * pods.len()).patience(TIMEOUT / 6).reset();
+                let burst = Burst::new(target, 30 * pods.len()).timeout(TIMEOUT / 6).reset();
                 let report = client.connect(burst)?;
                 report.expect_all(30 * pods.len())?;
                 let reached: BTreeSet<String> = report.by_host.into_keys().collect();
@@ -240,8 +240,8 @@ impl Churn<'_> {
     fn explained(&mut self, client: SocketAddr, address: IpAddr) -> String {
         let question = ["explain", "tcp", &client.to_string(), &format!("{address}:80")];
         let of = |node: &str| {
-            let told = self.cluster.agent(node).cli(&question);
-            format!("== {node}\n{}", told.unwrap_or_else(|error| format!("{error:#}")))
+            let reported = self.cluster.agent(node).cli(&question);
+            format!("== {node}\n{}", reported.unwrap_or_else(|error| format!("{error:#}")))
         };
         NODES.map(of).join("\n")
     }

@@ -26,7 +26,7 @@ fn ip(text: &str) -> IpAddr {
 /// Opens `count` connections to `address`.
 fn visit(cluster: &Services, address: &str, count: usize) -> Result<Report> {
     let target = SocketAddr::new(ip(address), 80);
-    let report = cluster.client.connect(Burst::new(target, count).patience(TIMEOUT / 30))?;
+    let report = cluster.client.connect(Burst::new(target, count).timeout(TIMEOUT / 30))?;
     report.expect_all(count)?;
     Ok(report)
 }
@@ -54,7 +54,7 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
         cluster.run_pod("n1", "web")?;
         let router = cluster.lab.host("c2").clone();
         let (address, mac) = (router.v4().to_string(), router.mac().to_string());
-        for (name, wish, note) in [
+        for (name, request, note) in [
             ("node", "10.77.0.12", "is the address of node n2"),
             ("mapped", "::ffff:10.77.0.12", "10.77.0.12 is the address of node n2"),
             ("dns", "10.96.0.10", "the cluster's Service CIDR"),
@@ -65,13 +65,13 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
             ("plane", CONTROL_PLANE_VIP, "is the control plane's virtual IP"),
             ("router", &*address, &*mac),
         ] {
-            cluster.serve(name, "web", &annotated(wish))?;
+            cluster.serve(name, "web", &annotated(request))?;
             cluster.expect_event(name, "AddressRefused", note)?;
             ensure!(cluster.told(name)?.is_empty(), "{name} has an address in its status");
         }
         // A Service with a free address is unaffected.
         cluster.serve("web", "web", &annotated(WEB))?;
-        cluster.expect_told("web", &[WEB])?;
+        cluster.expect_ingress("web", &[WEB])?;
         visit(cluster, WEB, 50)?;
         for (address, owner) in
             [(CONTROL_PLANE_VIP, &node), ("10.77.0.12", &node), (&*address, &router)]
@@ -101,9 +101,9 @@ fn an_older_service_cannot_take_a_served_port() -> Result<()> {
         cluster.run_pod("n1", "older")?;
         let pod = cluster.run_pod("n2", "younger")?;
         cluster.serve("a-older", "older", &annotated(OTHER))?;
-        cluster.expect_told("a-older", &[OTHER])?;
+        cluster.expect_ingress("a-older", &[OTHER])?;
         cluster.serve("b-younger", "younger", &annotated(WEB))?;
-        cluster.expect_told("b-younger", &[WEB])?;
+        cluster.expect_ingress("b-younger", &[WEB])?;
         visit(cluster, WEB, 50)?;
         let target = SocketAddr::new(ip(WEB), 80);
         let mut held = cluster.client.connect(Burst::new(target, 100).hold())?;
@@ -133,7 +133,7 @@ fn an_older_service_cannot_take_a_served_port() -> Result<()> {
         // The older Service gets the port once it is free.
         cluster.end_pod(&pod)?;
         cluster.admin.delete("/api/v1/namespaces/default/services/b-younger")?;
-        cluster.expect_told("a-older", &[WEB])
+        cluster.expect_ingress("a-older", &[WEB])
     })
 }
 

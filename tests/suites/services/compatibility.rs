@@ -83,7 +83,7 @@ fn delete(cluster: &Services, name: &str) -> Result<()> {
 /// Waits until connections to `address` succeed, and returns its owner.
 fn served(cluster: &Services, address: IpAddr) -> Result<String> {
     eventually(TIMEOUT, &format!("answers at {address}"), || {
-        let burst = Burst::new(SocketAddr::new(address, 80), 20).patience(TIMEOUT / 60);
+        let burst = Burst::new(SocketAddr::new(address, 80), 20).timeout(TIMEOUT / 60);
         cluster.client.connect(burst)?.expect_all(20)?;
         cluster.lab.owner_of(address)
     })
@@ -119,7 +119,7 @@ fn shared_address(cluster: &mut Services) -> Result<()> {
         ))?;
     }
     let at_port = |port| {
-        let burst = Burst::new(SocketAddr::new(address, port), 20).patience(TIMEOUT / 60);
+        let burst = Burst::new(SocketAddr::new(address, port), 20).timeout(TIMEOUT / 60);
         cluster.client.connect(burst)?.expect_all(20)
     };
     eventually(TIMEOUT, "both ports", || at_port(80).and_then(|()| at_port(81)))?;
@@ -309,7 +309,7 @@ fn status_written_once(cluster: &mut Services) -> Result<()> {
     let address = at(138);
     serve(cluster, "quiet", address, "")?;
     served(cluster, address)?;
-    cluster.expect_told("quiet", &["10.77.0.138"])?;
+    cluster.expect_ingress("quiet", &["10.77.0.138"])?;
     let before = cluster.service("quiet")?;
     ensure!(before["status"]["loadBalancer"]["ingress"][0]["ipMode"] == "VIP", "{before:#}");
     // Wait past the 5 s retry interval of status updates.
@@ -347,15 +347,15 @@ spec: {policyName: no-statuses, validationActions: [Deny]}
     } else {
         cluster.expect_owner(&address.to_string())?;
     }
-    let told = |cluster: &Services| -> Result<bool> {
+    let reported = |cluster: &Services| -> Result<bool> {
         Ok(cluster.service("mute")?["status"]["loadBalancer"]["ingress"].is_array())
     };
     std::thread::sleep(STABLE_PERIOD);
-    ensure!(!told(cluster)?, "the API server has taken the status");
+    ensure!(!reported(cluster)?, "the API server has taken the status");
     let policies = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
     cluster.admin.delete(&format!("{policies}/no-statuses"))?;
     eventually(TIMEOUT, "the status", || {
-        ensure!(told(cluster)?, "none yet");
+        ensure!(reported(cluster)?, "none yet");
         Ok(())
     })?;
     served(cluster, address)?;

@@ -16,7 +16,7 @@ fn a_contested_status_is_rewritten_rarely_and_names_the_other_writer() -> Result
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         cluster.serve("web", "web", &annotated(&[ADDRESS]))?;
-        cluster.expect_told("web", &[ADDRESS])?;
+        cluster.expect_ingress("web", &[ADDRESS])?;
         let path = "/api/v1/namespaces/default/services/web/status?fieldManager=gitops";
         let (began, mut undone) = (Instant::now(), 0);
         while began.elapsed() < Duration::from_secs(20) {
@@ -33,6 +33,6 @@ fn a_contested_status_is_rewritten_rarely_and_names_the_other_writer() -> Result
         ensure!((5..=14).contains(&undone), "{undone} times in 20 s");
         cluster.expect_event("web", "ChangedByOthers", "other field managers: gitops")?;
         // The status is restored once the other controller stops.
-        cluster.expect_told("web", &[ADDRESS])
+        cluster.expect_ingress("web", &[ADDRESS])
     })
 }

@@ -20,7 +20,7 @@ fn run(settings: &[(&str, &str)]) -> Result<()> {
             cluster.run_pod(&node, "web")?;
         }
         cluster.serve("web", "web", &annotated(&WEB))?;
-        cluster.expect_told("web", &WEB)?;
+        cluster.expect_ingress("web", &WEB)?;
         let proxies = cluster.lab.nodes().map(|node| kube_proxy(&cluster.server, node));
         let _proxies = proxies.collect::<Result<Vec<_>>>()?;
         bridge_is_balanced(cluster).context("on a bridge")?;

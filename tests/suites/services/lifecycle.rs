@@ -52,7 +52,7 @@ fn a_service_survives_any_edit_and_leaves_nothing_behind() -> Result<()> {
             cluster.serve_with("web", "web", &annotated(&[FIRST]), &spec)
         };
         with_policy(cluster, "Local")?;
-        cluster.expect_told("web", &[FIRST])?;
+        cluster.expect_ingress("web", &[FIRST])?;
         expect_pod(cluster, FIRST, &first)?;
         let second = cluster.run_pod("n3", "web")?;
         cluster.end_pod(&first)?;
@@ -65,7 +65,7 @@ fn a_service_survives_any_edit_and_leaves_nothing_behind() -> Result<()> {
         }
 
         cluster.serve("web", "web", &annotated(&[SECOND]))?;
-        cluster.expect_told("web", &[SECOND])?;
+        cluster.expect_ingress("web", &[SECOND])?;
         expect_pod(cluster, SECOND, &second).context("another address")?;
         expect_gone(cluster, FIRST)?;
 
@@ -85,7 +85,7 @@ fn a_service_survives_any_edit_and_leaves_nothing_behind() -> Result<()> {
             },
         });
         cluster.admin.apply(&dns.to_string())?;
-        cluster.expect_told("more", &[SECOND])?;
+        cluster.expect_ingress("more", &[SECOND])?;
         cluster.admin.delete("/api/v1/namespaces/default/services/more")?;
         for _ in 0..40 {
             visit(cluster, SECOND, 20).context("the other one has gone")?;
@@ -107,7 +107,7 @@ fn a_service_that_another_program_serves_at_the_nodes_addresses_takes_none_of_th
         cluster.admin.set_status(path, &json!({ "loadBalancer": { "ingress": ingress } }))?;
         // Once this later Service is served, the agents have seen the first one.
         cluster.serve("web", "web", &annotated(&[FIRST]))?;
-        cluster.expect_told("web", &[FIRST])?;
+        cluster.expect_ingress("web", &[FIRST])?;
         visit(cluster, FIRST, 20)?;
         for node in &nodes {
             let answers = who_has(cluster.lab.host("c1"), node.v4().into())?;
@@ -118,8 +118,8 @@ fn a_service_that_another_program_serves_at_the_nodes_addresses_takes_none_of_th
                 ensure!(!all.contains(&format!(" {}/", other.v4())), "{}: {all}", node.name());
             }
         }
-        let told = cluster.told("other")?;
-        ensure!(told.len() == 3, "its status is that program's: {told:?}");
+        let reported = cluster.told("other")?;
+        ensure!(reported.len() == 3, "its status is that program's: {reported:?}");
         Ok(())
     })
 }

@@ -67,7 +67,7 @@ fn one_of_many_services_is_added_moved_and_deleted() -> Result<()> {
 
         cluster.serve("web", "web", &annotated(&[second]))?;
         cluster.expect_all_pods(second.parse()?)?;
-        cluster.expect_told("web", &[second])?;
+        cluster.expect_ingress("web", &[second])?;
         expect_held(second, true)?;
         expect_held(first, false)?;
         ensure!(

@@ -85,9 +85,9 @@ fn a_service_reaches_pods_on_all_nodes_with_the_client_address() -> Result<()> {
         let owner = cluster.lab.owner_of(addresses()[0])?;
         eventually(TIMEOUT, "the Service's status", || {
             let service = cluster.service("web")?;
-            let told = &service["status"]["loadBalancer"]["ingress"];
+            let reported = &service["status"]["loadBalancer"]["ingress"];
             let places: Vec<_> =
-                told.as_array().into_iter().flatten().map(|it| &it["ip"]).collect();
+                reported.as_array().into_iter().flatten().map(|it| &it["ip"]).collect();
             ensure!(places == WEB, "{service:#}");
             let host = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
             ensure!(*host == *owner, "{host} instead of {owner}");
@@ -213,7 +213,7 @@ fn a_service_reports_its_state() -> Result<()> {
         let [address, _] = addresses();
         cluster.run_pod("n2", "web")?;
         cluster.serve("web", "web", &annotated(&WEB[..1]))?;
-        cluster.expect_told("web", &WEB[..1])?;
+        cluster.expect_ingress("web", &WEB[..1])?;
         let owner = cluster.lab.owner_of(address)?;
         let taken = format!("node {owner} now owns {address}");
         cluster.expect_event("web", "VirtualIPTaken", &taken)?;
@@ -244,7 +244,7 @@ fn a_service_reports_its_state() -> Result<()> {
         ensure!(other.stop()?.success(), "the other instance exited with an error");
         let target = SocketAddr::new(HELD.parse()?, 80);
         eventually(TIMEOUT, "an answer at the address that is free again", || {
-            cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
+            cluster.client.connect(Burst::new(target, 20).timeout(TIMEOUT / 60))?.expect_all(20)
         })?;
 
         // An address that appears only in the status is retained.
@@ -253,7 +253,7 @@ fn a_service_reports_its_state() -> Result<()> {
         cluster.admin.set_status("/api/v1/namespaces/default/services/own", &ingress)?;
         let target = SocketAddr::new(OWN.parse()?, 80);
         eventually(TIMEOUT, "an answer at an address out of a status", || {
-            cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
+            cluster.client.connect(Burst::new(target, 20).timeout(TIMEOUT / 60))?.expect_all(20)
         })?;
         // `late` would take the port if its endpoints were the last to go.
         cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
@@ -277,15 +277,15 @@ fn a_service_reports_its_state() -> Result<()> {
         cluster.run_pod("n3", "web")?;
         cluster.expect_owner(WEB[0])?;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         eventually(TIMEOUT, "another owner's name", || {
-            told.insert(cluster.told("web")?);
+            reported.insert(cluster.told("web")?);
             let service = cluster.service("web")?;
             let host = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
             ensure!(*host != *owner, "still {owner}");
             Ok(())
         })?;
-        ensure!(told.len() == 1, "the status changed during the failover: {told:?}");
+        ensure!(reported.len() == 1, "the status changed during the failover: {reported:?}");
         cluster.expect_event("web", "VirtualIPReleased", &owner)
     })
 }

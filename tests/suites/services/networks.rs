@@ -42,7 +42,7 @@ fn on_interface(address: &str, interface: &str) -> String {
 fn expect_from_side(cluster: &Services, address: &str, pod: &str) -> Result<()> {
     let client = Client::start(cluster.lab.host("c2"))?;
     eventually(TIMEOUT / 2, "answers on the second network", || {
-        let report = client.connect(Burst::new(at(address, 80), 20).patience(TIMEOUT / 60))?;
+        let report = client.connect(Burst::new(at(address, 80), 20).timeout(TIMEOUT / 60))?;
         report.expect_all(20)?;
         ensure!(report.by_host.keys().eq([pod]), "{:?}", report.by_host);
         Ok(())
@@ -102,7 +102,7 @@ fn ipvs_device(cluster: &mut Services) -> Result<()> {
     const ADDRESS: &str = "10.77.0.112";
     NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
     cluster.serve("ipvs", "web", &annotated(&[ADDRESS]))?;
-    cluster.expect_told("ipvs", &[ADDRESS])?;
+    cluster.expect_ingress("ipvs", &[ADDRESS])?;
     let line =
         format!("ip link add kube-ipvs0 type bridge; ip addr add {ADDRESS}/32 dev kube-ipvs0");
     cluster.lab.nodes().try_for_each(|node| node.shell(&line).map(drop))?;

@@ -106,8 +106,8 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
     let announced = |expected: bool| {
         eventually(TIMEOUT, "an announcement that follows the endpoints", || {
             let service = admin.get(SERVICE)?;
-            let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
-            let address = told.as_str().with_context(|| format!("{service:#}"))?.parse()?;
+            let reported = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
+            let address = reported.as_str().with_context(|| format!("{service:#}"))?.parse()?;
             let owners = who_has(lab.host("c1"), address)?;
             ensure!(owners.is_empty() != expected, "{owners:?} answer");
             Ok(())

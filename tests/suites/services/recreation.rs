@@ -24,7 +24,7 @@ fn at(address: &str, port: u16) -> SocketAddr {
 /// Waits until connections to the address and port succeed.
 fn expect_served(cluster: &Services, address: &str, port: u16) -> Result<()> {
     eventually(TIMEOUT, &format!("answers at {address}:{port}"), || {
-        let burst = Burst::new(at(address, port), 20).patience(TIMEOUT / 60);
+        let burst = Burst::new(at(address, port), 20).timeout(TIMEOUT / 60);
         cluster.client.connect(burst)?.expect_all(20)
     })
 }
@@ -89,7 +89,7 @@ fn retyped(cluster: &mut Services) -> Result<()> {
         "a ClusterIP Service is announced"
     );
     cluster.admin.apply(&of_type("LoadBalancer"))?;
-    cluster.expect_told("web", &[FIRST])?;
+    cluster.expect_ingress("web", &[FIRST])?;
     expect_served(cluster, FIRST, 80)
 }
 
@@ -99,7 +99,7 @@ fn renamed(cluster: &mut Services) -> Result<()> {
     cluster.admin.apply(&new.to_string())?;
     cluster.expect_event("web-new", "PortTaken", "is used by default/web")?;
     cluster.admin.delete(&format!("{SERVICES}/web"))?;
-    cluster.expect_told("web-new", &[FIRST])?;
+    cluster.expect_ingress("web-new", &[FIRST])?;
     expect_served(cluster, FIRST, 80)?;
     cluster.admin.delete(&format!("{SERVICES}/web-new"))?;
     expect_gone(cluster, FIRST)
@@ -197,7 +197,7 @@ fn a_shared_address_has_one_owner_when_either_service_is_deleted() -> Result<()>
         // Delete the oldest Service, whose Lease has decided the address's owner so far.
         cluster.admin.delete(&format!("{OTHERS}/theirs"))?;
         eventually(TIMEOUT, "one port less", || {
-            let burst = Burst::new(at(FIRST, 81), 1).patience(TIMEOUT / 60);
+            let burst = Burst::new(at(FIRST, 81), 1).timeout(TIMEOUT / 60);
             ensure!(cluster.client.connect(burst)?.expect_all(1).is_err(), "port 81 is served");
             Ok(())
         })?;

@@ -52,7 +52,7 @@ pub(crate) fn non_owner_serves_its_pod(cluster: &mut Services) -> Result<()> {
     cluster.agent(node).wait_until("the listed state", |status| {
         status["ready"] == true && !uses_saved_state(status) && tables(status) != before
     })?;
-    cluster.expect_told("web", &WEB)?;
+    cluster.expect_ingress("web", &WEB)?;
     addresses().into_iter().try_for_each(|address| cluster.expect_all_pods(address))
 }
 
@@ -103,7 +103,7 @@ fn serve_web(cluster: &mut Services) -> Result<&'static str> {
         cluster.run_pod(node, "web")?;
     }
     cluster.serve("web", "web", &annotated(&WEB))?;
-    cluster.expect_told("web", &WEB)?;
+    cluster.expect_ingress("web", &WEB)?;
     addresses().into_iter().try_for_each(|address| cluster.expect_all_pods(address))?;
     let owners = addresses().map(|address| cluster.lab.owner_of(address));
     let owners = owners.into_iter().collect::<Result<Vec<_>>>()?;

@@ -40,7 +40,7 @@ fn burst(number: usize) -> Burst {
 fn expect_all(cluster: &Services) -> Result<()> {
     let pods: BTreeSet<&str> = cluster.pods().iter().map(Pod::name).collect();
     eventually(Duration::from_secs(30), "all Pods behind the address", || {
-        let burst = Burst::new(SocketAddr::new(ADDRESS, 80), 600).patience(Duration::from_secs(2));
+        let burst = Burst::new(SocketAddr::new(ADDRESS, 80), 600).timeout(Duration::from_secs(2));
         let reached = cluster.client.connect(burst)?.by_host;
         ensure!(reached.keys().eq(&pods), "{reached:?} instead of {pods:?}");
         Ok(())
@@ -89,7 +89,7 @@ fn a_rolling_update_loses_no_connection() -> Result<()> {
             host.run(&["ip", "address", "add", &address, "dev", "eth0"]).map(drop)
         })?;
         let client = Client::start(host)?;
-        let (is_over, begun) = (AtomicBool::new(false), Instant::now());
+        let (is_over, started) = (AtomicBool::new(false), Instant::now());
         let (replaced, connections) = std::thread::scope(|scope| {
             let clients = scope.spawn(|| {
                 let mut bursts = 0;
@@ -117,7 +117,10 @@ fn a_rolling_update_loses_no_connection() -> Result<()> {
             let connections = clients.join().map_err(|_| anyhow!("a panic, see above"))?;
             Ok::<_, anyhow::Error>((replaced?, connections?))
         })?;
-        println!("{replaced} Pods in {:?}, {connections} connections, none lost", begun.elapsed());
+        println!(
+            "{replaced} Pods in {:?}, {connections} connections, none lost",
+            started.elapsed()
+        );
         expect_all(cluster)
     })
 }

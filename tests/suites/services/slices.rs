@@ -62,7 +62,7 @@ fn a_machine_outside(cluster: &Services) -> Result<()> {
     with_policy("Cluster")?;
     eventually(TIMEOUT, "its answers", || {
         let burst = Burst::new((OUTSIDE.parse::<std::net::IpAddr>()?, 80), 20);
-        let report = cluster.client.connect(burst.patience(TIMEOUT / 60))?;
+        let report = cluster.client.connect(burst.timeout(TIMEOUT / 60))?;
         report.expect_all(20)?;
         ensure!(report.by_host.keys().eq([machine.name()]), "{:?}", report.by_host);
         Ok(())

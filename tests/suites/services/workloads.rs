@@ -37,7 +37,7 @@ pub(super) fn expect_hosts(
 ) -> Result<()> {
     const COUNT: usize = 48;
     eventually(TIMEOUT / 2, &format!("{hosts:?} at {target} by {by:?}"), || {
-        let burst = Burst::new(target, COUNT).patience(Duration::from_secs(1));
+        let burst = Burst::new(target, COUNT).timeout(Duration::from_secs(1));
         let report = match by {
             By::Tcp => cluster.client.connect(burst)?,
             By::Udp => cluster.client.send(burst)?,
@@ -135,7 +135,7 @@ fn single_addresses(cluster: &mut Services) -> Result<()> {
     for (app, address) in [("a", "10.77.0.129"), ("b", "10.77.0.134")] {
         let pod = cluster.run_pod("n1", app)?;
         cluster.serve_with(app, app, "", "ipFamilyPolicy: SingleStack")?;
-        cluster.expect_told(app, &[address])?;
+        cluster.expect_ingress(app, &[address])?;
         expect_hosts(cluster, By::Tcp, at(address, 80), &[&pod])?;
     }
     Ok(())
@@ -145,7 +145,7 @@ fn requested_ipv6(cluster: &mut Services) -> Result<()> {
     set_pool(cluster, "10.77.0.120-10.77.0.125,fd77::120-fd77::125")?;
     let pod = cluster.run_pod("n2", "web")?;
     cluster.serve_with("web", "web", "", "ipFamilies: [IPv6], loadBalancerIP: \"fd77::123\"")?;
-    cluster.expect_told("web", &["fd77::123"])?;
+    cluster.expect_ingress("web", &["fd77::123"])?;
     expect_hosts(cluster, By::Tcp, at("fd77::123", 80), &[&pod])
 }
 

@@ -144,8 +144,7 @@ fn a_kube_keepalived_vip_daemonset_needs_only_a_new_image() -> Result<()> {
 fn follow_changes(cluster: &mut Services, first_pod: &str) -> Result<()> {
     let expect_pod = |cluster: &Services, vip: IpAddr, pod: &str, sees_client: bool| {
         eventually(TIMEOUT, pod, || {
-            let report =
-                cluster.client.connect(Burst::new((vip, 80), 10).patience(TIMEOUT / 20))?;
+            let report = cluster.client.connect(Burst::new((vip, 80), 10).timeout(TIMEOUT / 20))?;
             report.expect_all(10)?;
             report.expect_even(&[pod], 0.1)?;
             if sees_client { report.expect_client(cluster.lab.host("c1").v4()) } else { Ok(()) }

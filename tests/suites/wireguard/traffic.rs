@@ -14,7 +14,7 @@ use super::{READ_SECRETS, SETTINGS, Site, TIMEOUT, VIPS};
 
 pub(super) fn balancing(site: &mut Site) -> Result<()> {
     let ([owner, other], cluster) = (site.expect_served()?, &site.cluster);
-    cluster.expect_told("web", &["10.77.0.80", "fd77::80"])?;
+    cluster.expect_ingress("web", &["10.77.0.80", "fd77::80"])?;
     expect_all_pods(site, false)?;
     for vip in VIPS {
         for pod in cluster.pods() {
@@ -67,7 +67,7 @@ fn expect_all_pods(site: &Site, sees_client: bool) -> Result<()> {
     let pods: Vec<_> = site.cluster.pods().iter().map(Pod::name).collect();
     eventually(TIMEOUT, "TCP and UDP to all Pods", || {
         for vip in VIPS {
-            let burst = || Burst::new((vip, 80), 100).at_once(20).patience(Duration::from_secs(2));
+            let burst = || Burst::new((vip, 80), 100).at_once(20).timeout(Duration::from_secs(2));
             for report in [client.connect(burst())?, client.send(burst())?] {
                 report.expect_all(100)?;
                 report.expect_even(&pods, 0.5)?;

@@ -32,12 +32,12 @@ pub(super) fn kernel(directory: &Path, release: &str, package: &str) -> Result<S
 
     let version = fs::read_to_string(source.join("include/config/kernel.release"))?;
     let version = version.trim();
-    for (built, place, name) in [
+    for (built, path, name) in [
         ("arch/arm64/boot/Image", "boot".to_owned(), "vmlinuz"),
         ("modules.builtin", format!("lib/modules/{version}"), "modules.builtin"),
     ] {
-        fs::create_dir_all(root.join(&place))?;
-        fs::copy(source.join(built), root.join(place).join(name)).context(built)?;
+        fs::create_dir_all(root.join(&path))?;
+        fs::copy(source.join(built), root.join(path).join(name)).context(built)?;
     }
     Ok(format!("compiled {version}"))
 }

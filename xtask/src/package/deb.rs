@@ -47,9 +47,9 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
     let control = zipped(&tar(&entries, time)?)?;
 
     // Debian's zsh does not search /usr/share/zsh/site-functions.
-    let place =
+    let location =
         |path: &str| format!("./{}", path.replace("zsh/site-functions", "zsh/vendor-completions"));
-    let names: Vec<String> = content.files.iter().map(|file| place(&file.path)).collect();
+    let names: Vec<String> = content.files.iter().map(|file| location(&file.path)).collect();
     // Directories must precede their contents.
     let mut directories = BTreeSet::new();
     for name in &names {
@@ -59,7 +59,7 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
         true => Entry::program(name, &file.content),
         false => Entry::file(name, &file.content),
     });
-    let plugin = place(KUBECTL_PLUGIN);
+    let plugin = location(KUBECTL_PLUGIN);
     let files = files.chain([Entry::symlink(&plugin, "kube-vip")]);
     let entries: Vec<_> = directories.into_iter().map(Entry::directory).chain(files).collect();
     let data = zipped(&tar(&entries, time)?)?;

@@ -113,12 +113,12 @@ impl Succession {
             // A late renewal of an earlier tenure.
             return;
         }
-        let is_news = tenure.epoch != epoch || !tenure.is_confirmed();
+        let is_changed = tenure.epoch != epoch || !tenure.is_confirmed();
         (tenure.epoch, tenure.confirmed, tenure.kept_since) = (epoch, Some(term.until), None);
         (tenure.outdated_since, step.seat.confirmed_until) = (None, term.until);
         if tenure.until.is_some() {
             // News is offered even if the term is no later, so that the registry learns of it.
-            let current = tenure.until.take_if(|_| is_news).unwrap_or_default();
+            let current = tenure.until.take_if(|_| is_changed).unwrap_or_default();
             tenure.offer(step, term.until.max(current));
         }
     }

@@ -75,7 +75,8 @@ fn assigned_addresses_are_stable() {
     let pool = [("cidr-global", "10.0.0.0/24"), ("interface-global", "eth1")];
     let label = json!({ "metadata": { "labels": { "implementation": "kube-vip" } } });
     let own = json!({ "metadata": { "labels": { "ipam-address": "x" } }, "spec": { "loadBalancerIP": "10.9.9.9" } });
-    let told = |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
+    let reported =
+        |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
     let mut done = annotated("10.0.0.8");
     done.assignment = done.assignment.labelled();
     let all = [
@@ -83,8 +84,8 @@ fn assigned_addresses_are_stable() {
         ("done", done),
         ("new", service(label)),
         ("own", service(own)),
-        ("told", service(told("10.0.0.2"))),
-        ("told-elsewhere", service(told("192.0.2.1"))),
+        ("told", service(reported("10.0.0.2"))),
+        ("told-elsewhere", service(reported("192.0.2.1"))),
     ];
     let expected = "shop.example = 10.0.0.4 10.9.9.9 10.0.0.2 10.0.0.3";
     assert_eq!(given(&pool, &all), expected);
@@ -102,10 +103,10 @@ fn assigned_addresses_are_stable() {
 
 #[test]
 fn foreign_services_and_their_addresses_are_untouched() {
-    let told = json!({ "loadBalancer": { "ingress": [{ "ip": "10.0.0.2" }] } });
+    let reported = json!({ "loadBalancer": { "ingress": [{ "ip": "10.0.0.2" }] } });
     let ignored = json!({ "metadata": { "annotations": { "kube-vip.io/ignore": "true" } } });
     let all = [
-        ("class", service(json!({ "spec": { "loadBalancerClass": "other" }, "status": told }))),
+        ("class", service(json!({ "spec": { "loadBalancerClass": "other" }, "status": reported }))),
         ("ignored", service(ignored)),
         ("ours", service(json!({ "spec": { "ports": [{ "port": 443 }] } }))),
     ];

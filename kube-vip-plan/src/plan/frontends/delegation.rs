@@ -24,20 +24,25 @@ pub(in crate::plan) fn needs_frontend(vips: &Vips, balancer: &LoadBalancer, vip:
 
 /// Delegates a frontend if it is bypassed, or if the service proxy reaches Pods that this host does not.
 pub(super) fn apply(
-    places: &Topology<'_>,
+    topology: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
     frontend: &mut Frontend,
 ) {
     frontend.delegated = match balancer.forwarding {
         Forwarding::Bypass => Some("kube-vip only announces the address".into()),
-        _ if places.view.has_service_proxy => reason(places, balancer, frontend).map(Into::into),
+        _ if topology.view.has_service_proxy => {
+            reason(topology, balancer, frontend).map(Into::into)
+        }
         _ => None,
     };
     if frontend.delegated.is_some() {
         frontend.backends.values_mut().for_each(|backend| backend.weight = 0);
-        let proxy =
-            Backend::new(Some((&places.view.config.local_peer.id).into()), 1, ForwardingPath::Here);
+        let proxy = Backend::new(
+            Some((&topology.view.config.local_peer.id).into()),
+            1,
+            ForwardingPath::Here,
+        );
         frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
     }
 }
@@ -46,7 +51,7 @@ pub(super) fn apply(
 /// may outlast a partition.
 pub(in crate::plan) fn stopped(
     view: &View,
-    detours: &BTreeMap<String, AlternatePath>,
+    alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> BTreeSet<String> {
     let has_left = |address: &IpAddr| view.probes.get(address) == Some(&Probe::Left);
     let peers = view
@@ -55,8 +60,9 @@ pub(in crate::plan) fn stopped(
         .iter()
         .filter(|peer| view.has_service_proxy && peer.addresses.iter().any(has_left));
     let names = peers.flat_map(|peer| {
-        let detours = detours.iter().filter(|(_, detour)| detour.peer == peer.id);
-        detours.map(|(name, _)| name).chain([&peer.id])
+        let alternate_paths =
+            alternate_paths.iter().filter(|(_, alternate)| alternate.peer == peer.id);
+        alternate_paths.map(|(name, _)| name).chain([&peer.id])
     });
     names.cloned().collect()
 }
@@ -65,9 +71,9 @@ pub(in crate::plan) fn stopped(
 ///
 /// NAT counts as no path: it goes around the network plugin with the VIP as its source, which NetworkPolicies and
 /// port security reject, and no probe can tell whether they do.
-fn reason(places: &Topology<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
+fn reason(topology: &Topology<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
     let backends = frontend.served_by();
-    let ready = backends.iter().filter(|(at, it)| it.weight > 0 && !places.is_virtual(&at.ip()));
+    let ready = backends.iter().filter(|(at, it)| it.weight > 0 && !topology.is_virtual(&at.ip()));
     let has_path = |backend: &Backend| {
         !matches!(backend.way, ForwardingPath::Nat(_) | ForwardingPath::None(_))
     };
@@ -76,11 +82,12 @@ fn reason(places: &Topology<'_>, balancer: &LoadBalancer, frontend: &Frontend) -
         false => unreachable.next()?,
         // With policy Local the proxy would give outside clients only this node's Pods.
         true if nat::preserves_client_ip(balancer) => return None,
-        true => unreachable.find(|(at, it)| !is_offline(places.view, at.ip(), it))?,
+        true => unreachable.find(|(at, it)| !is_offline(topology.view, at.ip(), it))?,
     };
-    let peer = node_of(places.view, backend);
-    let obstacle = peer
-        .and_then(|it| peers::obstacle(places.seed, &places.view.probes, it, address.is_ipv4()));
+    let peer = node_of(topology.view, backend);
+    let obstacle = peer.and_then(|it| {
+        peers::obstacle(topology.seed, &topology.view.probes, it, address.is_ipv4())
+    });
     let cause = obstacle.as_deref().unwrap_or(match &backend.way {
         ForwardingPath::None(cause) => cause,
         _ => "it is not on a node with an agent",

@@ -31,28 +31,28 @@ type Hops = BTreeMap<String, NextHop>;
 
 /// Plans all frontends and NAT next hops.
 pub(super) fn plan(
-    places: &Topology<'_>,
+    topology: &Topology<'_>,
     last: Option<PreviousPlan<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
-    let view = places.view;
+    let view = topology.view;
     let same = last.filter(|last| {
         last.view.has_service_proxy == view.has_service_proxy
-            && last.has_same_paths(places)
-            && !last.moves_backend(places)
+            && last.has_same_paths(topology)
+            && !last.moves_backend(topology)
     });
-    let of_service = |(place, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
-        let is_served =
-            needs_frontend(places.vips, balancer, &place.0) && places.vips.contains_key(&place.0);
-        let known = last.and_then(|last| last.frontend(place));
+    let of_service = |(address, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
+        let is_served = needs_frontend(topology.vips, balancer, &address.0)
+            && topology.vips.contains_key(&address.0);
+        let known = last.and_then(|last| last.frontend(address));
         let frontend = || match known {
-            Some(known) if same.is_some_and(|it| it.has_same_pods(place, balancer)) => {
+            Some(known) if same.is_some_and(|it| it.has_same_pods(address, balancer)) => {
                 Arc::clone(known)
             }
-            known => reuse(known, of_service(places, balancer, place.0)),
+            known => reuse(known, of_service(topology, balancer, address.0)),
         };
         is_served
-            .then(|| (*place, frontend()))
+            .then(|| (*address, frontend()))
             .filter(|(_, it)| !by_nftables(view) || it.delegated.is_none())
     };
     // Like Go kube-vip, WireGuard mode needs no service proxy.
@@ -61,44 +61,47 @@ pub(super) fn plan(
         && let (Some(last), Some(changes)) = (same, changes)
         && let Some(changed) = changes.places(&last, view)
     {
-        let ports = changed.iter().filter_map(|place| Some((place, view.ports.get(place)?)));
+        let ports = changed.iter().filter_map(|address| Some((address, view.ports.get(address)?)));
         let mut now: Part = ports.filter_map(of_service).collect();
-        now.extend(of_config(places));
-        return replan(places, &last, changed, &now);
+        now.extend(of_config(topology));
+        return replan(topology, &last, changed, &now);
     }
     let mut frontends = match is_left_to_proxy {
-        true => offline_nodes::plan(places),
+        true => offline_nodes::plan(topology),
         // Building the map in bulk from sorted input is faster than inserting.
         false => view.ports.iter().filter_map(of_service).collect(),
     };
-    frontends.extend(of_config(places));
-    let hops = nat::hops(&frontends, view, places.seed);
+    frontends.extend(of_config(topology));
+    let hops = nat::hops(&frontends, view, topology.seed);
     (frontends, hops)
 }
 
 /// Updates the last plan's frontends: inserts those in `now`, and removes the other `changed` ones.
 fn replan(
-    places: &Topology<'_>,
+    topology: &Topology<'_>,
     last: &PreviousPlan<'_>,
     mut changed: BTreeSet<TransportAddr>,
     now: &Part,
 ) -> (Frontends, Hops) {
     let DataPlane { frontends: known, hops, .. } = &last.desired.dataplane;
     let mut frontends = known.clone();
-    let mut has_same_hops = last.view.ports.is_empty() == places.view.ports.is_empty();
+    let mut has_same_hops = last.view.ports.is_empty() == topology.view.ports.is_empty();
     changed.extend(now.keys());
-    let config = &places.view.config;
+    let config = &topology.view.config;
     // With `AllDown::Local`, backend health adds and removes frontends.
     for it in config.load_balancers.iter().filter(|it| it.all_down == AllDown::Local) {
         changed.extend(it.on(&config.vips).map(|vip| (*vip, it.port, it.protocol)));
     }
-    for place in &changed {
-        let (old, new) = (known.get(place), now.get(place));
+    for address in &changed {
+        let (old, new) = (known.get(address), now.get(address));
         has_same_hops &= old == new || old.into_iter().chain(new).all(|it| !it.has_hops());
-        frontends.set(place, new.cloned());
+        frontends.set(address, new.cloned());
     }
-    let hops =
-        if has_same_hops { hops.clone() } else { nat::hops(&frontends, places.view, places.seed) };
+    let hops = if has_same_hops {
+        hops.clone()
+    } else {
+        nat::hops(&frontends, topology.view, topology.seed)
+    };
     (frontends, hops)
 }
 
@@ -125,11 +128,12 @@ pub(super) fn without_listener(
 }
 
 /// The frontends of configured load balancers, excluding Services.
-fn of_config(places: &Topology<'_>) -> Part {
-    let (view, config) = (places.view, &places.view.config);
+fn of_config(topology: &Topology<'_>) -> Part {
+    let (view, config) = (topology.view, &topology.view.config);
     let mut frontends = Part::new();
-    let whole =
-        |balancer: &LoadBalancer, address: &IpAddr| Arc::new(frontend(places, balancer, *address));
+    let whole = |balancer: &LoadBalancer, address: &IpAddr| {
+        Arc::new(frontend(topology, balancer, *address))
+    };
     for balancer in config.load_balancers.iter().filter(|it| is_balanced(it)) {
         if checks::is_left_to_host(balancer, &view.health) {
             continue;
@@ -147,7 +151,7 @@ fn of_config(places: &Topology<'_>) -> Part {
         let own =
             host_addresses(view).filter(|own| config.peers().all(|p| !p.addresses.contains(own)));
         frontends.extend(own.map(|address| {
-            let mut frontend = frontend(places, balancer, address);
+            let mut frontend = frontend(topology, balancer, address);
             frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
             exclude(&mut frontend, balancer.all_down, true);
             (key(address), Arc::new(frontend))
@@ -169,45 +173,45 @@ pub(super) fn service_proxy_ports(view: &View, vips: &Vips) -> BTreeSet<Transpor
 
 /// Plans the frontend of a Service port on one VIP.
 pub(super) fn of_service(
-    places: &Topology<'_>,
+    topology: &Topology<'_>,
     balancer: &Arc<LoadBalancer>,
     vip: IpAddr,
 ) -> Frontend {
-    let mut frontend = with_pods(places, balancer, vip);
-    delegation::apply(places, balancer, vip, &mut frontend);
+    let mut frontend = with_pods(topology, balancer, vip);
+    delegation::apply(topology, balancer, vip, &mut frontend);
     frontend
 }
 
 /// A Service port with this host's own paths to its Pods.
-fn with_pods(places: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
-    let (v4, ways) = (vip.is_ipv4(), places.ways(balancer, vip));
+fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
+    let (v4, paths) = (vip.is_ipv4(), topology.ways(balancer, vip));
     let is_usual = |it: &config::Backend| {
-        let is_known = it.node.as_deref().is_some_and(|node| ways.contains_key(node));
-        is_known && !places.hosts.contains(&it.address) && !places.is_virtual(&it.address)
+        let is_known = it.node.as_deref().is_some_and(|node| paths.contains_key(node));
+        is_known && !topology.hosts.contains(&it.address) && !topology.is_virtual(&it.address)
     };
     let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == v4);
     let is_plain = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
         && balancer.health_check.is_none()
-        && places.view.config.wireguard.is_none()
+        && topology.view.config.wireguard.is_none()
         && !nat::is_from_node(balancer);
     if !is_plain || !backends.all(is_usual) {
-        let mut frontend = frontend(places, balancer, vip);
+        let mut frontend = frontend(topology, balancer, vip);
         // VIPs as backends could form a forwarding loop.
-        for (place, backend) in &mut frontend.backends {
-            if places.is_virtual(&place.ip()) {
+        for (address, backend) in &mut frontend.backends {
+            if topology.is_virtual(&address.ip()) {
                 backend.way =
-                    ForwardingPath::None(format!("{} is a virtual IP itself", place.ip()));
+                    ForwardingPath::None(format!("{} is a virtual IP itself", address.ip()));
             }
         }
         return frontend;
     }
-    let pods = Pods { balancer: Arc::clone(balancer), v4, ways };
-    Frontend { pods: Some(pods), ..unserved(places, balancer, vip) }
+    let pods = Pods { balancer: Arc::clone(balancer), v4, ways: paths };
+    Frontend { pods: Some(pods), ..unserved(topology, balancer, vip) }
 }
 
 /// Plans a load balancer's frontend on one address.
-fn frontend(places: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
-    let view = places.view;
+fn frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+    let view = topology.view;
     let unready = view.unready.as_ref();
     let is_same = |it: &&config::Backend| it.address.is_ipv4() == address.is_ipv4();
     let backends = balancer.backends.iter().filter(is_same);
@@ -221,13 +225,13 @@ fn frontend(places: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> 
                     unready.is_empty() || !unready.contains(&check.question())
                 });
                 let health = check.and_then(|check| view.health.get(&check)).cloned().map(Box::new);
-                (identity, Backend { health, agreed, ..places.of(balancer, backend, address) })
+                (identity, Backend { health, agreed, ..topology.of(balancer, backend, address) })
             })
             .collect(),
-        ..unserved(places, balancer, address)
+        ..unserved(topology, balancer, address)
     };
     let owned = match balancer.bind_to_vip {
-        true => is_owned(places.vips, &address),
+        true => is_owned(topology.vips, &address),
         false => host_addresses(view).any(|own| own == address),
     };
     exclude(&mut frontend, balancer.all_down, owned);
@@ -235,20 +239,21 @@ fn frontend(places: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> 
 }
 
 /// Plans a frontend without its backends.
-fn unserved(places: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+fn unserved(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let of_version = |range: &IpNet| range.addr().is_ipv4() == address.is_ipv4();
     let sources = |ranges: &Vec<IpNet>| ranges.iter().copied().filter(of_version).collect();
-    let routed = places.vips.get(&address).is_some_and(|vip| vip.routed);
+    let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed);
     Frontend {
         name: Arc::clone(&balancer.name),
         size: balancer.table_size,
         affinity: balancer.affinity,
         affinity_timeout: balancer.affinity_timeout,
-        seed: places.seed,
+        seed: topology.seed,
         host_address: !balancer.bind_to_vip,
         routed,
         // A reply to a routed VIP might come to any host.
-        from_node: routed && places.view.config.wireguard.is_none() || nat::is_from_node(balancer),
+        from_node: routed && topology.view.config.wireguard.is_none()
+            || nat::is_from_node(balancer),
         silent: balancer.no_backend == NoBackend::Drop,
         rate_limit: balancer.rate_limit,
         sources: balancer.source_ranges.as_ref().map(sources),

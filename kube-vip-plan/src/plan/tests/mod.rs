@@ -47,7 +47,7 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
     let mac = |host| Mac([2, 0, 0, 0, 0, host]);
     let net = ipnet::IpNet::new(address(own), 24).expect("a prefix");
     let mut addresses = vec![net];
-    let standing = if leader {
+    let role = if leader {
         addresses.push(ipnet::IpNet::from(address(100)));
         VipRole::Owner { epoch: 1 }
     } else {
@@ -79,7 +79,7 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
         health: BTreeMap::new(),
         unready: None,
         secret: None,
-        standings: [(address(100), standing)].into(),
+        standings: [(address(100), role)].into(),
         forwards: None,
         converged: true,
         cut_off: false,
@@ -143,7 +143,7 @@ proptest! {
     }
 }
 
-fn way_of(view: &View, backend: &str) -> ForwardingPath {
+fn path_of(view: &View, backend: &str) -> ForwardingPath {
     let desired = plan(view);
     let frontend = desired.dataplane.frontends.values().next().expect("a frontend");
     frontend.backends[&backend.parse().expect("an address")].way.clone()
@@ -152,11 +152,11 @@ fn way_of(view: &View, backend: &str) -> ForwardingPath {
 #[test]
 fn a_silent_peer_is_excluded_with_a_reason() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
-    assert_eq!(way_of(&view, "10.0.0.1:80"), ForwardingPath::Here);
-    assert_eq!(way_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
+    assert_eq!(path_of(&view, "10.0.0.1:80"), ForwardingPath::Here);
+    assert_eq!(path_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
     view.hops.insert(address(2), Hop::Unresolved { interface: 2 });
     assert_eq!(
-        way_of(&view, "10.0.0.2:80"),
+        path_of(&view, "10.0.0.2:80"),
         ForwardingPath::None("no ARP/NDP reply from 10.0.0.2".into())
     );
     view.hops.insert(
@@ -164,7 +164,7 @@ fn a_silent_peer_is_excluded_with_a_reason() {
         Hop::Routed { gateway: address(254), interface: 2, mac: None, mtu: None },
     );
     assert!(
-        matches!(way_of(&view, "10.0.0.2:80"), ForwardingPath::None(reason) if reason.contains("10.0.0.254"))
+        matches!(path_of(&view, "10.0.0.2:80"), ForwardingPath::None(reason) if reason.contains("10.0.0.254"))
     );
 }
 
@@ -176,7 +176,7 @@ fn a_peer_behind_a_router_is_reached_through_a_tunnel() {
         let (gateway, mac) = (address(254), Some(router));
         let routed = Hop::Routed { gateway, interface: 2, mac, mtu: learnt };
         view.hops.insert(address(2), routed);
-        assert_eq!(way_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
+        assert_eq!(path_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
         let node = plan(&view).dataplane.nodes["n2"].clone();
         let hop = NextHop { mac: router, interface: 2, through: HopKind::Tunnel, mtu, full: mtu };
         // The peer has no IPv6 tunnel endpoint.
@@ -230,7 +230,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
         let [(_, _, reason)] = &standings(&view.config, good.digest, &view.probes)[..] else {
             panic!("one address of one host");
         };
-        match (way_of(&view, "10.0.0.2:80"), expected, reason) {
+        match (path_of(&view, "10.0.0.2:80"), expected, reason) {
             (ForwardingPath::Peer, None, None) => {}
             // An unusable peer is reached by NAT.
             (ForwardingPath::Nat(_), Some(words), Some(reason)) => {
@@ -241,7 +241,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
         // `directroute` has no NAT fallback.
         let mut direct = view.clone();
         Arc::make_mut(&mut direct.config).load_balancers[0].forwarding = Forwarding::DirectRoute;
-        match (way_of(&direct, "10.0.0.2:80"), expected) {
+        match (path_of(&direct, "10.0.0.2:80"), expected) {
             (ForwardingPath::Peer, None) => {}
             (ForwardingPath::None(reason), Some(words)) => {
                 assert!(reason.contains(words), "{reason}");
@@ -263,7 +263,7 @@ fn a_peer_that_does_not_have_a_vip_yet_is_a_host_without_agent_for_it() {
         [(None, true), (served(&[100]), true), (served(&[99, 100]), true), (served(&[99]), false)]
     {
         view.probes = [(address(2), Probe::Answered(ProbeReply { served, ..good }))].into();
-        match (way_of(&view, "10.0.0.2:80"), is_peer) {
+        match (path_of(&view, "10.0.0.2:80"), is_peer) {
             (ForwardingPath::Peer, true) | (ForwardingPath::Nat(_), false) => {}
             (way, _) => panic!("{served:?}: {way:?}"),
         }
@@ -328,21 +328,21 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
     let routed = |mac| Hop::Routed { gateway: address(254), interface: 2, mac, mtu: None };
     let mut view = view(1, &[1, 2], &[(7, 80), (8, 80), (9, 80)], true);
     assert_eq!(
-        way_of(&view, "10.0.0.7:80"),
+        path_of(&view, "10.0.0.7:80"),
         ForwardingPath::None("no ARP/NDP reply from 10.0.0.7".into())
     );
     view.hops.insert(address(7), Hop::Neighbour { mac: plain, interface: 2 });
     view.hops.insert(address(8), routed(Some(router)));
     view.hops.insert(address(9), routed(Some(router)));
     let desired = plan(&view).dataplane;
-    let through = |backend| match way_of(&view, backend) {
+    let through = |backend| match path_of(&view, backend) {
         ForwardingPath::Nat(hop) => desired.hops[&hop].clone(),
         other => panic!("{backend}: {other:?}"),
     };
     let hop = |mac| NextHop { mac, interface: 2, through: HopKind::Nat, mtu: 1500, full: 1500 };
     assert_eq!(through("10.0.0.7:80"), hop(plain));
     assert_eq!(through("10.0.0.8:80"), hop(router));
-    assert_eq!(way_of(&view, "10.0.0.8:80"), way_of(&view, "10.0.0.9:80"));
+    assert_eq!(path_of(&view, "10.0.0.8:80"), path_of(&view, "10.0.0.9:80"));
     assert_eq!(desired.hops.len(), 2);
     for (hop, word) in [
         (routed(None), "router 10.0.0.254"),
@@ -352,7 +352,7 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
     ] {
         view.hops.insert(address(7), hop);
         assert!(
-            matches!(way_of(&view, "10.0.0.7:80"), ForwardingPath::None(reason) if reason.contains(word))
+            matches!(path_of(&view, "10.0.0.7:80"), ForwardingPath::None(reason) if reason.contains(word))
         );
     }
 }
@@ -374,7 +374,7 @@ fn forwarding_settings_select_the_paths() {
         (Forwarding::Masquerade, ["here", "nat", "nat", "nat"]),
     ] {
         Arc::make_mut(&mut view.config).load_balancers[0].forwarding = word;
-        let found = WAYS.map(|backend| match way_of(&view, backend) {
+        let found = WAYS.map(|backend| match path_of(&view, backend) {
             ForwardingPath::Here => "here",
             ForwardingPath::Peer => "peer",
             ForwardingPath::Tunnel => "tunnel",
@@ -416,10 +416,10 @@ fn on_a_hosts_own_address_translation_needs_ports() {
     let mut view = view(1, &[1, 2], &[(7, 80)], true);
     view.hops.insert(address(7), Hop::Neighbour { mac: Mac([2, 0, 0, 0, 0, 7]), interface: 2 });
     Arc::make_mut(&mut view.config).load_balancers[0].bind_to_vip = false;
-    let without = way_of(&view, "10.0.0.7:80");
+    let without = path_of(&view, "10.0.0.7:80");
     assert!(matches!(without, ForwardingPath::None(reason) if reason.contains("natPorts")));
     Arc::make_mut(&mut view.config).nat_ports = Some(PortRange { first: 28000, last: 28999 });
-    assert!(matches!(way_of(&view, "10.0.0.7:80"), ForwardingPath::Nat(_)));
+    assert!(matches!(path_of(&view, "10.0.0.7:80"), ForwardingPath::Nat(_)));
     let desired = plan(&view).dataplane;
     assert!(desired.frontends.values().all(|frontend| frontend.from_node));
     assert_eq!(desired.nat_ports.len(), 1000);
@@ -516,11 +516,12 @@ fn an_owner_excludes_unreachable_backends_that_only_it_uses() {
 #[test]
 fn hosts_share_decided_results_under_the_same_keys() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
-    let told = |view: &View| sights(&view.config, &view.health).into_iter().collect::<Vec<_>>();
+    let reported =
+        |view: &View| check_results(&view.config, &view.health).into_iter().collect::<Vec<_>>();
     let all = |one, two| vec![("tcp://10.0.0.1:80".into(), one), ("tcp://10.0.0.2:80".into(), two)];
-    assert_eq!(told(&view), all(CheckResult::Unsure, CheckResult::Unsure));
+    assert_eq!(reported(&view), all(CheckResult::Unsure, CheckResult::Unsure));
     down(&mut view, &[2]);
-    assert_eq!(told(&view), all(CheckResult::Up, CheckResult::Down));
+    assert_eq!(reported(&view), all(CheckResult::Up, CheckResult::Down));
     // A second check with another threshold reports up; the merged result stays down.
     let config = Arc::make_mut(&mut view.config);
     let mut second = config.load_balancers[0].clone();
@@ -531,7 +532,7 @@ fn hosts_share_decided_results_under_the_same_keys() {
     for check in checks(&view.config) {
         view.health.entry(check).or_insert(Health { sure: true, ..unknown.clone() });
     }
-    assert_eq!(told(&view), all(CheckResult::Up, CheckResult::Down));
+    assert_eq!(reported(&view), all(CheckResult::Up, CheckResult::Down));
 }
 
 #[test]
@@ -591,8 +592,8 @@ fn a_peer_is_reached_through_any_uplink_but_nothing_else() {
         let hop = desired.dataplane.nodes["n2"].hop(v4).expect("a way");
         assert_eq!((hop.mac, hop.interface), (Mac([2, 0, 0, 0, 0, 2]), 3));
     }
-    assert_eq!(way_of(&at(3), "10.0.0.2:80"), ForwardingPath::Peer);
-    let ForwardingPath::None(reason) = way_of(&at(4), "10.0.0.2:80") else {
+    assert_eq!(path_of(&at(3), "10.0.0.2:80"), ForwardingPath::Peer);
+    let ForwardingPath::None(reason) = path_of(&at(4), "10.0.0.2:80") else {
         panic!("through eth2")
     };
     assert!(reason.contains("eth2") && reason.contains("`uplinks`"), "{reason}");
@@ -641,8 +642,8 @@ fn an_address_stays_with_its_last_owner_until_another_one_is_known() {
     let vip = address(100);
     let after = |owner: Option<&str>, keeps_address| {
         let mut view = view(1, &[1, 2], &[], true);
-        let standing = VipRole::Follower { owner: owner.map(Symbol::from) };
-        view.standings = [(vip, standing)].into();
+        let role = VipRole::Follower { owner: owner.map(Symbol::from) };
+        view.standings = [(vip, role)].into();
         Arc::make_mut(&mut view.config).election = Election::Lease { keeps_address };
         let desired = plan(&view);
         assert!(
@@ -707,12 +708,12 @@ fn only_the_reporter_clears_a_status_and_never_on_failover() {
         let mut view = view(1, &[1, 2, 3], &[], leader);
         Arc::make_mut(&mut view.config).add_service(service);
         let wanted = plan(&view).statuses.values().next().cloned();
-        let places = |it: &Status| it.ingress().iter().map(|it| it.place.to_string()).collect();
-        wanted.map(|it| (it.host, places(&it)))
+        let ports = |it: &Status| it.ingress().iter().map(|it| it.place.to_string()).collect();
+        wanted.map(|it| (it.host, ports(&it)))
     };
     let own = Some("n1");
-    let told = (own.map(Symbol::from), vec![vip.to_string()]);
-    assert_eq!(ingress(service(own, &[vip]), true), Some(told));
+    let reported = (own.map(Symbol::from), vec![vip.to_string()]);
+    assert_eq!(ingress(service(own, &[vip]), true), Some(reported));
     assert_eq!(ingress(service(own, &[vip]), false), None, "another one owns it now");
     assert_eq!(ingress(service(own, &[]), false), None, "it is only this host that cannot");
     let gone =

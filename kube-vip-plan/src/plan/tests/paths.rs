@@ -22,7 +22,7 @@ fn the_path_is_direct_then_tunnel_then_nat() {
         let report = Some(PathReport { needs_tunnel: false, replies_blocked });
         let paths = Paths { direct, tunnel, report, ..Paths::default() };
         let view = with_paths(paths);
-        let through = match way_of(&view, "10.0.0.2:80") {
+        let through = match path_of(&view, "10.0.0.2:80") {
             ForwardingPath::Peer => plan(&view).dataplane.nodes["n2"].hop(true).unwrap().through,
             ForwardingPath::Nat(_) => HopKind::Nat,
             other => panic!("{paths:?}: {other:?}"),

@@ -120,7 +120,7 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
         .map(|(address, backend)| {
             let server = dataplane::server(key.2, *address);
             let traffic = state.drivers.dataplane.backend_traffic(&server);
-            let (way, reason) = match &backend.way {
+            let (path, reason) = match &backend.way {
                 ForwardingPath::Here => (BackendPath::Here, None),
                 ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
                 ForwardingPath::Tunnel => (BackendPath::Tunnel, None),
@@ -149,7 +149,7 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
                 address: address.ip(),
                 port: address.port(),
                 node: backend.node.as_deref().map(str::to_owned),
-                way,
+                way: path,
                 state: if reason.is_none() && !backend.excluded {
                     BackendState::Ready
                 } else {

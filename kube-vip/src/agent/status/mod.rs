@@ -137,7 +137,7 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
     let no_interface = |name: &&String| !state.view.links.contains_key(*name);
     let missing = state.config.interfaces().find(no_interface);
     let missing = missing.map(|name| format!("{name}: no such interface"));
-    let trouble = state.quorum.as_ref().and_then(|standing| standing.trouble.clone());
+    let error = state.quorum.as_ref().and_then(|election_state| election_state.trouble.clone());
     let beginning = || (!state.ready).then(|| "the agent is starting".to_owned());
     AgentHealth {
         broken: missing.or_else(|| state.drivers.dataplane.trouble()),
@@ -145,7 +145,7 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
             .failures
             .first()
             .cloned()
-            .or(trouble)
+            .or(error)
             .or_else(|| lease_error(state))
             .or_else(|| forwarding_error(state))
             .or_else(beginning)
@@ -190,7 +190,7 @@ fn fence(state: &State) -> FenceStatus {
         FenceMechanism::Lifetime if state.foreign.is_empty() => FenceStrength::Lifetime,
         FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
     };
-    FenceStatus { strength, reason: state.drivers.dataplane.unruled().map(str::to_owned) }
+    FenceStatus { strength, reason: state.drivers.dataplane.nftables_error().map(str::to_owned) }
 }
 
 /// A note if neither eBPF programs nor nftables enforce `enable_service_security`.
@@ -215,7 +215,7 @@ fn left_to_host(state: &State) -> impl Iterator<Item = String> {
 fn unfenced(state: &State) -> Option<String> {
     let interface = &state.config.interface;
     let note = || {
-        let reason = state.drivers.dataplane.unruled().map(|reason| format!(" ({reason})"));
+        let reason = state.drivers.dataplane.nftables_error().map(|reason| format!(" ({reason})"));
         format!(
             "this host votes but cannot own VIPs: {interface} has no fence to end ownership \
              if the agent hangs; fencing requires eBPF (capabilities BPF and PERFMON) or \

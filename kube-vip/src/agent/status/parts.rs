@@ -26,10 +26,10 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     let (all, planned) = (&state.config.services, &state.desired.dataplane);
     let word = asked.trim().to_lowercase();
     let (namespace, name) = word.split_once('/').map_or((None, &*word), |(a, b)| (Some(a), b));
-    let is_meant = |it: &&Arc<Service>| {
+    let is_selected = |it: &&Arc<Service>| {
         *it.name.name == *name && namespace.is_none_or(|namespace| *it.name.namespace == *namespace)
     };
-    let found: Vec<&Arc<Service>> = all.values().filter(is_meant).collect();
+    let found: Vec<&Arc<Service>> = all.values().filter(is_selected).collect();
     if found.is_empty() {
         let names: Vec<&str> = all.keys().map(|it| &*it.name).collect();
         let near = nearest(name, &names).and_then(|near| all.keys().find(|it| *it.name == *near));

@@ -13,7 +13,7 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
     // The plan knows of a dead host before its probes time out.
     let silent = state.view.probes.iter().filter(|(_, it)| **it == Probe::Silent);
     probes.extend(silent.map(|(address, _)| (*address, Probe::Silent)));
-    let standings = plan::standings(&state.config, state.desired.dataplane.digest, &probes);
+    let roles = plan::peer_obstacles(&state.config, state.desired.dataplane.digest, &probes);
     let of = |(id, address, refusal): (&str, IpAddr, Option<String>)| {
         let node = state.desired.dataplane.nodes.get(id);
         let hop = node.and_then(|node| node.hop(address.is_ipv4()));
@@ -65,7 +65,7 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
             answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
         }
     };
-    standings.into_iter().map(of).collect()
+    roles.into_iter().map(of).collect()
 }
 
 /// The addresses whose owner cannot send from a VIP. No other path helps their clients.

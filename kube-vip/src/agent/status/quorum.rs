@@ -40,7 +40,7 @@ pub(in crate::agent) fn of_witness(
     }
 }
 
-pub(super) fn status(standing: &node::NodeStatus) -> QuorumStatus {
+pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
     let host = |host: &node::MemberStatus| QuorumHostStatus {
         id: host.name.clone(),
         addresses: host.addresses.clone(),
@@ -51,14 +51,14 @@ pub(super) fn status(standing: &node::NodeStatus) -> QuorumStatus {
         assigned: host.assigned.clone(),
     };
     QuorumStatus {
-        role: role(standing.role),
-        term: standing.term,
-        leader: standing.leader.clone(),
-        hosts: standing.hosts.iter().map(host).collect(),
-        changing: standing.changing,
-        differing: standing.differing.clone(),
-        strangers: standing.strangers.clone(),
-        trouble: standing.trouble.clone(),
+        role: role(status.role),
+        term: status.term,
+        leader: status.leader.clone(),
+        hosts: status.hosts.iter().map(host).collect(),
+        changing: status.changing,
+        differing: status.differing.clone(),
+        strangers: status.strangers.clone(),
+        trouble: status.trouble.clone(),
     }
 }
 

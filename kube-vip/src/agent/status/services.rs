@@ -163,8 +163,8 @@ mod tests {
             balancer.port = port;
             balancer.backends = pods.map(backend).into();
             let (protocol, balancer) = (balancer.protocol, Arc::new(balancer));
-            let place = |vip: &IpAddr| -> TransportAddr { (*vip, port, protocol) };
-            ports.extend(vips.iter().map(|vip| (place(vip), Arc::clone(&balancer))));
+            let transport_addr = |vip: &IpAddr| -> TransportAddr { (*vip, port, protocol) };
+            ports.extend(vips.iter().map(|vip| (transport_addr(vip), Arc::clone(&balancer))));
         }
         let port = |port| IngressPort { port, protocol: "TCP".into() };
         let service = Arc::new(config::Service {

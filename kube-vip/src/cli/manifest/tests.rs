@@ -410,7 +410,7 @@ fn the_probe_asks_the_agent_of_this_manifest() {
 
 #[test]
 fn missing_settings_are_reported() {
-    for (line, said) in [
+    for (line, reported) in [
         ("kubeadm init --vip 10.0.0.1", "--interface is missing"),
         ("kubeadm init --interface eth0", "--address is missing"),
         ("manifest pod --controlplane --interface eth0", "--address is missing"),
@@ -418,7 +418,7 @@ fn missing_settings_are_reported() {
         ("manifest pod --image a//b", "is invalid: expected an image"),
     ] {
         let error = run(&format!("kube-vip {line}"), &[]).unwrap_err().to_string();
-        assert!(error.contains(said), "{line}: {error}");
+        assert!(error.contains(reported), "{line}: {error}");
     }
 }
 

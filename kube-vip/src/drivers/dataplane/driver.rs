@@ -211,8 +211,8 @@ impl Driver {
     }
 
     /// Whether the eBPF data plane started empty, without a previous agent's state.
-    pub fn begins_anew(&self) -> bool {
-        self.kernel.as_ref().is_some_and(|kernel| kernel.begins_anew)
+    pub fn started_empty(&self) -> bool {
+        self.kernel.as_ref().is_some_and(|kernel| kernel.started_empty)
     }
 
     /// Whether IPv6 is needed and the programs lack it.
@@ -221,7 +221,7 @@ impl Driver {
     }
 
     /// Starts reloading the programs in the background, with the same maps. The attached programs keep running.
-    pub fn load_whole(&self, ipv6: bool) -> Option<Loading> {
+    pub fn reload(&self, ipv6: bool) -> Option<Loading> {
         let kernel = self.kernel.as_ref()?;
         let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
         let hook = if self.interfaces.uses_xdp() { Hook::Xdp } else { Hook::Tc };
@@ -284,13 +284,13 @@ impl Driver {
     /// Takes the handles for flow replication; `None` if they were already taken.
     pub fn travels(&mut self) -> Option<ReplicationMaps> {
         let kernel = self.kernel.as_mut()?;
-        let travels = kernel.object.maps.travels.take()?;
-        Some(ReplicationMaps { sessions: kernel.map_sync.sessions(), ..travels })
+        let replication_maps = kernel.object.maps.travels.take()?;
+        Some(ReplicationMaps { sessions: kernel.map_sync.sessions(), ..replication_maps })
     }
 
     /// A snapshot of the maps. `desired` must have been applied.
-    pub fn world(&self, desired: &DataPlane, config: &Config) -> Option<MapSnapshot> {
-        Some(self.kernel.as_ref()?.map_sync.world(desired, config))
+    pub fn snapshot(&self, desired: &DataPlane, config: &Config) -> Option<MapSnapshot> {
+        Some(self.kernel.as_ref()?.map_sync.snapshot(desired, config))
     }
 
     /// Updates the maps, leases and attachments to match `desired`.
@@ -413,7 +413,7 @@ impl Driver {
     }
 
     /// Why the nftables fence is incomplete or missing, if it is.
-    pub fn unruled(&self) -> Option<&str> {
+    pub fn nftables_error(&self) -> Option<&str> {
         let nft = self.nft.as_ref()?;
         match nft.fence_hook() {
             Some(FenceHook::Egress) => None,

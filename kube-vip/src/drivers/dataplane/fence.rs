@@ -209,7 +209,7 @@ impl Fence {
     }
 
     /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
-    pub fn lets_speak(&self, vip: &IpAddr) -> bool {
+    pub fn may_announce(&self, vip: &IpAddr) -> bool {
         let kept = match &self.lock().leases {
             Leases::Map(..) => true,
             Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),

@@ -43,7 +43,7 @@ pub(super) enum Role {
 /// Present and past owners and backends.
 #[derive(Default)]
 pub(super) struct Authority {
-    world: Arc<MapSnapshot>,
+    snapshot: Arc<MapSnapshot>,
     /// Each VIP's recent owners, with the time at which they lost it.
     former_owners: BTreeMap<IpAddr, Vec<(Symbol, Instant)>>,
     /// The VIPs that this host has just acquired, with the acquisition time.
@@ -64,30 +64,31 @@ struct History {
 
 impl Authority {
     /// Updates the history from a new data plane state.
-    pub(super) fn observe(&mut self, world: &Arc<MapSnapshot>) {
-        let (before, now) = (std::mem::replace(&mut self.world, Arc::clone(world)), Instant::now());
+    pub(super) fn observe(&mut self, snapshot: &Arc<MapSnapshot>) {
+        let (before, now) =
+            (std::mem::replace(&mut self.snapshot, Arc::clone(snapshot)), Instant::now());
         self.former_owners.retain(|_, owners| {
             owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
             !owners.is_empty()
         });
         self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
-        for Change { key: vip, .. } in before.vips.changes(&world.vips) {
-            if let Some(owner) = before.owner(vip).filter(|it| world.owner(vip) != Some(*it)) {
+        for Change { key: vip, .. } in before.vips.changes(&snapshot.vips) {
+            if let Some(owner) = before.owner(vip).filter(|it| snapshot.owner(vip) != Some(*it)) {
                 self.former_owners.entry(*vip).or_default().push((owner, now));
             }
-            match (before.owns(vip), world.owns(vip)) {
+            match (before.owns(vip), snapshot.owns(vip)) {
                 (false, true) => self.owned.insert(*vip, now),
                 (true, false) => self.owned.remove(vip),
                 _ => None,
             };
         }
-        for Change { key: port, new, .. } in before.frontends.changes(&world.frontends) {
+        for Change { key: port, new, .. } in before.frontends.changes(&snapshot.frontends) {
             match new {
                 Some(balanced) => self.observe_frontend(*port, &balanced.frontend),
                 None => drop(self.frontends.remove(port)),
             }
         }
-        if world.frontends.len() > 2 * before.frontends.len() {
+        if snapshot.frontends.len() > 2 * before.frontends.len() {
             pack(&mut self.frontends);
         }
     }
@@ -128,14 +129,14 @@ impl Authority {
                     None => history.removed.contains(&server) && history.had_host(host),
                 }
             }),
-            Role::Owner => self.world.is_owner(host),
+            Role::Owner => self.snapshot.is_owner(host),
         }
     }
 
     /// Whether a host owns a VIP, or lost it so recently that it may still be replicating flows.
     fn is_recent_owner(&self, host: Symbol, vip: IpAddr) -> bool {
         let mut former = self.former_owners.get(&vip).into_iter().flatten();
-        self.world.owner(&vip) == Some(host)
+        self.snapshot.owner(&vip) == Some(host)
             || former.any(|(owner, until)| *owner == host && until.elapsed() < FORMER_OWNER_GRACE)
     }
 

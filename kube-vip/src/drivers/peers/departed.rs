@@ -63,7 +63,7 @@ mod tests {
     use crate::plan::{Grant, Vip};
 
     /// One VIP with the given owner and `(port, table seed)` frontends.
-    fn world(owner: Option<&str>, ports: &[(u16, u64)]) -> MapSnapshot {
+    fn snapshot(owner: Option<&str>, ports: &[(u16, u64)]) -> MapSnapshot {
         let address = [10, 0, 0, 9].into();
         let grant = (owner == Some("here")).then_some(Grant { epoch: 1 });
         let vip =
@@ -82,7 +82,7 @@ mod tests {
     async fn flows_are_scanned_only_where_some_can_exist() {
         let (mut departed, mut before) = (Departed::new(), MapSnapshot::default());
         let mut after = |owner, ports: &[(u16, u64)]| {
-            let now = world(owner, ports);
+            let now = snapshot(owner, ports);
             let Effects { strays, takeover } = departed.note(&before, &now);
             before = now;
             (strays, takeover)

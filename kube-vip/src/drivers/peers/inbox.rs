@@ -33,11 +33,11 @@ impl Receiver for Inbox {
 
 /// Re-evaluates quarantined records after each change of owners or backends.
 pub(super) async fn review(shared: Arc<Shared>) {
-    let mut world = shared.world.subscribe();
+    let mut snapshot = shared.snapshot.subscribe();
     loop {
         let shared = Arc::clone(&shared);
         let _ = spawn_blocking(move || shared.review()).await;
-        if world.changed().await.is_err() {
+        if snapshot.changed().await.is_err() {
             return;
         }
     }
@@ -83,7 +83,7 @@ impl Shared {
         message: Message,
         quarantine: &mut Quarantine,
     ) -> Result<Outcome, SysError> {
-        let world = self.world();
+        let snapshot = self.snapshot();
         let records = match message {
             Message::Greeting => {
                 self.caught_up.greeted(from);
@@ -97,14 +97,14 @@ impl Shared {
             _ if self.records.is_none() => return Ok(Outcome::Accepted),
             Message::Unready(questions) => vec![Record::Unready(questions)],
             // The local data plane is not ready yet.
-            _ if world.uplink.is_none() => return Ok(Outcome::RetryLater),
+            _ if snapshot.uplink.is_none() => return Ok(Outcome::RetryLater),
             // Until the IPv6 programs are loaded, these records would be rejected as having no frontend.
             Message::Translations(records)
-                if world.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
+                if snapshot.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
             {
                 return Ok(Outcome::RetryLater);
             }
-            Message::Strays(_) if !world.nodes.contains_key(from) => {
+            Message::Strays(_) if !snapshot.nodes.contains_key(from) => {
                 return Ok(Outcome::RetryLater);
             }
             Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
@@ -123,7 +123,7 @@ impl Shared {
                 continue;
             }
             match &record {
-                Record::Stray(it) if self.offer_old_stray(&world, from, it)? => {
+                Record::Stray(it) if self.offer_old_stray(&snapshot, from, it)? => {
                     count(&self.counters.strays, 1);
                 }
                 _ => {
@@ -139,15 +139,15 @@ impl Shared {
     /// written.
     fn offer_old_stray(
         &self,
-        world: &MapSnapshot,
+        snapshot: &MapSnapshot,
         from: &str,
-        told: &Stray,
+        reported: &Stray,
     ) -> Result<bool, SysError> {
-        let age = Duration::from_secs(told.age.into());
-        let is_old = told.flow.port().is_some_and(|port| self.authority().predates(&port, age));
-        let Some(node) = world.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
+        let age = Duration::from_secs(reported.age.into());
+        let is_old = reported.flow.port().is_some_and(|port| self.authority().predates(&port, age));
+        let Some(node) = snapshot.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
         let Some(records) = &self.records else { return Ok(false) };
-        let (put, newer) = records.offer_stray(&recorded(told, Records::now()), *node)?;
+        let (put, newer) = records.offer_stray(&recorded(reported, Records::now()), *node)?;
         self.correct(from, newer.into_iter().collect());
         Ok(put == Put::Written)
     }
@@ -170,7 +170,7 @@ impl Shared {
             self.sessions.note(sessions, false);
         }
         if let Some(records) = self.records.as_ref().filter(|_| !strays.is_empty()) {
-            let Some(node) = self.world().nodes.get(from).copied() else {
+            let Some(node) = self.snapshot().nodes.get(from).copied() else {
                 return Ok(Outcome::RetryLater);
             };
             self.correct(from, records.put_strays(&strays, node)?);
@@ -180,10 +180,10 @@ impl Shared {
     }
 
     fn write_translation(&self, record: &NatRecord) -> Result<(), SysError> {
-        let world = self.world();
-        let written = match self.records.as_ref().zip(translation(&world, record)) {
+        let snapshot = self.snapshot();
+        let written = match self.records.as_ref().zip(translation(&snapshot, record)) {
             Some((records, translation)) => {
-                let keeps = world.owns(&record.flow.vip.ip());
+                let keeps = snapshot.owns(&record.flow.vip.ip());
                 records.put_translation(&translation, keeps)? == Put::Written
             }
             None => false,
@@ -218,26 +218,26 @@ fn recorded(stray: &Stray, now: u32) -> Recorded {
 }
 
 /// Converts a replicated NAT flow to a local entry; `None` if this host cannot take it over.
-fn translation(world: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
+fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
     let port = record.flow.port()?;
     // The NAT source port must not be a frontend's port, or replies would not be recognized.
     let source = (port.0, record.port, port.2);
-    let frontend = world.frontends.get(&port)?;
-    if frontend.from_node || world.frontends.contains_key(&source) {
+    let frontend = snapshot.frontends.get(&port)?;
+    if frontend.from_node || snapshot.frontends.contains_key(&source) {
         return None;
     }
     // A local backend sees the VIP as its client, and would reply to itself once this host owns the VIP. Skip the
     // flow, so that the client gets a reset instead of a timeout.
-    if world.uplink.is_some_and(|(_, own)| own == record.to_server) {
+    if snapshot.uplink.is_some_and(|(_, own)| own == record.to_server) {
         return None;
     }
     // A removed backend may still have connections.
-    let (backend, way) = world.backend(&port, record.server).unwrap_or_default();
-    let told = |there: Mac, uplink: Option<Uplink>| {
+    let (backend, way) = snapshot.backend(&port, record.server).unwrap_or_default();
+    let reported = |there: Mac, uplink: Option<Uplink>| {
         let (interface, own) = uplink.filter(|_| there != Mac::default())?;
         Some(Link { interface, there, own })
     };
-    let to_server = way.or_else(|| told(record.to_server, world.uplink));
+    let to_server = way.or_else(|| reported(record.to_server, snapshot.uplink));
     Some(Translation {
         flow: record.flow,
         port: record.port,
@@ -246,7 +246,7 @@ fn translation(world: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
         state: record.state,
         // Backdate by one second, so that the first packet from either side counts as an update.
         seen: Records::now().wrapping_sub(record.idle.saturating_add(1)),
-        to_client: told(record.to_client, world.uplink_of(port.0)),
+        to_client: reported(record.to_client, snapshot.uplink_of(port.0)),
         to_server,
     })
 }

@@ -73,7 +73,7 @@ struct Shared {
     /// `None` without eBPF; the agent then only sends keepalives.
     records: Option<Records>,
     sessions: Sessions,
-    world: watch::Sender<Arc<MapSnapshot>>,
+    snapshot: watch::Sender<Arc<MapSnapshot>>,
     authority: Mutex<Authority>,
     /// Unauthorized records by sender. Locked while records are written, to keep them in order.
     quarantines: Mutex<BTreeMap<String, Quarantine>>,
@@ -86,7 +86,7 @@ struct Shared {
     caught_up: CaughtUp,
     /// The backends that this host excludes as the owner, as last sent to peers.
     unready: Mutex<Option<BTreeSet<String>>>,
-    said: watch::Sender<OwnerReadiness>,
+    owner_readiness: watch::Sender<OwnerReadiness>,
     /// Received bulletins with their senders.
     bulletins: broadcast::Sender<(String, Vec<u8>)>,
 }
@@ -115,13 +115,19 @@ pub struct Report {
 }
 
 impl Peers {
-    /// Starts replication. No records are accepted before the first [`show`](Self::show).
-    pub fn start(post: watch::Receiver<Option<Messenger>>, travels: ReplicationMaps) -> Self {
-        Self::spawn(post, Some(travels))
+    /// Starts replication. No records are accepted before the first [`set_snapshot`](Self::set_snapshot).
+    pub fn start(
+        post: watch::Receiver<Option<Messenger>>,
+        replication_maps: ReplicationMaps,
+    ) -> Self {
+        Self::spawn(post, Some(replication_maps))
     }
 
-    fn spawn(post: watch::Receiver<Option<Messenger>>, travels: Option<ReplicationMaps>) -> Self {
-        let (records, changes, sessions) = match travels {
+    fn spawn(
+        post: watch::Receiver<Option<Messenger>>,
+        replication_maps: Option<ReplicationMaps>,
+    ) -> Self {
+        let (records, changes, sessions) = match replication_maps {
             Some(ReplicationMaps { records, changes, sessions }) => {
                 (Some(records), Some(changes), sessions)
             }
@@ -131,7 +137,7 @@ impl Peers {
             post,
             records,
             sessions,
-            world: watch::Sender::new(Arc::default()),
+            snapshot: watch::Sender::new(Arc::default()),
             authority: Mutex::default(),
             quarantines: Mutex::default(),
             outboxes: Mutex::default(),
@@ -140,7 +146,7 @@ impl Peers {
             counters: Counters::default(),
             caught_up: CaughtUp::new(),
             unready: Mutex::default(),
-            said: watch::Sender::default(),
+            owner_readiness: watch::Sender::default(),
             bulletins: broadcast::Sender::new(bulletin::QUEUE_LEN),
         });
         let mut tasks = JoinSet::new();
@@ -155,18 +161,21 @@ impl Peers {
     }
 
     /// Starts replication with peers discovered through Node annotations.
-    pub fn discover(discovery: Discovery, travels: impl Into<Option<ReplicationMaps>>) -> Self {
-        Self::discover_with_key(discovery, travels.into(), None)
+    pub fn discover(
+        discovery: Discovery,
+        replication_maps: impl Into<Option<ReplicationMaps>>,
+    ) -> Self {
+        Self::discover_with_key(discovery, replication_maps.into(), None)
     }
 
     /// Like [`Self::discover`], and also publishes the key that signs this agent's claims to Leases.
     pub(crate) fn discover_with_key(
         discovery: Discovery,
-        travels: Option<ReplicationMaps>,
+        replication_maps: Option<ReplicationMaps>,
         claim_key: Option<String>,
     ) -> Self {
         let (post, found) = watch::channel(None);
-        let peers = Self::spawn(found, travels);
+        let peers = Self::spawn(found, replication_maps);
         let presence = Some(discovery.start(post, peers.receiver(), claim_key));
         Self { presence, ..peers }
     }
@@ -190,24 +199,24 @@ impl Peers {
 
     /// Sends peers the backends that this host excludes as the VIP owner; `None` if it is not the owner. Used without
     /// a quorum.
-    pub fn leave_out(&self, unready: Option<BTreeSet<String>>) {
-        self.shared.leave_out(unready);
+    pub fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
+        self.shared.report_excluded(unready);
     }
 
     /// Watches the last list of excluded backends received from an owner.
-    pub fn said(&self) -> watch::Receiver<OwnerReadiness> {
-        self.shared.said.subscribe()
+    pub fn owner_readiness(&self) -> watch::Receiver<OwnerReadiness> {
+        self.shared.owner_readiness.subscribe()
     }
 
     /// Updates the data plane state that replication works from.
-    pub fn show(&self, world: MapSnapshot) {
+    pub fn set_snapshot(&self, snapshot: MapSnapshot) {
         // Hold the lock until the new state is published, because authorized records are written against it.
-        let (mut authority, world) = (self.shared.authority(), Arc::new(world));
-        authority.observe(&world);
-        let before = self.shared.world.send_replace(Arc::clone(&world));
+        let (mut authority, snapshot) = (self.shared.authority(), Arc::new(snapshot));
+        authority.observe(&snapshot);
+        let before = self.shared.snapshot.send_replace(Arc::clone(&snapshot));
         drop(authority);
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
-        let Effects { strays, takeover } = departed.note(&before, &world);
+        let Effects { strays, takeover } = departed.note(&before, &snapshot);
         if takeover {
             // The previous owner may not have replicated all flows to all peers.
             self.shared.each(Outbox::sweep);
@@ -251,8 +260,8 @@ impl Peers {
 }
 
 impl Shared {
-    fn world(&self) -> Arc<MapSnapshot> {
-        Arc::clone(&self.world.borrow())
+    fn snapshot(&self) -> Arc<MapSnapshot> {
+        Arc::clone(&self.snapshot.borrow())
     }
 
     fn post(&self) -> Option<Messenger> {
@@ -272,9 +281,9 @@ impl Shared {
     }
 
     fn tell_sessions(&self) {
-        let news = self.sessions.news();
-        if !news.is_empty() {
-            self.each(|outbox| outbox.sessions(&news));
+        let changes = self.sessions.news();
+        if !changes.is_empty() {
+            self.each(|outbox| outbox.sessions(&changes));
         }
     }
 

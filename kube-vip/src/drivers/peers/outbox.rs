@@ -128,7 +128,7 @@ impl Outbox {
     }
 
     /// Queues the list of backends that this host excludes as the owner.
-    pub(super) fn leave_out(&self, unready: BTreeSet<String>) {
+    pub(super) fn report_excluded(&self, unready: BTreeSet<String>) {
         self.lock().unready = Some(unready);
         self.work.notify_one();
     }

@@ -21,30 +21,30 @@ pub struct OwnerReadiness {
 
 impl OwnerReadiness {
     /// The backends to exclude; `None` unless the reporting peer owns all VIPs.
-    pub fn counts(&self, standings: &VipRoles) -> Option<BTreeSet<String>> {
-        let by_owner = |standing: &VipRole| match standing {
+    pub fn counts(&self, roles: &VipRoles) -> Option<BTreeSet<String>> {
+        let by_owner = |state: &VipRole| match state {
             VipRole::Follower { owner } => owner.as_deref() == Some(&self.by),
             VipRole::Owner { .. } => false,
         };
-        let counts = !standings.is_empty() && standings.values().all(by_owner);
+        let counts = !roles.is_empty() && roles.values().all(by_owner);
         counts.then(|| self.unready.clone())
     }
 }
 
 impl Shared {
     /// Sends peers the backends that this host excludes; `None` if it does not own the VIPs.
-    pub(super) fn leave_out(&self, unready: Option<BTreeSet<String>>) {
+    pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
         // A list that exceeds one message is not sent, and peers must rely on their own checks.
         let fits = |set: &BTreeSet<String>| {
             Message::Unready(set.clone()).encode().len() <= MAX_APP_MESSAGE
         };
         let unready = unready.filter(fits);
-        let mut told = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
-        if *told != unready {
+        let mut reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
+        if *reported != unready {
             if let Some(unready) = &unready {
-                self.each(|outbox| outbox.leave_out(unready.clone()));
+                self.each(|outbox| outbox.report_excluded(unready.clone()));
             }
-            *told = unready;
+            *reported = unready;
         }
     }
 
@@ -55,10 +55,10 @@ impl Shared {
 
     /// Stores the list of excluded backends received from a peer.
     pub(super) fn receive_unready(&self, by: &str, unready: BTreeSet<String>) {
-        let said = OwnerReadiness { by: by.to_owned(), unready };
-        self.said.send_if_modified(|old| {
-            let changed = *old != said;
-            *old = said;
+        let owner_readiness = OwnerReadiness { by: by.to_owned(), unready };
+        self.owner_readiness.send_if_modified(|old| {
+            let changed = *old != owner_readiness;
+            *old = owner_readiness;
             changed
         });
     }
@@ -70,16 +70,17 @@ mod tests {
 
     #[test]
     fn only_the_owners_word_counts_and_only_for_others() {
-        let said = OwnerReadiness {
+        let owner_readiness = OwnerReadiness {
             by: "n2".to_owned(),
             unready: ["tcp://10.0.0.1:80".to_owned()].into(),
         };
-        let under = |standing| said.counts(&[([10, 0, 0, 9].into(), standing)].into()).is_some();
+        let under =
+            |state| owner_readiness.counts(&[([10, 0, 0, 9].into(), state)].into()).is_some();
         let follower = |owner: Option<&str>| VipRole::Follower { owner: owner.map(Into::into) };
         assert!(under(follower(Some("n2"))));
         assert!(!under(follower(Some("n3"))));
         assert!(!under(follower(None)));
         assert!(!under(VipRole::Owner { epoch: 1 }));
-        assert!(said.counts(&VipRoles::default()).is_none());
+        assert!(owner_readiness.counts(&VipRoles::default()).is_none());
     }
 }

@@ -55,7 +55,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) 
         }
         if Instant::now() >= refresh {
             refresh = Instant::now() + REFRESH_INTERVAL;
-            if sender.shared.world().owns_any() {
+            if sender.shared.snapshot().owns_any() {
                 sender.outbox.sweep_by(Sweep::Since(sender.began));
             }
         }
@@ -95,7 +95,7 @@ impl PeerSender {
     async fn read(&self, keys: Vec<Key>) -> Message {
         let shared = Arc::clone(&self.shared);
         let read = move || {
-            let world = shared.world();
+            let snapshot = shared.snapshot();
             let read =
                 keys.iter().filter_map(|key| Some(shared.records.as_ref()?.translation(key)));
             let known = read.filter_map(|known| match known {
@@ -105,8 +105,8 @@ impl PeerSender {
                     None
                 }
             });
-            let known = known.filter(|known| can_move(known, &world));
-            known.map(|known| translated(&world, &known)).collect()
+            let known = known.filter(|known| can_move(known, &snapshot));
+            known.map(|known| translated(&snapshot, &known)).collect()
         };
         Message::Translations(tokio::task::spawn_blocking(read).await.unwrap_or_default())
     }
@@ -118,12 +118,13 @@ impl PeerSender {
         self.began = Records::now().wrapping_sub(2);
         let shared = Arc::clone(&self.shared);
         tokio::task::spawn_blocking(move || {
-            let world = shared.world();
+            let snapshot = shared.snapshot();
             let Some(records) = &shared.records else { return };
             let result = records.translations(|some| {
-                let told = some.iter().filter(|known| should_replicate(known, sweep, &world));
-                let told: Vec<_> = told.map(|known| translated(&world, known)).collect();
-                told.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
+                let reported =
+                    some.iter().filter(|known| should_replicate(known, sweep, &snapshot));
+                let reported: Vec<_> = reported.map(|known| translated(&snapshot, known)).collect();
+                reported.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
             });
             if let Err(error) = result {
                 tracing::warn!(
@@ -185,7 +186,7 @@ impl PeerSender {
                     self.outbox.sessions(&self.shared.sessions.delivered());
                     self.shared.moved.notify_one();
                     if let Some(unready) = self.shared.left_out() {
-                        self.outbox.leave_out(unready);
+                        self.outbox.report_excluded(unready);
                     }
                 }
                 Ok(())
@@ -210,13 +211,13 @@ fn strays(records: &[Recorded]) -> Message {
 }
 
 /// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
-fn can_move(known: &Translation, world: &MapSnapshot) -> bool {
-    known.flow.port().and_then(|port| world.frontends.get(&port)).is_none_or(|it| !it.from_node)
+fn can_move(known: &Translation, snapshot: &MapSnapshot) -> bool {
+    known.flow.port().and_then(|port| snapshot.frontends.get(&port)).is_none_or(|it| !it.from_node)
 }
 
 /// Whether a scanned flow should be replicated.
-fn should_replicate(known: &Translation, sweep: Sweep, world: &MapSnapshot) -> bool {
-    let owned = world.owns(&known.flow.vip.ip());
+fn should_replicate(known: &Translation, sweep: Sweep, snapshot: &MapSnapshot) -> bool {
+    let owned = snapshot.owns(&known.flow.vip.ip());
     let used = match sweep {
         Sweep::All => true,
         Sweep::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,
@@ -224,7 +225,7 @@ fn should_replicate(known: &Translation, sweep: Sweep, world: &MapSnapshot) -> b
     let tcp = known.flow.protocol == TCP;
     owned
         && used
-        && can_move(known, world)
+        && can_move(known, snapshot)
         && !nat::is_idle(known.seen, Records::now(), known.state, tcp)
 }
 
@@ -232,7 +233,7 @@ fn should_replicate(known: &Translation, sweep: Sweep, world: &MapSnapshot) -> b
 const TCP: u8 = 6;
 
 /// Converts a local NAT entry to a host-independent record.
-fn translated(world: &MapSnapshot, known: &Translation) -> NatRecord {
+fn translated(snapshot: &MapSnapshot, known: &Translation) -> NatRecord {
     let there = |link: Option<Link>, uplink: Option<Uplink>| match (link, uplink) {
         (Some(link), Some((interface, _))) if link.interface == interface => link.there,
         // The next hop is on another network, so the peer uses its own route.
@@ -244,7 +245,7 @@ fn translated(world: &MapSnapshot, known: &Translation) -> NatRecord {
         server: known.server,
         state: known.state,
         idle: Records::now().saturating_sub(known.seen),
-        to_client: there(known.to_client, world.uplink_of(known.flow.vip.ip())),
-        to_server: there(known.to_server, world.uplink),
+        to_client: there(known.to_client, snapshot.uplink_of(known.flow.vip.ip())),
+        to_server: there(known.to_server, snapshot.uplink),
     }
 }

@@ -51,8 +51,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 fn find(shared: &Shared) -> Result<HashMap<Symbol, Vec<Recorded>>, SysError> {
-    let world = shared.world();
-    let mut finder = Finder::new(&world);
+    let snapshot = shared.snapshot();
+    let mut finder = Finder::new(&snapshot);
     let mut found = HashMap::<_, Vec<Recorded>>::new();
     let Some(records) = &shared.records else { return Ok(found) };
     records.flows(|record| {
@@ -73,24 +73,24 @@ impl Shared {
 
 /// Maps flows to the hosts that the current tables select.
 struct Finder<'a> {
-    world: &'a MapSnapshot,
+    snapshot: &'a MapSnapshot,
     /// Cache of each frontend's slot table, filled on demand.
     tables: HashMap<TransportAddr, Vec<u8>>,
 }
 
 impl<'a> Finder<'a> {
-    fn new(world: &'a MapSnapshot) -> Self {
-        Self { world, tables: HashMap::new() }
+    fn new(snapshot: &'a MapSnapshot) -> Self {
+        Self { snapshot, tables: HashMap::new() }
     }
 
     /// The peers that receive a flow's packets: normally one, but all if the VIP is routed and the slot's host has no
     /// agent.
     fn hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
         let Some((node, is_routed)) = self.slot(flow) else { return Vec::new() };
-        if is_routed && node != THIS_NODE as u8 && !self.world.names.contains_key(&node) {
-            return self.world.nodes.keys().map(Symbol::from).collect();
+        if is_routed && node != THIS_NODE as u8 && !self.snapshot.names.contains_key(&node) {
+            return self.snapshot.nodes.keys().map(Symbol::from).collect();
         }
-        self.world.holder(flow.vip, node).into_iter().collect()
+        self.snapshot.holder(flow.vip, node).into_iter().collect()
     }
 
     /// The `NODES` index of a flow's slot, and whether its frontend is routed.
@@ -99,7 +99,7 @@ impl<'a> Finder<'a> {
             return None;
         }
         let port = flow.port()?;
-        let frontend = self.world.frontends.get(&port)?;
+        let frontend = self.snapshot.frontends.get(&port)?;
         // Each node's table points to its own service proxy, so packets stay on the owner, as with an empty slot.
         if frontend.frontend.delegated.is_some() && !frontend.frontend.routed {
             return Some((0, false));

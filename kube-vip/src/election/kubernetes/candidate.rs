@@ -83,8 +83,8 @@ impl Candidate {
                 )));
             }
         }
-        let (standing, tenure) = (elector.standing(), writer.tenure.subscribe());
-        Self { name, standing, elector, writer, tenure, eligible, tasks, carrier }
+        let (state, tenure) = (elector.standing(), writer.tenure.subscribe());
+        Self { name, standing: state, elector, writer, tenure, eligible, tasks, carrier }
     }
 
     pub(super) fn standing(&self) -> VipRole {

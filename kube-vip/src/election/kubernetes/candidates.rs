@@ -243,8 +243,8 @@ impl Candidates {
         if !leases.names().any(|lease| lease == settings.lease) {
             return None;
         }
-        let patience = settings.timing.request();
-        let inspector = ShardChecker::new(leases.clone(), settings.server.clone(), patience);
+        let timeout = settings.timing.request();
+        let inspector = ShardChecker::new(leases.clone(), settings.server.clone(), timeout);
         let is_first = settings.lease == leases.first;
         let under = self
             .first_shard

@@ -66,7 +66,7 @@ impl LastStandings {
             Some(match (grants.get(address), borrowed.get(&vip.lease())) {
                 (Some(&epoch), _) => VipRole::Owner { epoch },
                 (None, Some(VipRole::Owner { .. })) if has_registry && vip.of_service => UNOWNED,
-                (None, standing) => standing.copied().unwrap_or(UNOWNED),
+                (None, state) => state.copied().unwrap_or(UNOWNED),
             })
         };
         if by_lease == self.by_lease {

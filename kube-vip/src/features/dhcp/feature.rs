@@ -18,7 +18,7 @@ use crate::view::{Mac, View};
 impl Driver for Dhcp {
     fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
         let fence = transition.fence.clone();
-        self.apply(transition.config, &transition.to.network, move |vip| fence.lets_speak(vip));
+        self.apply(transition.config, &transition.to.network, move |vip| fence.may_announce(vip));
         done()
     }
 }

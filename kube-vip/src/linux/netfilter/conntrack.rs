@@ -45,11 +45,11 @@ pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
     if addresses.is_empty() {
         return;
     }
-    let is_meant = |it: &Connection| {
+    let is_selected = |it: &Connection| {
         it.addresses.iter().any(|address| addresses.contains(address)) && only(it)
     };
     let list = || addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
-    match tokio::task::block_in_place(|| Filter::open()?.forget(is_meant)) {
+    match tokio::task::block_in_place(|| Filter::open()?.forget(is_selected)) {
         Ok(count) => info!(count, addresses = %list(), "deleted conntrack entries"),
         Err(error) => warn!(addresses = %list(), %error, "failed to delete conntrack entries"),
     }

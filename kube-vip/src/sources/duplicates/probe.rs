@@ -37,18 +37,18 @@ pub(crate) async fn ask(
             return Ok(found);
         }
         // Identify the nodes and ARP proxies on each segment that had a reply.
-        let places: BTreeSet<Segment> =
+        let segments: BTreeSet<Segment> =
             found.keys().filter_map(|it| addresses.get(it)).copied().collect();
-        for place in places {
-            let is_near = |it: &&IpAddr| place.network.contains(*it);
-            let of_nodes = nodes.iter().filter(is_near).map(|it| (*it, place)).collect();
+        for segment in segments {
+            let is_near = |it: &&IpAddr| segment.network.contains(*it);
+            let of_nodes = nodes.iter().filter(is_near).map(|it| (*it, segment)).collect();
             let of_nodes: BTreeSet<Mac> = probe_all(&of_nodes)?.into_values().collect();
-            let others = others(&place.network).filter(|it| !addresses.contains_key(it));
+            let others = others(&segment.network).filter(|it| !addresses.contains_key(it));
             let others: Vec<Mac> =
-                probe_all(&others.map(|it| (it, place)).collect())?.into_values().collect();
+                probe_all(&others.map(|it| (it, segment)).collect())?.into_values().collect();
             let is_for_all = |mac: &Mac| others.iter().filter(|it| *it == mac).count() > 1;
             found.retain(|address, mac| {
-                addresses.get(address) != Some(&place)
+                addresses.get(address) != Some(&segment)
                     || !of_nodes.contains(&*mac) && !is_for_all(mac)
             });
         }
@@ -78,13 +78,13 @@ pub(crate) fn probe_all(
     if addresses.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let own: BTreeSet<Mac> = addresses.values().map(|place| place.mac).collect();
+    let own: BTreeSet<Mac> = addresses.values().map(|segment| segment.mac).collect();
     let mut socket = PacketSocket::open_for_claims()?;
     let (mut found, mut buffer) = (BTreeMap::new(), [0; 128]);
     for _ in 0..ROUNDS {
         let left = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
         let left: Vec<(IpAddr, Segment)> =
-            left.map(|(address, place)| (*address, *place)).collect();
+            left.map(|(address, segment)| (*address, *segment)).collect();
         for some in left.chunks(BURST) {
             for (address, Segment { interface, mac, .. }) in some {
                 // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next

@@ -133,14 +133,14 @@ async fn run_check(
             pace.kept();
         }
         let Ok(_permit) = slots.acquire().await else { return };
-        let (begun, was_held) = (Instant::now(), prober.is_holding());
+        let (started, was_held) = (Instant::now(), prober.is_holding());
         let outcome = prober.probe().await;
         let is_refused = check.how.held && matches!(outcome, Outcome::Refused(_));
         // A server that is shutting down may accept one more connection and close it without responding. A periodic
         // probe can run into that before the loss of the held connection is noticed.
-        let is_dropped = was_held && !prober.is_holding() && begun.elapsed() < check.how.timeout;
+        let is_dropped = was_held && !prober.is_holding() && started.elapsed() < check.how.timeout;
         let is_ending = (is_lost || is_dropped) && matches!(outcome, Outcome::Failed(_));
-        pace.probed(begun, is_refused || is_ending);
+        pace.probed(started, is_refused || is_ending);
         let error = match outcome {
             Outcome::Passed => None,
             Outcome::Failed(error) | Outcome::Refused(error) => Some(error),

@@ -49,12 +49,13 @@ impl Schedule {
 
     /// Schedules the probe after the one started at `begun`. `is_gone` means that the server has stopped or is
     /// stopping.
-    pub(super) fn probed(&mut self, begun: Instant, is_gone: bool) {
+    pub(super) fn probed(&mut self, started: Instant, is_gone: bool) {
         if is_gone {
-            self.expected = Some(begun + FAST_DURATION);
+            self.expected = Some(started + FAST_DURATION);
         }
-        let is_expected = self.expected.is_some_and(|until| begun < until);
-        self.next = begun + if is_expected { FAST_INTERVAL.min(self.period) } else { self.period };
+        let is_expected = self.expected.is_some_and(|until| started < until);
+        self.next =
+            started + if is_expected { FAST_INTERVAL.min(self.period) } else { self.period };
     }
 
     /// Ends fast probing because the backend has recovered.
@@ -71,25 +72,25 @@ mod tests {
 
     #[test]
     fn a_refusing_server_is_probed_quickly_for_a_limited_time() {
-        let begun = Instant::now();
-        let mut pace = Schedule::new(PERIOD, begun);
-        pace.probed(begun, true);
-        assert_eq!(pace.next(), begun + FAST_INTERVAL);
-        pace.probed(begun + FAST_INTERVAL, false);
-        assert_eq!(pace.next(), begun + 2 * FAST_INTERVAL, "it listens, and is not ready yet");
-        pace.probed(begun + FAST_DURATION, false);
-        assert_eq!(pace.next(), begun + FAST_DURATION + PERIOD);
-        pace.probed(begun, true);
+        let started = Instant::now();
+        let mut pace = Schedule::new(PERIOD, started);
+        pace.probed(started, true);
+        assert_eq!(pace.next(), started + FAST_INTERVAL);
+        pace.probed(started + FAST_INTERVAL, false);
+        assert_eq!(pace.next(), started + 2 * FAST_INTERVAL, "it listens, and is not ready yet");
+        pace.probed(started + FAST_DURATION, false);
+        assert_eq!(pace.next(), started + FAST_DURATION + PERIOD);
+        pace.probed(started, true);
         pace.recovered();
-        pace.probed(begun, false);
-        assert_eq!(pace.next(), begun + PERIOD);
+        pace.probed(started, false);
+        assert_eq!(pace.next(), started + PERIOD);
     }
 
     #[test]
     fn a_server_that_closes_every_connection_causes_few_extra_probes() {
-        let begun = Instant::now();
-        let (mut pace, mut now, mut looks) = (Schedule::new(PERIOD, begun), begun, 0);
-        while now < begun + 20 * PERIOD {
+        let started = Instant::now();
+        let (mut pace, mut now, mut looks) = (Schedule::new(PERIOD, started), started, 0);
+        while now < started + 20 * PERIOD {
             pace.probed(now, false);
             pace.lost(now);
             now = pace.next();

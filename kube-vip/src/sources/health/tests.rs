@@ -52,8 +52,8 @@ fn serve(listener: TcpListener, answer: watch::Receiver<&'static str>) -> AbortH
 
 async fn until(health: &mut watch::Receiver<Healths>, check: &Check, up: bool) -> Health {
     let known = health.wait_for(|all| all.get(check).is_some_and(|health| health.up == up));
-    let patience = Duration::from_secs(20);
-    let all = tokio::time::timeout(patience, known).await.expect("in time").expect("followed");
+    let timeout = Duration::from_secs(20);
+    let all = tokio::time::timeout(timeout, known).await.expect("in time").expect("followed");
     all[check].clone()
 }
 

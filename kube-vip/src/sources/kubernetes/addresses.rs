@@ -206,7 +206,7 @@ mod tests {
     fn a_service_is_where_its_names_lead_or_where_it_was_last() {
         let names = names(&[("web.example", Ok("10.0.0.9")), ("lost.example", Err("gone"))]);
         let (known, lost) = ("web.example", "lost.example");
-        for (annotation, in_status, expected, trouble) in [
+        for (annotation, in_status, expected, error) in [
             (known, &["10.0.0.5"][..], &["10.0.0.9"][..], None),
             ("10.0.0.9,web.example", &[], &["10.0.0.9"], None),
             ("fd00::9,web.example", &[], &["fd00::9", "10.0.0.9"], None),
@@ -223,7 +223,7 @@ mod tests {
             let (found, why) = of(&service(annotation, in_status), &names).unwrap();
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected, "{annotation}");
-            assert_eq!(why.map(|why| why.waits), trouble, "{annotation}");
+            assert_eq!(why.map(|why| why.waits), error, "{annotation}");
         }
         for word in ["10.0.0.300", "a b", "127.0.0.1", "::ffff:127.0.0.1", "255.255.255.255"] {
             assert_eq!(of(&service(word, &[]), &names).unwrap_err().reason, "AddressRefused");

@@ -51,7 +51,7 @@ mod tests {
                 annotations: annotations.iter().copied().collect(),
                 ..Service::default()
             };
-            warnings(&service).map(|trouble| trouble.text).collect::<Vec<_>>()
+            warnings(&service).map(|condition| condition.text).collect::<Vec<_>>()
         };
         assert_eq!(of(&[], &[("ignore", "True"), ("flush-conntrack", "0")]), [] as [&str; 0]);
         for (name, expected) in [
@@ -60,7 +60,10 @@ mod tests {
         ] {
             assert_eq!(of(&[name], &[]), [format!("the annotation kube-vip.io/{name} {expected}")]);
         }
-        let said = of(&[], &[("ignore", "yes")]);
-        assert!(said[0].contains("kube-vip.io/ignore is \"yes\", which is neither"), "{said:?}");
+        let reported = of(&[], &[("ignore", "yes")]);
+        assert!(
+            reported[0].contains("kube-vip.io/ignore is \"yes\", which is neither"),
+            "{reported:?}"
+        );
     }
 }

@@ -99,8 +99,8 @@ impl Cache {
             }
             spare = (spare + balancer.backends.len()).checked_sub(backends.len())?;
             *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
-            let place = |vip| ((vip, balancer.port, balancer.protocol), Arc::clone(balancer));
-            changed.extend(evaluated.vips.iter().copied().map(place));
+            let address = |vip| ((vip, balancer.port, balancer.protocol), Arc::clone(balancer));
+            changed.extend(evaluated.vips.iter().copied().map(address));
         }
         self.spare = Some(spare);
         (known.slices, known.balancers) = (slices.into(), balancers);

@@ -203,13 +203,13 @@ impl Node {
         changes: mpsc::Sender<Result<Change, ConfigError>>,
     ) {
         let (mut pace, mut ended) = (Throttle::default(), Instant::now());
-        let mut news = self.claims.news();
+        let mut updates = self.claims.news();
         let (mut links, mut bindings) = (self.links.clone(), self.bindings.clone());
         loop {
             let affects_all = tokio::select! {
                 () = changes.closed() => return,
                 () = following.changed() => false,
-                all = self.claims.changed(&mut news) => all,
+                all = self.claims.changed(&mut updates) => all,
                 Ok(()) = tunnels.changed() => {
                     self.wireguard = tunnels.borrow_and_update().clone();
                     true
@@ -217,7 +217,7 @@ impl Node {
                 Ok(()) = links.changed() => true,
                 Ok(()) = bindings.changed() => true,
             };
-            let begun = Instant::now();
+            let started = Instant::now();
             let few = following.evaluate(|known, since| {
                 self.evaluate_incremental(known, &since.filter(|_| !affects_all)?, &current)
             });
@@ -225,7 +225,7 @@ impl Node {
                 let (config, ports) = self.evaluate(&mut following, &current.0.link_addresses)?;
                 Ok(Change::All(Box::new(config), ports))
             });
-            let is_news = match &change {
+            let is_changed = match &change {
                 Ok(Change::Ports(ports)) => {
                     current.1.extend(ports.iter().cloned());
                     !ports.is_empty()
@@ -236,11 +236,11 @@ impl Node {
                 }
                 Err(_) => true,
             };
-            if is_news && changes.send(change).await.is_err() {
+            if is_changed && changes.send(change).await.is_err() {
                 return;
             }
             // Changes that arrive during the pause are batched.
-            let pause = pace.pause(begun - ended, begun.elapsed());
+            let pause = pace.pause(started - ended, started.elapsed());
             ended = Instant::now();
             sleep(pause).await;
         }

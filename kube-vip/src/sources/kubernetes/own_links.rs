@@ -68,8 +68,8 @@ mod tests {
             // Let the task run.
             tokio::task::yield_now().await;
             tokio::task::yield_now().await;
-            let news = own.has_changed().unwrap();
-            (news, own.borrow_and_update()["eth0"].addresses.len())
+            let changes = own.has_changed().unwrap();
+            (changes, own.borrow_and_update()["eth0"].addresses.len())
         };
         assert_eq!(seen(&["10.0.0.1/24", "10.0.0.7/32", "10.0.0.100/32"]).await, (false, 2));
         assert_eq!(seen(&["10.0.0.2/24", "10.0.0.7/32", "10.0.0.100/32"]).await, (true, 2));

@@ -21,10 +21,10 @@ pub(super) fn peerings(
     secret: &[Router],
     node: Option<&OwnNode>,
 ) -> (Vec<Peering>, Option<String>) {
-    let is_meant = |router: &&Router| {
+    let is_selected = |router: &&Router| {
         router.nodes.iter().all(|term| node.is_some_and(|node| term.is_met(&node.labels)))
     };
-    let listed = secret.iter().chain(&bgp.routers).filter(is_meant);
+    let listed = secret.iter().chain(&bgp.routers).filter(is_selected);
     let listed = listed.map(|router| Peering { speaker: speaker.clone(), router: router.clone() });
     let annotated = bgp.annotations.as_ref().zip(node).map(|(prefix, node)| {
         let annotations =

@@ -118,10 +118,10 @@ pub(super) fn holding_of_services(manager: &Manager, device: Option<&String>) ->
 
 /// Parses a Service's BGP attribute annotations. Invalid ones are ignored and returned as warnings.
 pub(super) fn attributes(service: &Service) -> (Attributes, Vec<ServiceCondition>) {
-    let mut troubles = Vec::new();
+    let mut conditions = Vec::new();
     let mut refuse = |name: &str, why: String| {
         let text = format!("the annotation kube-vip.io/{name} is ignored: {why}");
-        troubles.push(ServiceCondition::new("AnnotationUnclear", text));
+        conditions.push(ServiceCondition::new("AnnotationUnclear", text));
     };
     let [local_pref, med] = ["bgp-local-pref", "bgp-med"].map(|name| {
         let text = service.annotations.get(name)?;
@@ -131,5 +131,5 @@ pub(super) fn attributes(service: &Service) -> (Attributes, Vec<ServiceCondition
     let communities =
         Community::list(service.annotations.get("bgp-communities").unwrap_or_default());
     let communities = communities.map_err(|why| refuse("bgp-communities", why)).unwrap_or_default();
-    (Attributes { communities, local_pref, med }, troubles)
+    (Attributes { communities, local_pref, med }, conditions)
 }

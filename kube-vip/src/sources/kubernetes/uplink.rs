@@ -43,8 +43,8 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
     };
     let index = default_route::interface().await?;
     let fit = || links.iter().filter(|(_, link)| carries(link));
-    let by = |is_meant: &dyn Fn(&String, &Link) -> bool| {
-        fit().find(|(name, link)| is_meant(name, link)).map(|(name, _)| name.clone())
+    let by = |is_selected: &dyn Fn(&String, &Link) -> bool| {
+        fit().find(|(name, link)| is_selected(name, link)).map(|(name, _)| name.clone())
     };
     let (bgp, default_route) = (manager.bgp.as_ref(), by(&|_, link| Some(link.index) == index));
     let source = bgp.and_then(|bgp| bgp.speaker.source_interface.as_ref());

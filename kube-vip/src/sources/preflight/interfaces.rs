@@ -58,9 +58,9 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
                 }
                 Some(VipInterface::Named(name))
             }
-            Err(trouble) => {
+            Err(condition) => {
                 let services = config.services.values_mut().filter(|it| it.vips.contains(&vip));
-                services.for_each(|it| Arc::make_mut(it).troubles.push(trouble.clone()));
+                services.for_each(|it| Arc::make_mut(it).troubles.push(condition.clone()));
                 Some(VipInterface::Missing)
             }
         }
@@ -176,10 +176,10 @@ mod tests {
             troubles: Vec::new(),
         }));
         find_vip_interfaces(&mut config, &links());
-        let trouble =
+        let condition =
             config.services.values().next().unwrap().troubles.first().map(|it| it.text.clone());
-        let found = config.interface_of(&vip).cloned().ok_or_else(|| trouble.clone().unwrap());
-        assert_eq!(found.is_err(), trouble.is_some());
+        let found = config.interface_of(&vip).cloned().ok_or_else(|| condition.clone().unwrap());
+        assert_eq!(found.is_err(), condition.is_some());
         (config, found)
     }
 

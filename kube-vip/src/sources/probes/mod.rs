@@ -57,9 +57,9 @@ impl Notifier {
     }
 
     async fn notify(&self, kind: Kind) {
-        let (done, said) = oneshot::channel();
+        let (done, reported) = oneshot::channel();
         if self.notices.send((kind, done)).await.is_ok() {
-            let _ = said.await;
+            let _ = reported.await;
         }
     }
 }
@@ -179,8 +179,8 @@ impl Prober {
         let now = Instant::now();
         self.sockets.bind_missing();
         for (address, (target, state)) in &mut self.peers {
-            let questions = state.poll_probes(now, target.size.is_some());
-            if !questions.is_empty() {
+            let probes = state.poll_probes(now, target.size.is_some());
+            if !probes.is_empty() {
                 let notice = notice(
                     self.leaving,
                     state.challenge(now),
@@ -191,10 +191,10 @@ impl Prober {
                     .send_notice((*address, target.port).into(), &notice, self.served)
                     .await;
             }
-            for (nonce, wide) in questions {
+            for (nonce, wide) in probes {
                 let size = if wide { target.size } else { None };
-                let question = message(Kind::Question, nonce);
-                self.sockets.send((*address, target.port).into(), &question, size).await;
+                let probe = message(Kind::Question, nonce);
+                self.sockets.send((*address, target.port).into(), &probe, size).await;
             }
         }
     }

@@ -123,30 +123,30 @@ impl PeerState {
         let jitter = self.number() % (PERIOD.as_millis() as u64 / 5);
         let period = PERIOD - PERIOD / 10 + Duration::from_millis(jitter);
         self.due = now + if hasty { FAST_INTERVAL } else { period };
-        let mut questions = vec![(self.number(), false)];
+        let mut probes = vec![(self.number(), false)];
         // Full-size probes are only informative once the peer answers small ones.
         if wide && self.state == State::Answered {
-            let earlier = self.waiting.iter().any(|question| question.wide);
+            let earlier = self.waiting.iter().any(|probe| probe.wide);
             self.wide_lost = if earlier { self.wide_lost.saturating_add(1) } else { 0 };
-            self.waiting.retain(|question| !question.wide);
-            questions.push((self.number(), true));
+            self.waiting.retain(|probe| !probe.wide);
+            probes.push((self.number(), true));
         }
         if !wide {
             self.wide_lost = 0;
         }
-        self.waiting.extend(questions.iter().map(|&(nonce, wide)| PendingProbe { nonce, wide }));
+        self.waiting.extend(probes.iter().map(|&(nonce, wide)| PendingProbe { nonce, wide }));
         while self.waiting.len() > MAX_OUTSTANDING {
             self.waiting.pop_front();
         }
-        questions
+        probes
     }
 
     /// Records a probe reply.
     pub(super) fn answered(&mut self, now: Instant, message: &Message) {
-        let asked = self.waiting.iter().position(|question| question.nonce == message.nonce);
+        let asked = self.waiting.iter().position(|probe| probe.nonce == message.nonce);
         // Ignore unknown and expired nonces.
-        let Some(question) = asked.and_then(|index| self.waiting.remove(index)) else { return };
-        if question.wide {
+        let Some(probe) = asked.and_then(|index| self.waiting.remove(index)) else { return };
+        if probe.wide {
             self.wide_lost = 0;
         }
         let Message { hash, digest, age, version, .. } = *message;

@@ -20,8 +20,8 @@ fn answered() -> (PeerState, Instant) {
     let mut now = Instant::now();
     let mut state = PeerState::new(now);
     for _ in 0..5 {
-        let questions = state.poll_probes(now, false);
-        questions.iter().for_each(|(nonce, _)| state.answered(now, &answer_to(*nonce)));
+        let probes = state.poll_probes(now, false);
+        probes.iter().for_each(|(nonce, _)| state.answered(now, &answer_to(*nonce)));
         now = state.due();
     }
     (state, now)

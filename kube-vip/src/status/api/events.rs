@@ -70,7 +70,7 @@ impl EventState {
             names.extend(news.keys().cloned());
         }
         for name in &names {
-            let (last, troubles) = (services.get(name), self.troubles.remove(name));
+            let (last, conditions) = (services.get(name), self.troubles.remove(name));
             let Some(service) = news.get(name) else {
                 if let Some(event) =
                     last.filter(|_| leaving).and_then(|it| self.released(it, &before))
@@ -88,8 +88,8 @@ impl EventState {
                 let note = format!("node {} now owns {}", self.node, named(here()));
                 emit(Event { about, warning: false, reason, action: "TakeOver", note });
             }
-            let troubles = troubles.filter(|_| last.is_some()).unwrap_or_default();
-            let left = report_problems(troubles, service, now, &mut emit);
+            let conditions = conditions.filter(|_| last.is_some()).unwrap_or_default();
+            let left = report_problems(conditions, service, now, &mut emit);
             if !left.is_empty() {
                 self.troubles.insert(name.clone(), left);
             }
@@ -108,8 +108,9 @@ impl EventState {
 
     /// Time until the next pending problem is due to be reported.
     pub(super) fn settles_in(&self, now: Instant) -> Option<Duration> {
-        let troubles = self.troubles.values().flat_map(|troubles| troubles.values().flatten());
-        troubles.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
+        let conditions =
+            self.troubles.values().flat_map(|conditions| conditions.values().flatten());
+        conditions.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
     }
 
     /// Events for an address conflict; empty unless this node owns the VIP.
@@ -145,14 +146,14 @@ fn report_problems(
     now: Instant,
     emit: &mut impl FnMut(Event) -> bool,
 ) -> Problems {
-    known.retain(|trouble, _| service.troubles.contains(trouble));
-    for trouble in &service.troubles {
-        let since = known.entry(trouble.clone()).or_insert(Some(now));
+    known.retain(|condition, _| service.troubles.contains(condition));
+    for condition in &service.troubles {
+        let since = known.entry(condition.clone()).or_insert(Some(now));
         if since.is_none_or(|since| now.duration_since(since) < GRACE_PERIOD) {
             continue;
         }
-        let (about, note) = (about(service), trouble.text.clone());
-        let (warning, reason) = (!trouble.waits, trouble.reason);
+        let (about, note) = (about(service), condition.text.clone());
+        let (warning, reason) = (!condition.waits, condition.reason);
         if emit(Event { about, warning, reason, action: "Serve", note }) {
             *since = None;
         }
@@ -202,18 +203,18 @@ mod tests {
     #[test]
     fn each_change_of_ownership_is_one_event() {
         let set = |addresses: &[&str]| addresses.iter().map(|it| it.parse().unwrap()).collect();
-        let told = |before: &[&str], now: &[&str], leaving| {
+        let reported = |before: &[&str], now: &[&str], leaving| {
             let events = changes(&set(before), &set(now), leaving);
             let emit = |it: Event| (it.reason, it.warning, it.note);
             events.into_iter().map(emit).collect::<Vec<_>>()
         };
         let both = ["10.0.0.9", "fd00::9"];
         let taken = "now owns 10.0.0.9, fd00::9".to_owned();
-        assert_eq!(told(&[], &both, false), [("VirtualIPTaken", false, taken)]);
-        assert_eq!(told(&both, &both, false), []);
+        assert_eq!(reported(&[], &both, false), [("VirtualIPTaken", false, taken)]);
+        assert_eq!(reported(&both, &both, false), []);
         let lost = "lost ownership of 10.0.0.9, fd00::9".to_owned();
-        assert_eq!(told(&both, &[], false), [("VirtualIPLost", true, lost)]);
-        assert!(matches!(told(&both, &[], true)[..], [("VirtualIPReleased", false, _)]));
+        assert_eq!(reported(&both, &[], false), [("VirtualIPLost", true, lost)]);
+        assert!(matches!(reported(&both, &[], true)[..], [("VirtualIPReleased", false, _)]));
     }
 
     #[test]
@@ -223,8 +224,8 @@ mod tests {
     }
 
     /// A Service of which all addresses are owned here.
-    fn news(uid: &str, owned: &[&str], troubles: &[(&'static str, bool)]) -> Service {
-        let trouble = |it: &(&'static str, bool)| ServiceCondition {
+    fn news(uid: &str, owned: &[&str], conditions: &[(&'static str, bool)]) -> Service {
+        let condition = |it: &(&'static str, bool)| ServiceCondition {
             reason: it.0,
             text: "it is wrong".to_owned(),
             waits: it.1,
@@ -237,7 +238,7 @@ mod tests {
             ports: Vec::new(),
             last_owner: None,
             true_status: None,
-            troubles: troubles.iter().map(trouble).collect(),
+            troubles: conditions.iter().map(condition).collect(),
         }
     }
 
@@ -260,13 +261,13 @@ mod tests {
         let vips = all.iter().flat_map(|service| &service.vips);
         let vips = vips.map(|vip| (*vip, Vip { grant, ..Vip::default() }));
         desired.dataplane.vips = vips.collect();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         event_state.follow(&desired, leaving, now, |event| {
-            let takes = told.len() < most && event.about != Subject::Node;
-            told.extend(takes.then_some((event.reason, event.warning)));
+            let takes = reported.len() < most && event.about != Subject::Node;
+            reported.extend(takes.then_some((event.reason, event.warning)));
             takes
         });
-        told
+        reported
     }
 
     #[test]
@@ -308,13 +309,13 @@ mod tests {
     fn conditions_of_many_services_are_reported_gradually() {
         let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         let many = vec![news("1", &[], &[("AddressRefused", false)]); 1000];
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for seconds in 0..30 {
             let now = start + Duration::from_secs(seconds);
-            told.push(emit(&mut event_state, &many, (now, 100), false).len());
+            reported.push(emit(&mut event_state, &many, (now, 100), false).len());
         }
-        assert!(told.iter().all(|count| *count <= 100));
-        assert_eq!(told.iter().sum::<usize>(), many.len());
+        assert!(reported.iter().all(|count| *count <= 100));
+        assert_eq!(reported.iter().sum::<usize>(), many.len());
     }
 
     #[test]

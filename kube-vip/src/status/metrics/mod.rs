@@ -173,13 +173,13 @@ fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
     }
     let active = active.into_iter().map(|(namespace, count)| ([namespace], f64::from(count)));
     page.put(Metric::ActiveServices, active)?;
-    let troubles = status.services.iter().flat_map(|service| {
+    let conditions = status.services.iter().flat_map(|service| {
         let labels = move |it: &super::ServiceProblem| {
             ([service.namespace.clone(), service.name.clone(), it.reason.clone()], 1.0)
         };
         service.troubles.iter().map(labels)
     });
-    page.put(Metric::ServiceTrouble, troubles)
+    page.put(Metric::ServiceTrouble, conditions)
 }
 
 fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {

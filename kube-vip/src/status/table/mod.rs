@@ -152,7 +152,16 @@ fn clients(out: &mut String, clients: &ClientsStatus) {
 
 /// Renders a line with the leader and members, then a line for each problem.
 fn quorum(quorum: &QuorumStatus, style: Style) -> String {
-    let QuorumStatus { role, leader, hosts, changing, differing, strangers, trouble, .. } = quorum;
+    let QuorumStatus {
+        role,
+        leader,
+        hosts,
+        changing,
+        differing,
+        strangers,
+        trouble: condition,
+        ..
+    } = quorum;
     let summary = match role {
         QuorumRole::Leader => "this host is the leader".to_owned(),
         QuorumRole::Outside => not_ready("this host is not a member yet").paint(style),
@@ -162,8 +171,8 @@ fn quorum(quorum: &QuorumStatus, style: Style) -> String {
         },
     };
     let mut text = format!("quorum: {summary}");
-    let named = |is_meant: &dyn Fn(&&QuorumHostStatus) -> bool| -> Vec<&str> {
-        hosts.iter().filter(is_meant).map(|host| host.id.as_str()).collect()
+    let named = |is_selected: &dyn Fn(&&QuorumHostStatus) -> bool| -> Vec<&str> {
+        hosts.iter().filter(is_selected).map(|host| host.id.as_str()).collect()
     };
     let voters = named(&|host| matches!(host.role, QuorumRole::Voter | QuorumRole::Leader));
     let learners = named(&|host| host.role == QuorumRole::Learner);
@@ -190,17 +199,17 @@ fn quorum(quorum: &QuorumStatus, style: Style) -> String {
         let all = strangers.join(", ");
         let _ = writeln!(text, "quorum: {all}: membership differs from this host's configuration");
     }
-    if let Some(trouble) = trouble {
-        let _ = writeln!(text, "quorum: {}", not_ready(trouble).paint(style));
+    if let Some(condition) = condition {
+        let _ = writeln!(text, "quorum: {}", not_ready(condition).paint(style));
     }
     text
 }
 
 /// Renders the flow replication lag for each peer.
 fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
-    if let Some(trouble) = &progress.trouble {
+    if let Some(condition) = &progress.trouble {
         let state = not_ready("unavailable").paint(style);
-        let _ = writeln!(out, "flow replication: {state}: {trouble}");
+        let _ = writeln!(out, "flow replication: {state}: {condition}");
         return;
     }
     if progress.hosts.is_empty() {
@@ -315,7 +324,7 @@ fn services(out: &mut String, status: &Status, style: Style) {
         let is_shared = addresses.first().is_some_and(|address| shared.contains(address));
         let ownerless = if is_shared { "any node" } else { "-" };
         let pods = service.pods.iter().map(|(node, count)| format!("{count} on {node}"));
-        let mut troubles = service.troubles.iter().map(|trouble| not_ready(&trouble.text));
+        let mut conditions = service.troubles.iter().map(|condition| not_ready(&condition.text));
         let mut addresses = addresses.iter().map(|address| Cell::plain(address.to_string()));
         let or_none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         table.row([
@@ -326,17 +335,17 @@ fn services(out: &mut String, status: &Status, style: Style) {
             Cell::plain(or_none(policy.clone())),
             Cell::plain(or_none(pods.collect::<Vec<_>>().join(", "))),
             count(service.packets),
-            troubles.next().unwrap_or_else(|| Cell::plain("")),
+            conditions.next().unwrap_or_else(|| Cell::plain("")),
         ]);
         loop {
-            let (address, trouble) = (addresses.next(), troubles.next());
-            if address.is_none() && trouble.is_none() {
+            let (address, condition) = (addresses.next(), conditions.next());
+            if address.is_none() && condition.is_none() {
                 break;
             }
             let blank = || Cell::plain("");
             let address = address.unwrap_or_else(blank);
-            let trouble = trouble.unwrap_or_else(blank);
-            table.row([blank(), address, blank(), blank(), blank(), blank(), blank(), trouble]);
+            let condition = condition.unwrap_or_else(blank);
+            table.row([blank(), address, blank(), blank(), blank(), blank(), blank(), condition]);
         }
     }
     table.print(out, style);

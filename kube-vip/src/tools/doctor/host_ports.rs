@@ -46,8 +46,8 @@ pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
         let is_unreachable = of_vip.iter().all(|(_, finding)| finding.is_some());
         for (address, finding) in of_vip {
             // A server that listens at every address may not be meant for the VIP's clients.
-            let is_meant = is_unreachable || listeners.contains(address);
-            let severity = if is_meant { Severity::Error } else { Severity::Note };
+            let is_selected = is_unreachable || listeners.contains(address);
+            let severity = if is_selected { Severity::Error } else { Severity::Note };
             found.extend(
                 finding.clone().map(|it| Finding { severity: it.severity.max(severity), ..it }),
             );

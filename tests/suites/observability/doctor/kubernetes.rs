@@ -25,7 +25,7 @@ fn in_a_cluster() -> Result<()> {
         cluster.set_ready(&pod, false)?;
         doctor.expect("service", "its Pods are not ready")?;
         cluster.set_ready(&pod, true)?;
-        cluster.expect_told("web", &["10.77.0.110"])?;
+        cluster.expect_ingress("web", &["10.77.0.110"])?;
         doctor.expect_healthy()?;
         let text = explain(cluster, "default/web");
         ensure!(text.contains("10.244.11.10:8080"), "{text}");

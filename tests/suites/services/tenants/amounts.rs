@@ -94,15 +94,15 @@ fn writes(cluster: &mut Services) -> Result<()> {
     let port = json!([{ "name": "", "port": 8080, "protocol": "TCP" }]);
     slice(cluster, "restless-1", "restless", &port, &pod)?;
     let path = "/api/v1/namespaces/other/services/restless";
-    let expect_told = |cluster: &Services, address: &str| {
+    let expect_ingress = |cluster: &Services, address: &str| {
         eventually(TIMEOUT, "its status", || {
             let service = cluster.admin.get(path)?;
-            let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
-            ensure!(told == address, "{told} instead of {address}");
+            let reported = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
+            ensure!(reported == address, "{reported} instead of {address}");
             Ok(())
         })
     };
-    expect_told(cluster, "10.77.0.122")?;
+    expect_ingress(cluster, "10.77.0.122")?;
     let before = cluster.admin.writes()?;
     for change in 0..CHANGES {
         let address = format!("10.77.0.{}", 130 + change % 2);
@@ -110,7 +110,7 @@ fn writes(cluster: &mut Services) -> Result<()> {
         cluster.admin.merge(path, &json!({ "metadata": { "annotations": annotations } }))?;
         sleep(Duration::from_millis(50));
     }
-    expect_told(cluster, "10.77.0.131")?;
+    expect_ingress(cluster, "10.77.0.131")?;
     let writes = cluster.admin.writes()? - before - f64::from(CHANGES);
     println!("{writes} writes besides {CHANGES} changes of a Service");
     ensure!(writes < 100.0, "{writes} writes");
@@ -157,8 +157,8 @@ fn sense(cluster: &mut Services) -> Result<()> {
     // Changing a field makes the writer its manager, so `managedFields` needs a second patch.
     cluster.admin.merge(path, &json!({ "metadata": { "labels": { "late": "" } } }))?;
     cluster.admin.merge(path, &json!({ "metadata": { "managedFields": [entry] } }))?;
-    let said = cluster.admin.get(path)?.to_string();
-    ensure!(said.contains("10000-01-01T11:59:59Z"), "the API server has changed: {said}");
+    let reported = cluster.admin.get(path)?.to_string();
+    ensure!(reported.contains("10000-01-01T11:59:59Z"), "the API server has changed: {reported}");
 
     expect_event(cluster, "EndpointSliceRefused", "odd-1 is ignored: invalid port 70000")?;
     cluster.run_pod("n1", "web")?;

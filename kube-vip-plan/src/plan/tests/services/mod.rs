@@ -196,9 +196,9 @@ fn pods_of_one_in_ten_thousand_services_are_followed_within_two_milliseconds() {
             let known = view.clone();
             serve(&mut view, place, pods);
             let changed = [(place, Arc::clone(&view.ports[&place]))];
-            let begun = std::time::Instant::now();
+            let started = std::time::Instant::now();
             assert!(follow(&known, &mut desired, &changed));
-            *best = begun.elapsed().min(*best);
+            *best = started.elapsed().min(*best);
         }
     }
     assert_eq!(desired, plan(&view));
@@ -356,7 +356,7 @@ impl Event {
                 toggle(&mut Arc::make_mut(&mut config.network).upnp, at_vip.name, upnp);
             }
             (Self::GatewayAnswers, _) => {
-                toggle(&mut view.external_addresses, at_vip.name, Some(address(202)))
+                toggle(&mut view.external_addresses, at_vip.name, Some(address(202)));
             }
             (Self::Annotated, _) => {
                 let annotations = &mut Arc::make_mut(&mut config.network).annotations;
@@ -459,16 +459,16 @@ fn a_change_of_one_in_ten_thousand_services_is_planned_sooner_than_all_of_them()
             (Event::Goes, old),
         ] {
             event.happen(&mut view, vip);
-            let begun = std::time::Instant::now();
+            let started = std::time::Instant::now();
             let now = replan(&view, Some(PreviousPlan { view: &known, desired: &desired }));
-            times.push(begun.elapsed());
+            times.push(started.elapsed());
             (known, desired) = (view.clone(), now);
         }
     }
     times.sort_unstable();
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     assert_eq!(desired, plan(&view));
-    let (usual, all) = (times[times.len() / 2], begun.elapsed());
+    let (usual, all) = (times[times.len() / 2], started.elapsed());
     assert!(10 * usual < all, "{usual:?}, and all of them {all:?}");
 }
 

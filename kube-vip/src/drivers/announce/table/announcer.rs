@@ -52,7 +52,7 @@ impl TableAnnouncer {
     pub fn new(table: RoutingTable, run_dir: &Path, instance: &str) -> Result<Self, NetlinkError> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Route, Link};
         let events = Events::open(&[Ipv4Route, Ipv6Route, Link, Ipv4Ifaddr], EVENT_BUFFER)?;
-        let ((desired, updates), (error_sender, trouble)) =
+        let ((desired, updates), (error_sender, error)) =
             (watch::channel(Routing::default()), watch::channel(None));
         let ledger = Ledger::open(run_dir, instance);
         let writer = Writer {
@@ -64,7 +64,7 @@ impl TableAnnouncer {
         };
         Ok(Self {
             desired: Some(desired),
-            trouble,
+            trouble: error,
             task: Some(tokio::spawn(writer.run(updates, events, error_sender))),
         })
     }
@@ -136,7 +136,7 @@ impl Writer {
         mut self,
         mut desired: watch::Receiver<Routing>,
         mut events: Events,
-        trouble: watch::Sender<Option<String>>,
+        problem: watch::Sender<Option<String>>,
     ) {
         if desired.wait_for(|it| it.converged || it.drained).await.is_ok() {
             let grace_ends = Instant::now() + GRACE;
@@ -149,11 +149,11 @@ impl Writer {
                         (self.table.reassert.map(|it| now + it), 3 - self.realm);
                 }
                 let error = self.write(&wanted, now >= grace_ends, reasserts).await.err();
-                if let Some(error) = error.as_ref().filter(|_| error != *trouble.borrow()) {
+                if let Some(error) = error.as_ref().filter(|_| error != *problem.borrow()) {
                     warn!(%error, "failed to update the routing table");
                 }
                 let resync = now + if error.is_some() { RETRY } else { RESYNC };
-                trouble.send_replace(error);
+                problem.send_replace(error);
                 let due = [reassert_at, Some(grace_ends).filter(|at| now < *at)];
                 tokio::select! {
                     changed = desired.changed() => if changed.is_err() { break },

@@ -228,20 +228,20 @@ impl SessionTable {
                 continue;
             }
             let same = before.filter(|before| before.server == server);
-            let is_news = same.is_none_or(|it| {
+            let is_changed = same.is_none_or(|it| {
                 seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1)
             });
             let replicated_at =
-                if is_news { seen } else { same.map_or(seen, |it| it.replicated_at) };
+                if is_changed { seen } else { same.map_or(seen, |it| it.replicated_at) };
             clients.last.insert(client, LastConnection { server, seen, replicated_at, here });
             if same.is_none() {
                 moved.entry(port).or_default().push(session);
             }
-            if is_news && here {
+            if is_changed && here {
                 self.news.push(session);
             }
             // Refresh the entry's timestamp, from which a restarted agent restores the session.
-            if is_news && clients.entered.contains(&client) {
+            if is_changed && clients.entered.contains(&client) {
                 self.due.insert(port);
                 strayed = true;
             }

@@ -42,22 +42,22 @@ impl Capture {
     /// The kernel skips most frames that do not contain `address`.
     pub(crate) fn start(instance: &str, address: Option<IpAddr>) -> Result<Self> {
         let pins = Pins::of(instance).filter(|it| it.maps().exists());
-        let place =
+        let path =
             pins.as_ref().ok_or_else(|| DryRunError::NotPinned(Pins::all().join(instance)))?.maps();
         ensure!(
-            !has_other_object(place, &object::fingerprint()),
+            !has_other_object(path, &object::fingerprint()),
             "{}; use the agent's binary",
             DryRunError::Other
         );
         let lock =
-            File::open(place).with_context(|| format!("failed to open {}", place.display()))?;
+            File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
         lock.try_lock().context("another capture is running; stop it first")?;
-        let control = open(&place.join(PIN))?;
+        let control = open(&path.join(PIN))?;
         let mut capture = Self {
-            pin: (place.join(PIN), control.info()?.id()),
+            pin: (path.join(PIN), control.info()?.id()),
             control: Map::Array(control).try_into()?,
-            drafts: Map::PerCpuArray(open(&place.join("CAPTURE_DRAFT"))?).try_into()?,
-            ring: sys::poll(RingBuf::try_from(Map::RingBuf(open(&place.join("CAPTURED"))?))?)?,
+            drafts: Map::PerCpuArray(open(&path.join("CAPTURE_DRAFT"))?).try_into()?,
+            ring: sys::poll(RingBuf::try_from(Map::RingBuf(open(&path.join("CAPTURED"))?))?)?,
             pattern: match address {
                 None => 0,
                 Some(IpAddr::V4(address)) => address.to_bits().to_be(),

@@ -36,7 +36,7 @@ impl Ipv6Upgrade {
         let is_pending = driver.lacks(ipv6);
         self.retry_at.take_if(|at| *at <= Instant::now());
         if is_pending && self.loading.is_none() && self.retry_at.is_none() {
-            self.loading = driver.load_whole(ipv6);
+            self.loading = driver.reload(ipv6);
         }
         is_pending
     }

@@ -30,7 +30,7 @@ pub(crate) struct Kernel {
     pub(crate) pins: Option<Pins>,
     pub(crate) closed: Option<ClosedPort>,
     /// No state was inherited from a previous agent.
-    pub(crate) begins_anew: bool,
+    pub(crate) started_empty: bool,
     /// Distinguishes this instance's filters from another's.
     pub(crate) tag: u32,
     _monitor: Option<Monitor>,
@@ -134,9 +134,9 @@ impl Kernel {
                 None
             }
         };
-        let (begins_anew, tag) = (!adopt, tag(instance));
+        let (started_empty, tag) = (!adopt, tag(instance));
         let mut kernel =
-            Self { object, limits, map_sync, pins, closed, begins_anew, tag, _monitor: monitor };
+            Self { object, limits, map_sync, pins, closed, started_empty, tag, _monitor: monitor };
         // Addresses are added before the first plan rewrites the settings.
         kernel.set_vacated(false);
         Ok(kernel)

@@ -373,7 +373,7 @@ impl Unloaded {
 
 /// Summarises a load error on one line. The full verifier log goes to the debug log.
 pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
-    let said = match error {
+    let reported = match error {
         ProgramError::LoadError { io_error, verifier_log } => {
             let log = verifier_log.to_string();
             debug!(program = name, %log, "verification failed");
@@ -388,7 +388,7 @@ pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
         }
         error => error.to_string(),
     };
-    LoadError::Program { name, said }
+    LoadError::Program { name, said: reported }
 }
 
 pub(crate) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {

@@ -86,14 +86,18 @@ impl Pins {
     /// Whether any instance has pinned an XDP link of that interface.
     pub(crate) fn has_xdp_link(ifindex: u32) -> bool {
         let mut places = Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance));
-        places.any(|place| XDP_HOOKS.iter().any(|hook| numbers(&place, hook).contains(&ifindex)))
+        places.any(|directory| {
+            XDP_HOOKS.iter().any(|hook| numbers(&directory, hook).contains(&ifindex))
+        })
     }
 
     /// The ids of the programs that the pinned links of all instances attach at a hook of an interface.
     pub(crate) fn attached_programs(hook: &str, ifindex: u32) -> Vec<u32> {
         let places = Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance));
         places
-            .filter_map(|place| link_field(&place.join(format!("{hook}-{ifindex}")), "prog_id:"))
+            .filter_map(|directory| {
+                link_field(&directory.join(format!("{hook}-{ifindex}")), "prog_id:")
+            })
             .collect()
     }
 
@@ -366,8 +370,8 @@ fn link_field(link: &Path, field: &str) -> Option<u32> {
 }
 
 /// Whether the programs over the maps in `place` are known to have another fingerprint.
-pub(crate) fn has_other_object(place: &Path, fingerprint: &str) -> bool {
-    entries(&place.join(OBJECT)).iter().any(|it| !it.ends_with(fingerprint))
+pub(crate) fn has_other_object(directory: &Path, fingerprint: &str) -> bool {
+    entries(&directory.join(OBJECT)).iter().any(|it| !it.ends_with(fingerprint))
 }
 
 /// The name of an interface, unless it is gone.

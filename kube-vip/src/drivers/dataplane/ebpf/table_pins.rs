@@ -19,8 +19,8 @@ pub(crate) struct TablePins {
 
 impl TablePins {
     /// Refers to the table pins in the map directory `place`.
-    pub(crate) fn at(place: &Path) -> Self {
-        Self { directory: Some(place.join(TABLES)) }
+    pub(crate) fn at(path: &Path) -> Self {
+        Self { directory: Some(path.join(TABLES)) }
     }
 
     /// Creates the directory for table pins. On failure, pinning is disabled.
@@ -94,8 +94,8 @@ impl TablePins {
 
     /// Opens the pinned table of frontend `id` whose map id is `number`.
     pub(crate) fn get(&self, id: u32, number: u32) -> Option<OwnedFd> {
-        let place = self.directory.as_ref()?.join(id.to_string());
-        let tables = [Some(place), self.coming(id)].into_iter().flatten();
+        let directory = self.directory.as_ref()?.join(id.to_string());
+        let tables = [Some(directory), self.coming(id)].into_iter().flatten();
         tables.filter_map(|path| sys::pinned(&path).ok()).find(|table| {
             map_info(table.as_fd(), "a pinned table").is_ok_and(|found| found.id == number)
         })

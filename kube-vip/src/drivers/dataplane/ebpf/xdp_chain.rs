@@ -50,11 +50,11 @@ struct Member {
 }
 
 impl Member {
-    fn at(place: &Path) -> Option<Self> {
-        let program = sys::pinned(&place.join(PROGRAM)).ok()?;
+    fn at(directory: &Path) -> Option<Self> {
+        let program = sys::pinned(&directory.join(PROGRAM)).ok()?;
         let id = sys::program_id(program.as_fd()).ok()?;
-        let next = sys::pinned(&place.join(NEXT)).ok()?;
-        Some(Self { place: place.to_owned(), program, id, next })
+        let next = sys::pinned(&directory.join(NEXT)).ok()?;
+        Some(Self { place: directory.to_owned(), program, id, next })
     }
 
     /// The id of the next program on an interface.
@@ -79,7 +79,7 @@ impl Member {
 /// All instances with a pinned XDP program.
 fn members() -> Vec<Member> {
     let all = Pins::instance_dirs().into_iter().flat_map(|instance| pins::entries(&instance));
-    all.filter_map(|place| Member::at(&place)).collect()
+    all.filter_map(|directory| Member::at(&directory)).collect()
 }
 
 /// Locks all chains until the returned file is dropped.
@@ -204,25 +204,25 @@ impl ChainPosition {
 /// # Errors
 ///
 /// Returns the first error after trying all interfaces.
-pub(crate) fn leave_all(place: &Path, stays: impl Fn(u32) -> bool) -> Result<(), ChainError> {
+pub(crate) fn leave_all(directory: &Path, stays: impl Fn(u32) -> bool) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
     let mut result = Ok(());
-    for ifindex in known(place).into_iter().filter(|ifindex| !stays(*ifindex)) {
-        let position = ChainPosition { place: place.to_owned(), ifindex };
+    for ifindex in known(directory).into_iter().filter(|ifindex| !stays(*ifindex)) {
+        let position = ChainPosition { place: directory.to_owned(), ifindex };
         result = result.and(position.leave_among(&members));
     }
     result
 }
 
 /// Unpins an XDP program that is attached nowhere, so that the next agent need not load a replacement.
-pub(crate) fn unpin_program(place: &Path) {
-    let _ = fs::remove_file(place.join(PROGRAM));
+pub(crate) fn unpin_program(directory: &Path) {
+    let _ = fs::remove_file(directory.join(PROGRAM));
 }
 
 /// The indices of all existing interfaces, and of those with a pinned link.
-fn known(place: &Path) -> std::collections::BTreeSet<u32> {
-    let links = pins::XDP_HOOKS.into_iter().flat_map(|hook| pins::numbers(place, hook));
+fn known(directory: &Path) -> std::collections::BTreeSet<u32> {
+    let links = pins::XDP_HOOKS.into_iter().flat_map(|hook| pins::numbers(directory, hook));
     let there = if_nameindex();
     links.chain(there.iter().flatten().map(nix::net::if_::Interface::index)).collect()
 }
@@ -231,21 +231,21 @@ fn known(place: &Path) -> std::collections::BTreeSet<u32> {
 /// `place`.
 pub(crate) fn succeed(
     left: &[PathBuf],
-    place: &Path,
+    directory: &Path,
     program: BorrowedFd<'_>,
 ) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
-    let next = place.join(NEXT);
+    let next = directory.join(NEXT);
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |source| ChainError::Pins { path, source }
     };
     let own = sys::pinned(&next).map_err(failed(&next))?;
     for old in members.iter().filter(|it| left.contains(&it.place)) {
-        for ifindex in known(place) {
+        for ifindex in known(directory) {
             let behind = old.after(ifindex);
-            if old.place != place
+            if old.place != directory
                 && let Some(behind) = members.iter().find(|it| Some(it.id) == behind)
             {
                 let behind = sys::number(behind.program.as_fd());
@@ -257,8 +257,8 @@ pub(crate) fn succeed(
         }
     }
     // Rename over the old pin, so that one always exists.
-    let new = place.join(format!("{PROGRAM}new"));
+    let new = directory.join(format!("{PROGRAM}new"));
     let _ = fs::remove_file(&new);
     sys::pin(&new, program).map_err(failed(&new))?;
-    fs::rename(&new, place.join(PROGRAM)).map_err(failed(&new))
+    fs::rename(&new, directory.join(PROGRAM)).map_err(failed(&new))
 }

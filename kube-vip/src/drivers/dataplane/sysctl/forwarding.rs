@@ -132,12 +132,12 @@ mod tests {
             format!("{none} {length} {none} 00 {none} 00000400 1 0 {flags} {interface}\n")
         };
         let learnt = line("00", "00450003", "eth0");
-        let told = |routes: &str, accepts: &str| {
+        let reported = |routes: &str, accepts: &str| {
             ra_route_at_risk(routes, |_| Some(accepts.to_owned())).map(str::to_owned)
         };
-        assert_eq!(told(&learnt, "1"), Some("eth0".to_owned()));
-        assert_eq!(told(&learnt, "2"), None);
-        assert_eq!(told(&line("00", "00000003", "eth0"), "1"), None, "a static route");
-        assert_eq!(told(&line("40", "00450003", "eth0"), "1"), None);
+        assert_eq!(reported(&learnt, "1"), Some("eth0".to_owned()));
+        assert_eq!(reported(&learnt, "2"), None);
+        assert_eq!(reported(&line("00", "00000003", "eth0"), "1"), None, "a static route");
+        assert_eq!(reported(&line("40", "00450003", "eth0"), "1"), None);
     }
 }

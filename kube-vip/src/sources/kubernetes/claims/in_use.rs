@@ -158,7 +158,7 @@ mod tests {
         let found = match taken.check(service, &mut vips) {
             Ok(left) if Arc::ptr_eq(&left, service) => "all".to_owned(),
             Ok(left) => left.annotations.get("loadbalancerIPs").unwrap().to_owned(),
-            Err(trouble) => trouble.reason.to_owned(),
+            Err(condition) => condition.reason.to_owned(),
         };
         (found, taken.asked.into_values().map(|it| it.interface).collect())
     }

@@ -251,7 +251,7 @@ impl Claims {
                     let waits = awaits_endpoints(rules, &service, slices.of(name));
                     requests.push(ServiceRequest { name, service, vips, has_pods, waits });
                 }
-                Err(trouble) => refused.push(left_out(name, service, trouble)),
+                Err(condition) => refused.push(left_out(name, service, condition)),
             }
         }
         match only {
@@ -304,9 +304,9 @@ impl AdmissionResult {
 
     /// Adds the admission errors and interface restrictions to `config`.
     pub(super) fn apply_to(self, config: &mut Config) {
-        for (name, troubles) in self.lost {
+        for (name, conditions) in self.lost {
             if let Some(service) = config.services.get_mut(&name) {
-                Arc::make_mut(service).troubles.extend(troubles);
+                Arc::make_mut(service).troubles.extend(conditions);
             }
         }
         self.refused.into_iter().for_each(|service| config.add_service(service));
@@ -343,7 +343,7 @@ pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
 pub(super) fn left_out(
     name: &Name,
     service: &Service,
-    trouble: ServiceCondition,
+    condition: ServiceCondition,
 ) -> config::Service {
     config::Service {
         name: name.clone(),
@@ -353,7 +353,7 @@ pub(super) fn left_out(
         ports: Vec::new(),
         last_owner: service.annotations.get("vipHost").map(str::to_owned),
         true_status: addresses::true_status(service),
-        troubles: vec![trouble],
+        troubles: vec![condition],
     }
 }
 

@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use kube_vip_kubernetes::services::Ingress;
 
 use super::*;

@@ -206,10 +206,10 @@ impl<'a> Builder<'a, '_> {
             let balancers = self.service(&mut evaluated, name, service, slices, known);
             self.backends.end(balancers.is_ok());
             let newly_taken = std::mem::take(&mut self.newly_taken);
-            let balancers = balancers.unwrap_or_else(|trouble| {
-                evaluated.troubles.push(trouble);
-                for place in &newly_taken {
-                    self.taken.remove(place);
+            let balancers = balancers.unwrap_or_else(|condition| {
+                evaluated.troubles.push(condition);
+                for address in &newly_taken {
+                    self.taken.remove(address);
                 }
                 Vec::new()
             });
@@ -249,7 +249,7 @@ impl<'a> Builder<'a, '_> {
     fn add_cached(&mut self, name: &'a Name, known: &CacheEntry) -> bool {
         let Some(evaluated) = &known.evaluated else { return false };
         let new = evaluated.vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
-        let places = || {
+        let addresses = || {
             let ports = known.balancers.iter().map(|it| (it.port, it.protocol));
             ports.flat_map(|(port, protocol)| {
                 evaluated.vips.iter().map(move |vip| (*vip, port, protocol))
@@ -258,9 +258,9 @@ impl<'a> Builder<'a, '_> {
         let more: usize = known.balancers.iter().map(|it| capacity::slots(it)).sum();
         let fits = self.vips.len() + new <= LEASES
             && self.slots + more <= MAX_EXTRA_SLOTS
-            && self.taken.len() + places().count() <= self.config.limits.frontends as usize
+            && self.taken.len() + addresses().count() <= self.config.limits.frontends as usize
             && !evaluated.vips.iter().any(|vip| self.nodes.contains_key(vip))
-            && !places().any(|place| self.other(&place, name).is_some());
+            && !addresses().any(|address| self.other(&address, name).is_some());
         let most = capacity::for_pods(&self.config.limits);
         let mut balancers = known.balancers.iter();
         let fits = fits && balancers.all(|it| self.backends.take(it, &self.ports, most));
@@ -268,7 +268,7 @@ impl<'a> Builder<'a, '_> {
         if !fits {
             return false;
         }
-        self.taken.extend(places().map(|place| (place, name)));
+        self.taken.extend(addresses().map(|address| (address, name)));
         self.open(&known.balancers);
         self.hold(name, &known.service, &evaluated.vips);
         self.evaluated.push(Arc::clone(evaluated));
@@ -276,9 +276,9 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// The other Service that holds this port, if any.
-    fn other(&self, place: &TransportAddr, name: &Name) -> Option<&'a Name> {
-        let had = self.had.and_then(|had| had.get(place)).filter(|it| **it != name);
-        self.taken.get(place).or(had).copied()
+    fn other(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
+        let had = self.had.and_then(|had| had.get(address)).filter(|it| **it != name);
+        self.taken.get(address).or(had).copied()
     }
 
     /// Records that a capacity limit was hit, and returns the error.
@@ -294,10 +294,10 @@ impl<'a> Builder<'a, '_> {
     /// Registers each load balancer on all its VIPs.
     fn open(&mut self, balancers: &[Arc<LoadBalancer>]) {
         for balancer in balancers {
-            let place = |vip: &IpAddr| (*vip, balancer.port, balancer.protocol);
+            let address = |vip: &IpAddr| (*vip, balancer.port, balancer.protocol);
             self.slots += capacity::slots(balancer);
             let vips = balancer.vips.iter().flatten();
-            self.ports.extend(vips.map(|vip| (place(vip), Arc::clone(balancer))));
+            self.ports.extend(vips.map(|vip| (address(vip), Arc::clone(balancer))));
         }
     }
 
@@ -325,7 +325,7 @@ impl<'a> Builder<'a, '_> {
             return Err(ServiceCondition::new("AddressRefused", why));
         }
         match lost {
-            Some(trouble) if vips.is_empty() => return Err(trouble),
+            Some(condition) if vips.is_empty() => return Err(condition),
             lost => evaluated.troubles.extend(lost),
         }
         if vips.is_empty() {
@@ -487,9 +487,9 @@ impl<'a> Builder<'a, '_> {
         if !self.backends.take(&balancer, &self.ports, most) {
             return Err(self.full(most, "backends", CAPACITY_HINT));
         }
-        let places = free.iter().map(|vip| (*vip, port.port, protocol));
-        self.taken.extend(places.clone().map(|place| (place, name)));
-        self.newly_taken.extend(places);
+        let addresses = free.iter().map(|vip| (*vip, port.port, protocol));
+        self.taken.extend(addresses.clone().map(|address| (address, name)));
+        self.newly_taken.extend(addresses);
         Ok(Some(balancer))
     }
 }

@@ -118,8 +118,8 @@ fn unchanged_services_are_reused() {
     let mut expect = |services: &Objects, slices: &Slices, expected: &[bool]| {
         let now = again(&manager, services, slices, &mut memory);
         assert_eq!(now, again(&manager, services, slices, &mut Cache::default()));
-        let is_old = |(place, new): (&TransportAddr, &Arc<LoadBalancer>)| {
-            before.get(place).is_some_and(|old| Arc::ptr_eq(new, old))
+        let is_old = |(address, new): (&TransportAddr, &Arc<LoadBalancer>)| {
+            before.get(address).is_some_and(|old| Arc::ptr_eq(new, old))
         };
         assert_eq!(now.1.iter().map(is_old).collect::<Vec<_>>(), expected);
         before = now.1;
@@ -212,8 +212,8 @@ fn terminating_endpoints_get_connections_only_as_a_last_resort() {
 #[test]
 fn an_address_without_endpoints_is_served_only_on_request() {
     let mut patient = web("10.0.0.8");
-    let wish = ("allow-reconcile-without-endpoints", "True");
-    patient.annotations.extend([wish]);
+    let request = ("allow-reconcile-without-endpoints", "True");
+    patient.annotations.extend([request]);
     let services = [("a", web("10.0.0.9")), ("b", patient), ("c", web(""))];
     let pods = slice("a", &[("10.1.1.1", "n1", 'x')]);
     let (config, ports) = config(&manager(&[]), &services, &[pods]);
@@ -222,9 +222,9 @@ fn an_address_without_endpoints_is_served_only_on_request() {
         ["10.0.0.8".parse::<IpAddr>().unwrap()]
     );
     assert_eq!(shown(&ports), ["shop/b 10.0.0.8:80 > ".to_owned()].into());
-    let troubles = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
-    let troubles: Vec<Vec<_>> = troubles.map(Iterator::collect).collect();
-    assert_eq!(troubles, [vec!["NoEndpoints"], vec![], vec!["NoAddress"]]);
+    let conditions = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
+    let conditions: Vec<Vec<_>> = conditions.map(Iterator::collect).collect();
+    assert_eq!(conditions, [vec!["NoEndpoints"], vec![], vec!["NoAddress"]]);
     assert_eq!(config.warnings(), BTreeSet::new(), "they only wait");
 }
 
@@ -237,7 +237,7 @@ fn a_service_without_endpoints_has_its_addresses_in_its_status() {
     };
     let mut service = web("10.0.0.9,fd00::9");
     let ports = vec![IngressPort { port: 80, protocol: "TCP".into() }];
-    let entry = |place: &str| Ingress { place: place.into(), ports: ports.clone() };
+    let entry = |address: &str| Ingress { place: address.into(), ports: ports.clone() };
     let expected = vec![entry("10.0.0.9"), entry("fd00::9")];
     assert_eq!(status(&service), Some(expected.clone()));
     service.ingress = expected;
@@ -316,11 +316,11 @@ fn a_dropped_slice_is_a_condition_of_its_service() {
     ];
     let (config, ports) = config(&manager(&[]), &services, &slices);
     assert_eq!(ports.len(), 2, "the others go on, and so does the rest of the same Service");
-    let troubles = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
-    let troubles: Vec<Vec<_>> = troubles.map(Iterator::collect).collect();
+    let conditions = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
+    let conditions: Vec<Vec<_>> = conditions.map(Iterator::collect).collect();
     let odd = "EndpointSliceRefused";
     assert_eq!(
-        troubles,
+        conditions,
         [vec![odd], vec![odd, "NoEndpoints"], vec!["TooMany", "NoEndpoints"], vec![]]
     );
 }
@@ -363,9 +363,9 @@ fn shared(services: &[(&str, Service, usize)]) -> Vec<(String, Vec<&'static str>
         "the cached result differs"
     );
     let evaluated = |it: &Arc<config::Service>| {
-        let troubles = it.troubles.iter().map(|trouble| trouble.reason).collect();
+        let conditions = it.troubles.iter().map(|condition| condition.reason).collect();
         let served = if it.vips.is_empty() { "-" } else { "+" };
-        (format!("{}{served}", it.name), troubles)
+        (format!("{}{served}", it.name), conditions)
     };
     let mut evaluated: Vec<_> = found.0.services.values().map(evaluated).collect();
     evaluated.sort();
@@ -389,7 +389,7 @@ fn excess_demand_takes_no_capacity_from_others() {
         let evaluated = shared(&[("a", web("10.0.0.6"), 1), ("a", hog.0, hog.1), one, two]);
         let expected =
             [("a/00+", vec![]), ("a/01-", too_many.clone()), ("b/02+", vec![]), ("c/03+", vec![])];
-        assert_eq!(evaluated, expected.map(|(name, troubles)| (name.to_owned(), troubles)));
+        assert_eq!(evaluated, expected.map(|(name, conditions)| (name.to_owned(), conditions)));
     }
 }
 
@@ -407,8 +407,8 @@ fn larger_tables_are_granted_to_small_users_first() {
 #[test]
 fn an_address_is_guarded_while_one_of_its_services_wants_that() {
     let open = |mut service: Service| {
-        let wish = ("ignore-service-security", "true");
-        service.annotations.extend([wish]);
+        let request = ("ignore-service-security", "true");
+        service.annotations.extend([request]);
         service
     };
     let dns = |address| service(address, &[("", "UDP", 53)]);
@@ -492,8 +492,8 @@ fn services_that_share_an_address_hang_on_one_lease() {
 fn a_service_names_its_interface_before_the_settings_do() {
     let interface = |settings: &[(&str, &str)], annotation: &str| {
         let mut service = web("10.1.0.9");
-        let wish = ("serviceInterface", annotation);
-        service.annotations.extend([wish]);
+        let request = ("serviceInterface", annotation);
+        service.annotations.extend([request]);
         let pods = slice("a", &[("10.1.1.1", "n1", '+')]);
         let (config, _) = config(&manager(settings), &[("a", service)], &[pods]);
         config.vips.interfaces().next().map(|(_, interface)| interface.clone())

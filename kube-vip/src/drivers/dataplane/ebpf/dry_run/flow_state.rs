@@ -35,8 +35,8 @@ struct Pair {
 }
 
 impl Pair {
-    fn of(name: &'static str, place: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
-        let live = RawMap::pinned(&place.join(name), name)?;
+    fn of(name: &'static str, directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
+        let live = RawMap::pinned(&directory.join(name), name)?;
         Ok(Self { name, live, own: RawMap::of(owned_fd(programs, name)?, name)? })
     }
 
@@ -68,13 +68,13 @@ pub(super) struct FlowState {
 
 impl FlowState {
     /// Pairs the maps of `programs` with the live maps pinned in `place`.
-    pub(super) fn of(place: &Path, programs: &Ebpf, ipv6: bool) -> Result<Self, DryRunError> {
+    pub(super) fn of(directory: &Path, programs: &Ebpf, ipv6: bool) -> Result<Self, DryRunError> {
         let pairs = |names: &[&'static str]| {
-            names.iter().map(|&name| Pair::of(name, place, programs)).collect::<Result<_, _>>()
+            names.iter().map(|&name| Pair::of(name, directory, programs)).collect::<Result<_, _>>()
         };
         let [v4, v6, clients] = MAPS;
         let maps = [pairs(if ipv6 { v6 } else { v4 })?, pairs(clients)?];
-        let ports = Pair::of(NAT_PORTS, place, programs)?;
+        let ports = Pair::of(NAT_PORTS, directory, programs)?;
         Ok(Self { maps, ports, queried: Default::default() })
     }
 

@@ -62,8 +62,8 @@ pub struct NextHop {
 }
 
 impl Live {
-    pub(super) fn at(place: &Path) -> Self {
-        Self { place: place.to_owned(), tables: TablePins::at(place) }
+    pub(super) fn at(directory: &Path) -> Self {
+        Self { place: directory.to_owned(), tables: TablePins::at(directory) }
     }
 
     fn map(&self, name: &'static str) -> Result<OwnedFd, SysError> {

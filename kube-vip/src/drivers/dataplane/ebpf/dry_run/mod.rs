@@ -114,26 +114,26 @@ impl DryRun {
     ///
     /// The maps are not pinned, the agent runs different programs, or loading fails.
     pub fn beside(instance: &str, ipv6: bool) -> Result<Self, DryRunError> {
-        let place = Pins::of(instance).map(|pins| pins.maps().clone());
-        Self::load(&place.unwrap_or_else(|| Pins::all().join(instance)), ipv6)
+        let directory = Pins::of(instance).map(|pins| pins.maps().clone());
+        Self::load(&directory.unwrap_or_else(|| Pins::all().join(instance)), ipv6)
     }
 
     /// As [`beside`](Self::beside), for the live maps pinned in `place`.
-    pub fn load(place: &Path, ipv6: bool) -> Result<Self, DryRunError> {
+    pub fn load(directory: &Path, ipv6: bool) -> Result<Self, DryRunError> {
         let mut loader = sys::loader();
         loader.override_global("HAS_IPV6", if ipv6 { &1_u8 } else { &0 }, false);
         // A tail call would pass unrelated packets to the next instance's live program.
         loader.override_global("HAS_TAIL_CALLS", &0_u8, false);
         for name in SHARED {
-            let path = place.join(name);
+            let path = directory.join(name);
             // Otherwise aya would create and pin the missing map.
             if !path.exists() {
-                return Err(DryRunError::NotPinned(place.to_owned()));
+                return Err(DryRunError::NotPinned(directory.to_owned()));
             }
             loader.map_pin_path(name, path);
         }
         for name in SIZED {
-            let entries = RawMap::pinned(&place.join(name), name)?.info.max_entries;
+            let entries = RawMap::pinned(&directory.join(name), name)?.info.max_entries;
             loader.map_max_entries(name, entries);
         }
         for name in flow_state::MAPS.into_iter().flatten() {
@@ -142,18 +142,18 @@ impl DryRun {
         let mut programs = object::load_xdp_alone(&mut loader)?;
         let own = object::xdp(&mut programs)?.info().map_err(DryRunError::Run)?;
         // The live program is pinned only if XDP chaining is supported.
-        let live = ProgramInfo::from_pin(place.join(PROGRAM));
+        let live = ProgramInfo::from_pin(directory.join(PROGRAM));
         if live.is_ok_and(|live| live.tag() != own.tag())
-            || has_other_object(place, &object::fingerprint())
+            || has_other_object(directory, &object::fingerprint())
         {
             return Err(DryRunError::Other);
         }
-        let filter = RawMap::pinned(&place.join(FILTER), FILTER)?;
+        let filter = RawMap::pinned(&directory.join(FILTER), FILTER)?;
         let own = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
         filter.read(|keys, values| own.write(keys, values))?;
         Ok(Self {
-            live: Live::at(place),
-            memory: FlowState::of(place, &programs, ipv6)?,
+            live: Live::at(directory),
+            memory: FlowState::of(directory, &programs, ipv6)?,
             stats: maps::typed(&mut programs, "STATS")?,
             counted: BTreeMap::new(),
             programs,

@@ -162,9 +162,9 @@ impl FlowTables {
         let stored = self.count(group, capacity().is_some())?;
         let flows = stored.max(self.recent(group, load)?).saturating_add(incoming);
         let growing: Vec<_> = too_small(flows).collect();
-        let begun =
+        let started =
             concurrently(&growing, |table| table.begin_growth(size(table, flows), pins.as_deref()));
-        let granted = begun.and_then(|()| self.grant(group, capacity(), flows));
+        let granted = started.and_then(|()| self.grant(group, capacity(), flows));
         concurrently(&growing, |table| table.finish_growth(pins.as_deref())).and(granted)?;
         if let Some(table) = growing.first().filter(|_| flows > 0) {
             info!(table = table.spec.name, entries = table.max_entries(), "grew a flow table");

@@ -72,11 +72,11 @@ impl MapSync {
         let mut left = Vec::new();
         for (port, recipe) in changed {
             for entry in recipe.entries() {
-                let place = entry.backend as usize;
-                if self.uses.len() <= place {
-                    self.uses.resize(place + 1, RefCounts::default());
+                let index = entry.backend as usize;
+                if self.uses.len() <= index {
+                    self.uses.resize(index + 1, RefCounts::default());
                 }
-                self.uses[place].add(&entry);
+                self.uses[index].add(&entry);
                 touched.push((entry.address, entry.port, port.2));
             }
             left.extend(self.counted.insert(*port, Arc::clone(recipe)).map(|old| (port.2, old)));

@@ -81,7 +81,7 @@ impl MapSync {
                 self.peers.insert(mac, id);
             }
         }
-        self.add_detours(maps, desired, source)?;
+        self.add_alternate_paths(maps, desired, source)?;
         self.add_hops(maps, desired, source)
     }
 
@@ -99,16 +99,17 @@ impl MapSync {
     }
 
     /// Adds a `NODES` entry for each detour, which is an alternative path to a peer.
-    fn add_detours(
+    fn add_alternate_paths(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         source: impl Fn(u32) -> MacAddress,
     ) -> Result<(), SyncError> {
-        for (name, detour) in &desired.detours {
-            let peer = self.node_id(desired, &detour.peer).and_then(|id| self.node_values.get(&id));
+        for (name, alternate) in &desired.detours {
+            let peer =
+                self.node_id(desired, &alternate.peer).and_then(|id| self.node_values.get(&id));
             let Some(peer) = peer.copied() else { continue };
-            let hop = |v4| detour.hop(v4).map(|hop| value(hop, false, source(hop.interface)));
+            let hop = |v4| alternate.hop(v4).map(|hop| value(hop, false, source(hop.interface)));
             let value = Node {
                 hop4: hop(true).unwrap_or_default(),
                 hop6: hop(false).unwrap_or_default(),
@@ -166,9 +167,11 @@ impl MapSync {
         (name, node): (&String, &plan::Node),
         old: &Node,
     ) -> Option<String> {
-        let detours = desired.detours.iter().filter(|(_, detour)| detour.peer == *name);
-        let detours = detours.map(|(name, detour)| (name, detour.hop4.as_ref()));
-        let ways = std::iter::once((name, node.hop4.as_ref())).chain(detours);
+        let alternate_paths =
+            desired.detours.iter().filter(|(_, alternate)| alternate.peer == *name);
+        let alternate_paths =
+            alternate_paths.map(|(name, alternate)| (name, alternate.hop4.as_ref()));
+        let ways = std::iter::once((name, node.hop4.as_ref())).chain(alternate_paths);
         let free: Vec<_> = ways.filter(|(name, _)| self.nodes.get(name).is_none()).collect();
         let is_same = |hop: &NextHop| (hop.interface, way(hop)) == (old.hop4.ifindex, old.hop4.way);
         let same = free.iter().find(|(_, hop)| hop.is_some_and(is_same));

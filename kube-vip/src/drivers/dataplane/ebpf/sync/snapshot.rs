@@ -16,10 +16,10 @@ use crate::view::Mac;
 
 impl MapSync {
     /// A snapshot of the maps. `desired` must have been applied.
-    pub fn world(&self, desired: &DataPlane, config: &Config) -> MapSnapshot {
+    pub fn snapshot(&self, desired: &DataPlane, config: &Config) -> MapSnapshot {
         let uplinks = desired.uplinks.iter().map(|(name, it)| (name.clone(), (it.index, it.mac)));
         let uplinks: BTreeMap<_, _> = uplinks.collect();
-        let mut world = MapSnapshot {
+        let mut snapshot = MapSnapshot {
             frontends: self.balanced.clone(),
             vips: desired.vips.clone(),
             local: desired.local().map(|(name, _)| Symbol::from(name)),
@@ -30,13 +30,13 @@ impl MapSync {
         };
         for (name, node) in &desired.nodes {
             if let Some(id) = self.node_id(desired, name).filter(|_| !node.local) {
-                world.nodes.insert(name.clone(), id);
-                world.names.insert(id as u8, name.into());
+                snapshot.nodes.insert(name.clone(), id);
+                snapshot.names.insert(id as u8, name.into());
             }
         }
-        for (name, detour) in &desired.detours {
+        for (name, alternate) in &desired.detours {
             if let Some(id) = self.node_id(desired, name) {
-                world.names.insert(id as u8, (&detour.peer).into());
+                snapshot.names.insert(id as u8, (&alternate.peer).into());
             }
         }
         let link = |hop: &NextHop| {
@@ -44,14 +44,15 @@ impl MapSync {
         };
         let nodes = desired.nodes.iter().filter(|(_, node)| !node.local);
         let nodes = nodes.map(|(name, node)| (name, [true, false].map(|v4| node.hop(v4))));
-        let detours = desired.detours.iter();
-        let detours = detours.map(|(name, it)| (name, [true, false].map(|v4| it.hop(v4))));
+        let alternate_paths = desired.detours.iter();
+        let alternate_paths =
+            alternate_paths.map(|(name, it)| (name, [true, false].map(|v4| it.hop(v4))));
         let hops = desired.hops.iter().map(|(name, hop)| (name, [Some(hop); 2]));
-        let ways = nodes.chain(detours).chain(hops).filter_map(|(name, hops)| {
+        let ways = nodes.chain(alternate_paths).chain(hops).filter_map(|(name, hops)| {
             Some((self.node_id(desired, name)? as u16, hops.map(|hop| hop.and_then(link))))
         });
-        world.ways = ways.collect();
-        world
+        snapshot.ways = ways.collect();
+        snapshot
     }
 
     /// Updates the snapshot entries of the changed frontends.

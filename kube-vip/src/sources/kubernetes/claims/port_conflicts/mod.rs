@@ -78,7 +78,7 @@ pub(super) fn decide(
             lost.extend(contest.losses(holder.map(|(number, _)| number)));
         }
     }
-    let mut troubles: BTreeMap<Name, Vec<ServiceCondition>> = BTreeMap::new();
+    let mut conditions: BTreeMap<Name, Vec<ServiceCondition>> = BTreeMap::new();
     for Loss { number, port, vip, holder } in lost {
         let request = &mut requests[number];
         let is_it = |it: &Port| (it.port, it.protocol) == (port.port, port.protocol);
@@ -87,12 +87,12 @@ pub(super) fn decide(
             "{} port {} of {vip} is used by {holder}; give one of the two another port or address",
             &*port.protocol, port.port
         );
-        troubles
+        conditions
             .entry(request.name.clone())
             .or_default()
             .push(ServiceCondition::new("PortTaken", why));
     }
-    (troubles, expiry)
+    (conditions, expiry)
 }
 
 /// The ports that several of these Services ask for, each with the indices of those Services.

@@ -100,7 +100,7 @@ fn a_served_port_stays_with_its_service() {
 
 #[test]
 fn a_service_without_pods_keeps_its_port_for_a_while() {
-    let published = |uid: &str, vips: &[&str], troubles: &[&'static str]| {
+    let published = |uid: &str, vips: &[&str], conditions: &[&'static str]| {
         let service = Arc::new(config::Service {
             name: name("shop/web"),
             uid: uid.into(),
@@ -109,7 +109,10 @@ fn a_service_without_pods_keeps_its_port_for_a_while() {
             ports: vec![open(80)],
             last_owner: None,
             true_status: None,
-            troubles: troubles.iter().map(|it| ServiceCondition::new(it, String::new())).collect(),
+            troubles: conditions
+                .iter()
+                .map(|it| ServiceCondition::new(it, String::new()))
+                .collect(),
         });
         ServicesByName::from([(name("shop/web"), service)])
     };

@@ -1,5 +1,7 @@
 //! The paths and names that version 0.1 exported. The agent itself uses none of them.
 
+mod methods;
+
 pub use crate::drivers::{announce, proxy};
 pub use crate::features::{dhcp, egress, mirror, sublinks, upnp, wireguard};
 pub use crate::tools::{cleanup, explain};
