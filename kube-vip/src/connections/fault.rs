@@ -192,7 +192,7 @@ impl Fault {
                     Packets::Routed => "connections from other networks to",
                     Packets::Replies => "replies from",
                 };
-                let ranges = if name.is_empty() { "" } else { ", or set source ranges to the clients that it admits" };
+                let ranges = if name.is_empty() || rule.legacy_tool.is_some() { "" } else { ", or set source ranges to the clients that it admits" };
                 Topic::Firewall.error(
                     format!("{rule} on {host} drops {packets} {target} of {subject}"),
                     format!("accept them earlier in the firewall{ranges}; `{}` shows the rules", rule.list_command()),

@@ -34,9 +34,17 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
     let any = |test: fn(&Evidence) -> bool| all.values().any(|it| test(&it.evidence));
     let has_listener = any(|it| !matches!(it.verdict, Verdict::Fails(_)));
     let has_path = any(|it| {
-        matches!(it.verdict, Verdict::Works | Verdict::OnLinkOnly(_) | Verdict::NeedsProxy(_))
+        matches!(
+            it.verdict,
+            Verdict::Works
+                | Verdict::OnLinkOnly(_)
+                | Verdict::AllowList(_)
+                | Verdict::NeedsProxy(_)
+        )
     });
-    let has_open_path = any(|it| it.verdict == Verdict::Works && !it.rejects_clients());
+    let has_open_path = any(|it| {
+        matches!(it.verdict, Verdict::Works | Verdict::AllowList(_)) && !it.rejects_clients()
+    });
     let has_clients = any(|it| it.traffic == Some(Traffic::Accepted));
     let unreachable = all
         .values()
@@ -93,7 +101,16 @@ impl Judgement {
         let of_traffic = || traffic_finding(name, backend.address, evidence.traffic?, *stands_out);
         let is_harmless = !stands_out && !evidence.rejects_clients();
         let (fault, severity, consequence) = match (&evidence.verdict, effect) {
-            (Verdict::Listens | Verdict::Works | Verdict::MayBlockProxy(_), _) => {
+            (Verdict::AllowList(fault), _) if evidence.rejects_clients() => {
+                (fault, Severity::Warning, ", except from the clients that it lists")
+            }
+            (
+                Verdict::Listens
+                | Verdict::Works
+                | Verdict::AllowList(_)
+                | Verdict::MayBlockProxy(_),
+                _,
+            ) => {
                 return of_traffic();
             }
             (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault @ Fault::Policy), _)

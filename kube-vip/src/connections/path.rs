@@ -38,12 +38,27 @@ struct Case<'a> {
     uplink: Option<(&'a String, &'a Link)>,
     clients: Vec<IpAddr>,
     verdict: Verdict,
+    /// An attempt vanished on its way through the host.
+    is_lost: bool,
 }
 
 impl Case<'_> {
     /// The attempts per client. Netfilter sends each to another backend.
     fn repeats(&self) -> usize {
         if self.backend.route == Route::Proxy { ATTEMPTS_PER_POD } else { 1 }
+    }
+
+    fn is_forwarded(&self, destination: IpAddr) -> bool {
+        !self.clients.contains(&destination)
+            && forwarding::source_for(destination) != Some(destination)
+    }
+
+    /// The verdict when a fault stops all attempts.
+    fn failure(&self, fault: Fault) -> Verdict {
+        match self.backend.route {
+            Route::Translated => Verdict::MayBlockProxy(fault),
+            _ => Verdict::Fails(fault),
+        }
     }
 }
 
@@ -90,8 +105,10 @@ impl Tracer<'_> {
                         .cloned()
                 };
                 let fates: Vec<_> = fates.chunks(case.repeats()).filter_map(worst).collect();
+                case.is_lost = !fates.iter().any(has_passed)
+                    && matches!(fates.first(), Some(Fate::Lost(to)) if case.is_forwarded(*to));
                 Some(match (case.backend.route, self.verdict(case, &fates)) {
-                    (Route::Translated, Verdict::Fails(fault)) => Verdict::MayBlockProxy(fault),
+                    (_, Verdict::Fails(fault)) => case.failure(fault),
                     (Route::Translated, _) => Verdict::Listens,
                     (_, verdict) => verdict,
                 })
@@ -111,7 +128,14 @@ impl Tracer<'_> {
                 let client = counters.and_then(|it| it.last_client(case.backend.address));
                 client.map(|client| self.direct(case, client)).into_iter().collect()
             },
-            |_, fates| fates.iter().any(has_passed).then_some(Verdict::Listens),
+            |case, fates| match &case.verdict {
+                Verdict::Fails(fault) | Verdict::Restricted(fault)
+                    if fates.iter().any(has_passed) =>
+                {
+                    Some(Verdict::AllowList(fault.clone()))
+                }
+                _ => None,
+            },
         )?;
         // Filter chains see the same addresses on both paths, so no NetworkPolicy tells them apart.
         self.round(
@@ -128,18 +152,17 @@ impl Tracer<'_> {
         Ok(cases.into_iter().map(|case| case.verdict).collect())
     }
 
-    /// Repeats the attempts that were lost on their way to a Pod, to see which legacy iptables rule counts them.
+    /// Repeats the attempts that were lost in forwarding, to see which legacy iptables rule counts them.
     fn inspect_legacy_rules(&self, cases: &mut [Case<'_>], v4: bool) -> Result<()> {
         const CHAIN: &str = "FORWARD";
-        let is_lost = |case: &Case<'_>| {
-            case.verdict == Verdict::Restricted(Fault::Lost) && case.backend.address.is_ipv4() == v4
-        };
+        let is_lost = |case: &Case<'_>| case.is_lost && case.backend.address.is_ipv4() == v4;
         let count = cases.iter().filter(|case| is_lost(case)).count() as u64;
         let Some(before) = (count > 0).then(|| legacy_drops(v4)).flatten() else { return Ok(()) };
         let attempts = |case: &Case<'_>| {
-            Vec::from_iter(
-                case.clients.first().filter(|_| is_lost(case)).map(|it| self.direct(case, *it)),
-            )
+            let client = case.clients.first().filter(|_| is_lost(case));
+            client
+                .map(|client| vec![self.direct(case, *client); case.repeats()])
+                .unwrap_or_default()
         };
         self.round(cases, attempts, |_, _| None)?;
         let after =
@@ -155,7 +178,7 @@ impl Tracer<'_> {
             }
         }
         for case in cases.iter_mut().filter(|case| dropped >= count && is_lost(case)) {
-            case.verdict = Verdict::Fails(Fault::Firewall(Rule::legacy(CHAIN, v4)));
+            case.verdict = case.failure(Fault::Firewall(Rule::legacy(CHAIN, v4)));
         }
         Ok(())
     }
@@ -165,7 +188,7 @@ impl Tracer<'_> {
         &self,
         cases: &mut [Case<'_>],
         attempts: impl Fn(&Case<'_>) -> Vec<Attempt>,
-        revise: impl Fn(&Case<'_>, &[Fate]) -> Option<Verdict>,
+        revise: impl Fn(&mut Case<'_>, &[Fate]) -> Option<Verdict>,
     ) -> Result<()> {
         let attempts: Vec<_> = cases.iter().map(attempts).collect();
         let local = cases.iter().filter(|case| case.backend.route == Route::Local);
@@ -188,7 +211,7 @@ impl Tracer<'_> {
         let uplink =
             uplinks.find(|(_, link)| link.mac != Mac::default() && config.wireguard.is_none());
         let clients = uplink.map(|(_, link)| self.clients(port, link)).unwrap_or_default();
-        Case { port, backend, uplink, clients, verdict: Verdict::Listens }
+        Case { port, backend, uplink, clients, verdict: Verdict::Listens, is_lost: false }
     }
 
     fn source_ranges(&self, port: Port) -> Option<Vec<IpNet>> {
@@ -259,10 +282,8 @@ impl Tracer<'_> {
                 .service(case.port)
                 .map_or(Verdict::Listens, |_| Verdict::Fails(Fault::NoProxy)),
             Some(Fate::Lost(destination)) => {
-                let is_forwarded = !case.clients.contains(destination)
-                    && forwarding::source_for(*destination) != Some(*destination);
                 match forwarding::disabled(self.inputs, case.port.address().ip()) {
-                    Some(sysctl) if is_forwarded => Verdict::Fails(sysctl),
+                    Some(sysctl) if case.is_forwarded(*destination) => Verdict::Fails(sysctl),
                     // `rp_filter` may drop what arrives on `lo`, and IPVS takes packets out of the chains.
                     _ if is_proxy || !self.inputs.has_programs => Verdict::Listens,
                     _ if self.may_have_policy(case) => Verdict::Restricted(Fault::Lost),

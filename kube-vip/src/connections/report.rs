@@ -31,6 +31,8 @@ pub(crate) enum Verdict {
     OnLinkOnly(Fault),
     /// Something that may be deliberate, such as a NetworkPolicy, stops the probe.
     Restricted(Fault),
+    /// The host's firewall stops the stand-ins, but admits the last real client.
+    AllowList(Fault),
     /// The host's firewall admits only what the service proxy has translated.
     NeedsProxy(Fault),
     /// The firewall stops the probe, but clients arrive through another node's service proxy.

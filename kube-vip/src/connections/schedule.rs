@@ -182,6 +182,8 @@ impl Schedule {
             // A datagram needs no reply, and an empty one would only disturb the server.
             Reason::Counts(Sign::Ignores) if port.is_udp() => (None, Some(entry.path.backoff())),
             Reason::Counts(_) if entry.has_answered => {
+                // A firewall may be half loaded, so a long run of equal results must not delay the next trace.
+                entry.path.changed = now;
                 (Some(Duration::ZERO), Some(LISTENER_INTERVAL))
             }
             Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(entry.path.backoff())),

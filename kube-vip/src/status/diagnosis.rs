@@ -109,7 +109,7 @@ fn data_plane(status: &Status, found: &mut Vec<Finding>) {
 fn peers(status: &Status, found: &mut Vec<Finding>) {
     for peer in &status.peers {
         let fallback = format!(
-            "run `kube-vip doctor` on {}, and allow its peer port for UDP and TCP",
+            "start the agent on {} or run `kube-vip doctor` there, and allow its peer port for UDP and TCP",
             peer.id
         );
         if let Some(degraded) = &peer.degraded {

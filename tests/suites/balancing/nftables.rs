@@ -12,6 +12,8 @@ use lab::{
     by_quorum, eventually, router_advertisement,
 };
 
+use crate::observability::doctor::Doctor;
+
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 fn without_programs() -> Launch {
@@ -444,6 +446,10 @@ fn disabled_forwarding_is_enabled_or_reported() -> Result<()> {
             report.expect_all(300)?;
             report.expect_even(&NODES, 0.3)?;
         }
+        let owner = site.lab.host("n1");
+        owner.shell("nft 'table ip site { chain out { type filter hook forward priority 0; policy drop; }; }'")?;
+        Doctor::on(owner).expect("firewall", "the policy of chain `ip site out`")?;
+        owner.shell("nft delete table ip site")?;
         // The successor of a killed agent restores the sysctls that it changed.
         site.n1().process().kill()?;
         site.n1().restart()?;

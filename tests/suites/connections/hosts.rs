@@ -49,6 +49,26 @@ fn handshakes_are_counted(cluster: &mut Cluster) -> Result<()> {
     })
 }
 
+fn one_allow_list_lacks_the_client(lab: &Lab, client: &lab::Client) -> Result<()> {
+    for (node, admitted) in [("n1", "c1"), ("n2", "c1"), ("n3", "x1")] {
+        let list = format!("10.77.0.11-10.77.0.13, {}", lab.host(admitted).v4());
+        set_firewall(
+            lab.host(node),
+            "input",
+            &format!("ip saddr != {{ {list} }} tcp dport 8080 drop"),
+        )?;
+    }
+    recovery("a wrong allow list", || client.connect(burst(VIPS[0])))?;
+    expect_steps(lab.host("n1"), "web", 0, &["10.77.0.13 of web, so it gets no new connections"])?;
+    lab.nodes().try_for_each(clear_firewall)?;
+    expect_steps(
+        lab.host("n1"),
+        "web",
+        0,
+        &["ok reply path 10.77.0.11:8080 on n1, 10.77.0.12:8080 on n2, 10.77.0.13"],
+    )
+}
+
 #[test]
 fn failing_servers_and_firewalls_are_avoided() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?;
@@ -61,6 +81,7 @@ fn failing_servers_and_firewalls_are_avoided() -> Result<()> {
         set_firewall(lab.host("x1"), "input", &format!("ip saddr {} drop", VIPS[0]))?;
         Doctor::on(n1).expect("backend", "but not the NAT source")?;
         clear_firewall(lab.host("x1"))?;
+        one_allow_list_lacks_the_client(lab, client)?;
         drop(outsider);
         for vip in VIPS {
             recovery("TCP by NAT", || client.connect(burst(vip)))?;

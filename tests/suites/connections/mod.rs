@@ -149,6 +149,7 @@ fn faults_are_named_without_bpf() -> Result<()> {
             ("a wrong target port", pods::wrong_target_port),
             ("no forwarding", nodes::no_forwarding),
             ("a firewall", nodes::forward_policy),
+            ("a legacy firewall", nodes::legacy_forward_policy),
         ])
     })
 }

@@ -124,7 +124,7 @@ pub(super) fn legacy_forward_policy(cluster: &mut Services) -> Result<()> {
         node.shell(&format!(
             "{tool} -N cali-pod; {tool} -A cali-pod -j DROP; {tool} -A FORWARD -j cali-pod"
         ))?;
-        expect_steps(node, "web", 0, &["NetworkPolicy"])?;
+        expect_steps(node, "web", 0, if has_bpf() { &["NetworkPolicy"] } else { &[] })?;
         node.shell(&format!("{tool} -F; {tool} -P FORWARD ACCEPT"))?;
     }
     Ok(())

@@ -273,7 +273,7 @@ impl Examination {
 /// How many of [`HOST_STEPS`] a backend has passed.
 fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
     match verdict {
-        Verdict::Listens | Verdict::MayBlockProxy(_) => FIREWALL,
+        Verdict::Listens | Verdict::AllowList(_) | Verdict::MayBlockProxy(_) => FIREWALL,
         Verdict::Works if port.is_udp() || backend.route == Route::Proxy => REPLY,
         Verdict::Works => HOST_STEPS.len(),
         Verdict::OnLinkOnly(_) if port.is_udp() => REPLY,

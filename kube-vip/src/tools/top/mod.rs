@@ -9,7 +9,7 @@ use std::time::Instant;
 use serde::Serialize;
 
 use crate::status::diagnosis::diagnose;
-use crate::status::{BackendState, DataPlaneKind, Finding, HandshakeStatus, Status};
+use crate::status::{BackendState, BackendStatus, DataPlaneKind, Finding, HandshakeStatus, Status};
 use crate::text::words::printable;
 
 /// The headings of the tables of VIPs, Services and backends.
@@ -59,8 +59,13 @@ impl Sample {
             let (packets, bytes, protocol) = (frontend.packets, frontend.bytes, &frontend.protocol);
             let vip = vips.entry(frontend.address.to_string()).or_default();
             (vip.packets, vip.bytes) = (vip.packets + packets, vip.bytes + bytes);
-            let ready =
-                frontend.backends.iter().filter(|it| it.state == BackendState::Ready).count();
+            // A delegated port lists the service proxy too, under its own address.
+            let is_proxy = |it: &BackendStatus| {
+                !status.services.is_empty()
+                    && (it.address, it.port) == (frontend.address, frontend.port)
+            };
+            let servers = frontend.backends.iter().filter(|it| !is_proxy(it));
+            let ready = servers.clone().filter(|it| it.state == BackendState::Ready).count();
             let name = format!(
                 "{} {}/{protocol}",
                 frontend.name,
@@ -69,7 +74,7 @@ impl Sample {
             services.insert(
                 name,
                 Counters {
-                    detail: format!("{ready}/{}", frontend.backends.len()),
+                    detail: format!("{ready}/{}", servers.count()),
                     packets,
                     bytes,
                     handshakes: None,
@@ -94,9 +99,14 @@ impl Sample {
             Some(plane) if plane.kind != DataPlaneKind::Programs => {
                 Some("packets are counted only with eBPF".to_owned())
             }
-            _ => Finding::rank(diagnose(status))
-                .first()
-                .map(|it| printable(&it.evidence).into_owned()),
+            _ => Finding::rank(diagnose(status)).split_first().map(|(first, others)| {
+                let more = if others.is_empty() {
+                    String::new()
+                } else {
+                    format!(" (and {} more)", others.len())
+                };
+                format!("{}{more}", printable(&first.evidence))
+            }),
         };
         Self { time, tables, problem }
     }

@@ -16,10 +16,16 @@ impl Sysctls {
         let of = |root: &str, switch: &str| -> Vec<PathBuf> {
             interfaces.iter().map(|name| Path::new(root).join(name).join(switch)).collect()
         };
-        IpForwarding {
+        let forwarding = IpForwarding {
             v4: v4.then(|| self.switch_on(of(IPV4, "forwarding"))).and_then(Result::err),
             v6: v6.then(|| self.forward_v6(of(IPV6, "force_forwarding"))).and_then(Result::err),
+        };
+        // Traced connections arrive on `lo`, and must meet the same forward chains. Clients do not depend on this.
+        let loopback = Path::new(IPV4).join("lo/forwarding");
+        if v4 && forwarding.v4.is_none() && !is_on(&loopback) {
+            let _ = self.set(&loopback, "1");
         }
+        forwarding
     }
 
     /// Prefers the per-interface `force_forwarding` (Linux 6.17), which does not turn the host into a router.
