@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use kube_vip_quorum::node::BootstrapProbe;
 
 use crate::config::Config;
-use crate::linux::{PacketSocket, Wire as _, frames};
+use crate::linux::prober::Prober;
 use crate::sources::links;
 use crate::status::history::conflicts::Claim;
 use crate::view::Mac;
@@ -70,23 +70,18 @@ async fn find_owner(
 }
 
 fn send_probes(interface: u32, mac: Mac, vips: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
-    let mut socket = PacketSocket::open_listening()?;
-    let mut buffer = [0; 128];
+    let mut prober = Prober::open()?;
+    let mut owner = None;
     for _ in 0..PROBE_ROUNDS {
-        for vip in vips {
-            socket.send(interface, &frames::probe(mac, *vip))?;
-        }
-        let end = Instant::now() + PROBE_INTERVAL;
-        while let left = end.saturating_duration_since(Instant::now())
-            && !left.is_zero()
-        {
-            let frame = socket.receive(&mut buffer, left)?;
-            let claim =
-                frame.and_then(frames::claim).filter(|(vip, at)| vips.contains(vip) && *at != mac);
-            if claim.is_some() {
-                return Ok(claim);
+        vips.iter().try_for_each(|vip| prober.send(interface, mac, *vip))?;
+        prober.listen(PROBE_INTERVAL, |reply| {
+            if vips.contains(&reply.address) && reply.mac != mac {
+                owner.get_or_insert((reply.address, reply.mac));
             }
+        })?;
+        if owner.is_some() {
+            break;
         }
     }
-    Ok(None)
+    Ok(owner)
 }

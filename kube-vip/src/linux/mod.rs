@@ -12,6 +12,7 @@ pub(crate) mod offloads;
 mod packet_socket;
 pub(crate) mod poll;
 pub(crate) mod privileges;
+pub(crate) mod prober;
 pub mod process;
 pub(crate) mod reverse_path;
 pub(crate) mod root_owned;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -15,7 +15,7 @@ use tracing::warn;
 
 use super::links::Links;
 use crate::config::is_network;
-use crate::linux::{PacketSocket, Wire as _, frames};
+use crate::linux::prober::Prober;
 use crate::view::{Link, Mac};
 
 /// Seconds before each probe after a change of the links. A switch port with spanning tree forwards after 30 s;
@@ -71,19 +71,19 @@ impl FluxProbe {
         let Some(address) = self.address.filter(|_| !self.others.is_empty()) else {
             return Ok(found);
         };
-        let (mut socket, mut buffer) = (PacketSocket::open_for_claims()?, [0; 128]);
+        let mut prober = Prober::open()?;
         for (index, mac) in &self.uplinks {
             // Ignore send errors: a link that is down has no clients either.
-            let _ = socket.send(*index, &frames::probe(*mac, address));
+            let _ = prober.send(*index, *mac, address);
         }
-        let is_to_uplink = |frame: &&[u8]| self.uplinks.iter().any(|it| frame.starts_with(&it.1.0));
-        let end = Instant::now() + REPLY_TIMEOUT;
-        while let Some(left) = end.checked_duration_since(Instant::now()) {
-            let claim =
-                socket.receive(&mut buffer, left)?.filter(is_to_uplink).and_then(frames::claim);
-            let answering = self.others.iter().filter(|(_, mac)| claim == Some((address, **mac)));
-            found.extend(answering.map(|(name, _)| name.clone()));
-        }
+        prober.listen(REPLY_TIMEOUT, |reply| {
+            if reply.address == address
+                && self.uplinks.iter().any(|(_, mac)| *mac == reply.destination)
+            {
+                let answering = self.others.iter().filter(|(_, mac)| **mac == reply.mac);
+                found.extend(answering.map(|(name, _)| name.clone()));
+            }
+        })?;
         Ok(found)
     }
 }

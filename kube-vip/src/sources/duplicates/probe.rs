@@ -5,12 +5,12 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::Segment;
-use crate::linux::{PacketSocket, Wire as _, frames};
+use crate::linux::prober::{Prober, Reply};
 use crate::view::Mac;
 
 /// Probe count and reply timeout. RFC 5227 §1.1 waits for seconds, to allow for links that have just come up; here
@@ -79,8 +79,8 @@ pub(crate) fn probe_all(
         return Ok(BTreeMap::new());
     }
     let own: BTreeSet<Mac> = addresses.values().map(|segment| segment.mac).collect();
-    let mut socket = PacketSocket::open_for_claims()?;
-    let (mut found, mut buffer) = (BTreeMap::new(), [0; 128]);
+    let mut prober = Prober::open()?;
+    let mut found = BTreeMap::new();
     for _ in 0..ROUNDS {
         let left = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
         let left: Vec<(IpAddr, Segment)> =
@@ -89,24 +89,17 @@ pub(crate) fn probe_all(
             for (address, Segment { interface, mac, .. }) in some {
                 // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next
                 // round.
-                let _ = socket.send(*interface, &frames::probe(*mac, *address));
+                let _ = prober.send(*interface, *mac, *address);
             }
             if left.len() > BURST {
                 sleep(PAUSE);
             }
         }
-        let end = Instant::now() + PERIOD;
-        while let time = end.saturating_duration_since(Instant::now())
-            && !time.is_zero()
-        {
-            let claim = socket.receive(&mut buffer, time)?.and_then(frames::claim);
-            if let Some((address, mac)) = claim
-                && addresses.contains_key(&address)
-                && !own.contains(&mac)
-            {
+        prober.listen(PERIOD, |Reply { address, mac, .. }| {
+            if addresses.contains_key(&address) && !own.contains(&mac) {
                 found.insert(address, mac);
             }
-        }
+        })?;
     }
     Ok(found)
 }

@@ -146,7 +146,7 @@ struct VipEvent {
 }
 
 impl VipEvent {
-    /// Recognises a VIP as a deprecated /32 or /128 address with a metric (see `address/entry.rs`).
+    /// Recognises a VIP as a deprecated /32 or /128 address with a metric (see `drivers/addresses/entry.rs`).
     fn read(event: &Event) -> Option<Self> {
         let (message, is_there) = match event {
             Event::Message(RouteNetlinkMessage::NewAddress(message)) => (message, true),
@@ -198,7 +198,7 @@ pub(crate) fn assemble(
         .collect()
 }
 
-/// A new attribute must also be listed in `host/netlink_message.rs`.
+/// A new attribute must also be listed in `linux/netlink_message.rs`.
 fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Link)> {
     let flags = message.header.flags;
     let mut link = Link {
