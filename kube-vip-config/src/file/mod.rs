@@ -5,6 +5,7 @@ mod forwarding;
 mod health;
 mod http;
 pub mod import;
+mod keys;
 mod limits;
 mod monitoring;
 mod overrides;

@@ -760,12 +760,13 @@ fn a_vip_without_any_balanced_port_gets_a_notice() {
 
 #[test]
 fn every_key_is_documented() {
-    use super::{balancers, health, limits, peers, quorum, retired, top_level};
+    use super::{balancers, health, keys, limits, peers, quorum, retired};
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/hosts.md");
     let page = std::fs::read_to_string(path).expect("docs/hosts.md");
+    let top_level: Vec<_> = keys::names().collect();
     let sections = [
-        &top_level::KEYS[..],
+        &top_level[..],
         &peers::KEYS,
         &limits::KEYS,
         &quorum::KEYS,

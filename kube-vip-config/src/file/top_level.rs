@@ -2,58 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use super::balancers::{self, Balancers, Defaults};
 use super::overrides::Overrides;
 use super::peers::{self, Peers};
 use super::reader::{Diagnostics, Located, Section, address};
-use super::{forwarding, limits, monitoring, quorum, retired, uplinks};
+use super::{keys, limits, monitoring, quorum, retired, uplinks};
 use crate::config::limits::RequiredEntries;
-use crate::config::{Config, ConfigError, Limits, LoadBalancer, LocalClients, TableSize, rules};
+use crate::config::{Config, ConfigError, Limits, LoadBalancer, Peer, TableSize, rules};
 use crate::text::yaml::{self, Value};
 use crate::text::{looks_like_a_name, quote};
-
-/// Keys that have an effect; [`retired::KEYS`] are known too.
-pub(super) const KEYS: [&str; 36] = [
-    "vip",
-    "interface",
-    "uplinks",
-    "replyDevices",
-    "localPeer",
-    "remotePeers",
-    "loadBalancers",
-    "address",
-    "gratuitousARP",
-    "conflictDetection",
-    "outlierDetection",
-    "singleNode",
-    "startAsLeader",
-    "instance",
-    "tableSize",
-    "announceInterval",
-    "logDataPlane",
-    "xdpMode",
-    "natPorts",
-    "localClients",
-    "cgroupRoot",
-    "limits",
-    "secret",
-    "udpIdle",
-    "drainTimeout",
-    "abandonedAfter",
-    "mssClamp",
-    "keepOnExit",
-    "election",
-    "quorum",
-    "vrrp",
-    "secretFile",
-    "insecurePeers",
-    "prometheusServer",
-    "prometheusDetails",
-    "healthCheckPort",
-];
 
 /// Parses and validates a file with its overrides applied.
 pub(super) fn read(
@@ -83,7 +41,7 @@ pub(super) fn read_tree(
     given: &Overrides,
 ) -> Result<Config, ConfigError> {
     let diagnostics = Diagnostics::default();
-    let known: Vec<&str> = KEYS.into_iter().chain(retired::keys()).collect();
+    let known: Vec<&str> = keys::names().chain(retired::keys()).collect();
     let config = Section::new(root, String::new(), &known, &diagnostics)
         .and_then(|section| Some((config(&section, host)?, section)));
     let complete = config.map(|(config, section)| {
@@ -106,11 +64,13 @@ pub(super) fn read_tree(
 
 /// Reads every key before failing, to report all errors. Returns `None` only after recording one.
 fn config(section: &Section<'_>, host: &str) -> Option<Config> {
-    let single_node = section.boolean("singleNode").unwrap_or(false);
+    let unread = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
+    let mut config = Config::new(String::new(), String::new(), unread);
+    keys::read(section, &mut config);
+    let Config { single_node, start_as_leader, .. } = config;
     let vips = vips(section);
     let peers = peers::read(section, &vips, single_node, host);
     let table_size = table_size(section).unwrap_or_default();
-    let nat_ports = forwarding::ports(section);
     let defaults = Defaults { vips: &vips, table_size, nat_ports: section.has("natPorts") };
     let balancers = balancers::read(section, &defaults);
     let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
@@ -121,15 +81,6 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     }
     let Balancers { balanced: load_balancers, proxied: http_balancers } = balancers;
 
-    let flag = |key, default| section.boolean(key).unwrap_or(default);
-    let gratuitous_arp = flag("gratuitousARP", true);
-    let conflict_detection = flag("conflictDetection", true);
-    let outlier_detection = flag("outlierDetection", true);
-    let start_as_leader = flag("startAsLeader", false);
-    let log_data_plane = flag("logDataPlane", false);
-    let keep_on_exit = flag("keepOnExit", false);
-    let xdp_mode = uplinks::xdp_mode(section);
-    let reply_devices = uplinks::reply_devices(section);
     let interfaces = if is_witness { Some(Default::default()) } else { uplinks::read(section) };
     if is_witness && start_as_leader {
         section.problem(
@@ -137,17 +88,8 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
             "a witness cannot bootstrap a cluster; set this on another host",
         );
     }
-    let local_clients = local_clients(section);
-    let cgroup_root = cgroup_root(section);
     let instance = instance(section);
-    let announce_interval = section.duration("announceInterval", rules::ANNOUNCE_INTERVALS);
-    let second = Duration::from_secs(1);
-    let udp_idle = section.duration("udpIdle", second..=86_400 * second);
-    let drain_timeout = section.duration("drainTimeout", second..=31_536_000 * second);
-    let abandoned_after = section.duration("abandonedAfter", 60 * second..=31_536_000 * second);
-    let mss_clamp = forwarding::mss_clamp(section);
     let prometheus_server = monitoring::prometheus_server(section);
-    let prometheus_details = flag("prometheusDetails", true);
     let health_check_port = monitoring::health_check_port(section, prometheus_server);
     let limits = limits(section, &vips, peers.as_ref(), &load_balancers);
     let is_open = |it: &LoadBalancer| it.bind_to_vip;
@@ -165,36 +107,20 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
             uplinks.push(name.clone());
         }
     }
-    let defaults = Config::new(instance?, interface, local);
     Some(Config {
+        instance: instance?,
+        interface,
         uplinks,
-        reply_devices,
+        local_peer: local,
         remote_peers: remote,
         vips: ownership.vips(&vips),
-        gratuitous_arp,
-        conflict_detection,
-        outlier_detection,
-        announce_interval: announce_interval.unwrap_or(defaults.announce_interval),
-        udp_idle: udp_idle.unwrap_or(defaults.udp_idle),
-        abandoned_after: abandoned_after.unwrap_or(defaults.abandoned_after),
-        drain_timeout,
-        mss_clamp,
-        single_node,
-        start_as_leader,
         election: ownership.election,
         load_balancers,
         http_balancers,
-        xdp_mode,
-        nat_ports,
-        local_clients,
-        cgroup_root,
-        log_data_plane,
-        keep_on_exit,
         prometheus_server,
-        prometheus_details,
         health_check_port,
         limits,
-        ..defaults
+        ..config
     })
 }
 
@@ -285,27 +211,6 @@ pub(super) fn table_size(section: &Section<'_>) -> Option<TableSize> {
         section.problem("tableSize", format!("{wanted} is invalid: expected one of {sizes}"));
     }
     size
-}
-
-fn local_clients(section: &Section<'_>) -> LocalClients {
-    let Some(text) = section.text("localClients") else { return LocalClients::default() };
-    match text.value.as_str() {
-        "host" => LocalClients::Host,
-        "all" => LocalClients::All,
-        "none" => LocalClients::None,
-        other => {
-            let message = format!("{} is invalid: expected host, all or none", quote(other));
-            section.problem("localClients", message);
-            LocalClients::default()
-        }
-    }
-}
-
-fn cgroup_root(section: &Section<'_>) -> Option<PathBuf> {
-    let text = section.text("cgroupRoot")?.value;
-    let Some(refusal) = rules::cgroup_root(&text) else { return Some(PathBuf::from(text)) };
-    section.problem("cgroupRoot", refusal);
-    None
 }
 
 fn limits(

@@ -1,0 +1,111 @@
+//! The file's top-level keys. A key that depends on no other is one row here.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use self::Reader::{Combined, Interval, Switch, With};
+use super::reader::Section;
+use super::{forwarding, uplinks};
+use crate::config::{Config, LocalClients, rules};
+use crate::text::quote;
+
+/// How a key reaches the configuration. An absent switch or interval keeps the default of [`Config::new`].
+enum Reader {
+    Switch(fn(&mut Config) -> &mut bool),
+    Interval(RangeInclusive<Duration>, fn(&mut Config, Duration)),
+    With(fn(&mut Config, &Section<'_>)),
+    /// `top_level` reads it together with others.
+    Combined,
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_mins(1);
+const DAY: Duration = Duration::from_hours(24);
+const YEAR: Duration = Duration::from_hours(365 * 24);
+
+const KEYS: &[(&str, Reader)] = &[
+    ("vip", Combined),
+    ("address", Combined),
+    ("interface", Combined),
+    ("uplinks", Combined),
+    ("localPeer", Combined),
+    ("remotePeers", Combined),
+    ("loadBalancers", Combined),
+    ("instance", Combined),
+    ("tableSize", Combined),
+    ("limits", Combined),
+    ("election", Combined),
+    ("quorum", Combined),
+    ("vrrp", Combined),
+    ("secret", Combined),
+    ("secretFile", Combined),
+    ("insecurePeers", Combined),
+    ("prometheusServer", Combined),
+    ("healthCheckPort", Combined),
+    ("gratuitousARP", Switch(|config| &mut config.gratuitous_arp)),
+    ("conflictDetection", Switch(|config| &mut config.conflict_detection)),
+    ("outlierDetection", Switch(|config| &mut config.outlier_detection)),
+    ("singleNode", Switch(|config| &mut config.single_node)),
+    ("startAsLeader", Switch(|config| &mut config.start_as_leader)),
+    ("logDataPlane", Switch(|config| &mut config.log_data_plane)),
+    ("keepOnExit", Switch(|config| &mut config.keep_on_exit)),
+    ("prometheusDetails", Switch(|config| &mut config.prometheus_details)),
+    (
+        "announceInterval",
+        Interval(rules::ANNOUNCE_INTERVALS, |config, time| config.announce_interval = time),
+    ),
+    ("udpIdle", Interval(SECOND..=DAY, |config, time| config.udp_idle = time)),
+    ("drainTimeout", Interval(SECOND..=YEAR, |config, time| config.drain_timeout = Some(time))),
+    ("abandonedAfter", Interval(MINUTE..=YEAR, |config, time| config.abandoned_after = time)),
+    ("replyDevices", With(|config, file| config.reply_devices = uplinks::reply_devices(file))),
+    ("xdpMode", With(|config, file| config.xdp_mode = uplinks::xdp_mode(file))),
+    ("natPorts", With(|config, file| config.nat_ports = forwarding::ports(file))),
+    ("mssClamp", With(|config, file| config.mss_clamp = forwarding::mss_clamp(file))),
+    ("localClients", With(|config, file| config.local_clients = local_clients(file))),
+    ("cgroupRoot", With(|config, file| config.cgroup_root = cgroup_root(file))),
+];
+
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    KEYS.iter().map(|(name, _)| *name)
+}
+
+/// Reads all keys but the combined ones.
+pub(super) fn read(section: &Section<'_>, config: &mut Config) {
+    for (name, reader) in KEYS {
+        match reader {
+            Switch(field) => {
+                let field = field(config);
+                *field = section.boolean(name).unwrap_or(*field);
+            }
+            Interval(bounds, set) => {
+                if let Some(time) = section.duration(name, bounds.clone()) {
+                    set(config, time);
+                }
+            }
+            With(read) => read(config, section),
+            Combined => {}
+        }
+    }
+}
+
+fn local_clients(section: &Section<'_>) -> LocalClients {
+    let Some(text) = section.text("localClients") else { return LocalClients::default() };
+    match text.value.as_str() {
+        "host" => LocalClients::Host,
+        "all" => LocalClients::All,
+        "none" => LocalClients::None,
+        other => {
+            let message = format!("{} is invalid: expected host, all or none", quote(other));
+            section.problem("localClients", message);
+            LocalClients::default()
+        }
+    }
+}
+
+fn cgroup_root(section: &Section<'_>) -> Option<PathBuf> {
+    let text = section.text("cgroupRoot")?.value;
+    let Some(refusal) = rules::cgroup_root(&text) else { return Some(PathBuf::from(text)) };
+    section.problem("cgroupRoot", refusal);
+    None
+}
