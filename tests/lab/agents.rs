@@ -112,16 +112,16 @@ impl Agents {
     }
 
     /// The current length of each agent's log, in bytes.
-    pub fn said(&self) -> Vec<usize> {
+    pub fn log_lengths(&self) -> Vec<usize> {
         self.all.iter().map(|agent| agent.log().len()).collect()
     }
 
     /// Each agent's log from the given offset on.
-    pub fn logs_since(&self, reported: &[usize]) -> String {
-        let one = |(agent, reported): (&Agent, &usize)| {
+    pub fn logs_since(&self, lengths: &[usize]) -> String {
+        let one = |(agent, lengths): (&Agent, &usize)| {
             let log = agent.log();
-            format!("== {} ==\n{}", agent.host().name(), log.get(*reported..).unwrap_or(&log))
+            format!("== {} ==\n{}", agent.host().name(), log.get(*lengths..).unwrap_or(&log))
         };
-        self.all.iter().zip(reported).map(one).collect::<Vec<_>>().join("\n")
+        self.all.iter().zip(lengths).map(one).collect::<Vec<_>>().join("\n")
     }
 }

@@ -4,83 +4,49 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, ApiServer, Lab, OwnerPoller, VIPS, eventually, expect_one_answer, kube_proxy, managing,
+    Agent, Kubernetes, Lab, OwnerPoller, VIPS, eventually, expect_one_answer, kube_proxy, managing,
     outage,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Cluster {
-    agents: Vec<Agent>,
-    server: ApiServer,
-    lab: Lab,
+fn start(more: &[(&str, &str)]) -> Result<Kubernetes> {
+    start_through(&[], more)
 }
 
-impl Cluster {
-    /// The API server is on n1, and every node has an agent.
-    fn start(more: &[(&str, &str)]) -> Result<Self> {
-        Self::start_through(&[], more)
-    }
+/// Runs each agent through a wrapper command, and waits for an owner.
+fn start_through(wrapper: &[&str], more: &[(&str, &str)]) -> Result<Kubernetes> {
+    let cluster = Kubernetes::without_agents(Lab::bridge(3, 1)?)?.launch(|cluster, node| {
+        Ok(managing(node, &cluster.server.kubeconfig(), more).through(wrapper))
+    })?;
+    cluster.owner()?;
+    Ok(cluster)
+}
 
-    /// Like `start`, with `words` as a wrapper command for each agent.
-    fn start_through(words: &[&str], more: &[(&str, &str)]) -> Result<Self> {
-        let lab = Lab::bridge(3, 1)?;
-        let server = ApiServer::start(lab.host("n1"))?;
-        lab.nodes().try_for_each(|node| server.register(node, true))?;
-        let kubeconfig = server.kubeconfig();
-        let launch = |node| managing(node, &kubeconfig, more).through(words);
-        let start = |node| Agent::start_as(node, "", &launch(node));
-        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-        let cluster = Self { agents, server, lab };
-        cluster.owner()?;
-        Ok(cluster)
-    }
-
-    /// The one node that answers for both addresses and that the Lease names.
-    fn owner(&self) -> Result<String> {
-        eventually(TIMEOUT, "an owner", || {
-            let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
-            let (v4, v6, holder) = (v4?, v6?, self.server.holder("plndr-cp-lock")?);
-            ensure!(v4 == v6 && holder.as_ref() == Some(&v4), "{v4}, {v6}, {holder:?}");
-            Ok(v4)
-        })
-    }
-
-    fn agent(&mut self, name: &str) -> &mut Agent {
-        let found = self.agents.iter_mut().find(|agent| agent.host().name() == name);
-        found.unwrap_or_else(|| panic!("no agent on {name}"))
-    }
-
-    /// Disrupts the owner, waits for a failover, and returns the outage duration.
-    fn change(&mut self, happen: impl FnOnce(&mut Agent) -> Result<()>) -> Result<Duration> {
-        let old = self.owner()?;
-        let questions = OwnerPoller::start(self.lab.host("c1"), VIPS[0])?;
-        std::thread::sleep(Duration::from_millis(200));
-        let from = Instant::now();
-        happen(self.agent(&old))?;
-        self.lab.owner_other_than(&old, VIPS[0])?;
-        let to = Instant::now();
-        std::thread::sleep(Duration::from_millis(500));
-        let questions = questions.finish()?;
-        expect_one_answer(&questions)?;
-        outage(&questions, from, to)
-    }
-
-    fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        test(&mut self).map_err(|error| {
-            let logs = self.agents.iter();
-            let logs = logs.map(|it| format!("== {} ==\n{}", it.host().name(), it.log()));
-            anyhow::anyhow!("{error:#}\n{}", logs.collect::<Vec<_>>().join("\n"))
-        })
-    }
+/// Disrupts the owner, waits for a failover, and returns the outage duration.
+fn change(
+    cluster: &mut Kubernetes,
+    happen: impl FnOnce(&mut Agent) -> Result<()>,
+) -> Result<Duration> {
+    let old = cluster.owner()?;
+    let questions = OwnerPoller::start(cluster.lab.host("c1"), VIPS[0])?;
+    std::thread::sleep(Duration::from_millis(200));
+    let from = Instant::now();
+    happen(cluster.agent(&old))?;
+    cluster.lab.owner_other_than(&old, VIPS[0])?;
+    let to = Instant::now();
+    std::thread::sleep(Duration::from_millis(500));
+    let questions = questions.finish()?;
+    expect_one_answer(&questions)?;
+    outage(&questions, from, to)
 }
 
 #[test]
 fn the_control_plane_vip_has_one_owner_through_agent_faults() -> Result<()> {
-    Cluster::start(&[])?.explain(|cluster| {
+    start(&[])?.explain(|cluster| {
         // The other nodes warn that they have no API server.
         ensure!(!cluster.agent("n1").log().contains(" WARN "), "a healthy start logged a warning");
-        let gone = cluster.change(|agent| {
+        let gone = change(cluster, |agent| {
             ensure!(agent.stop()?.success(), "the agent exited with an error");
             Ok(())
         })?;
@@ -89,11 +55,11 @@ fn the_control_plane_vip_has_one_owner_through_agent_faults() -> Result<()> {
             Some(_) => agent.restart(),
             None => Ok(()),
         })?;
-        let gone = cluster.change(|agent| agent.process().kill())?;
+        let gone = change(cluster, |agent| agent.process().kill())?;
         println!("killed: outage of {gone:?}");
         // Allow for the lease duration plus the retry period.
         ensure!(gone < Duration::from_secs(15), "{gone:?}");
-        let gone = cluster.change(|agent| agent.process().freeze())?;
+        let gone = change(cluster, |agent| agent.process().freeze())?;
         println!("frozen: outage of {gone:?}");
         Ok(())
     })
@@ -101,8 +67,8 @@ fn the_control_plane_vip_has_one_owner_through_agent_faults() -> Result<()> {
 
 #[test]
 fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
-    Cluster::start(&[("lb_enable", "true"), ("lb_port", "6443")])?.explain(|cluster| {
-        let everywhere = |cluster: &Cluster| -> Result<()> {
+    start(&[("lb_enable", "true"), ("lb_port", "6443")])?.explain(|cluster| {
+        let everywhere = |cluster: &Kubernetes| -> Result<()> {
             for vip in VIPS {
                 eventually(TIMEOUT, "an answer through the address", || {
                     cluster.server.answers(cluster.lab.host("c1"), vip)
@@ -111,7 +77,7 @@ fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
             Ok(())
         };
         everywhere(cluster)?;
-        let gone = cluster.change(|agent| {
+        let gone = change(cluster, |agent| {
             ensure!(agent.stop()?.success(), "the agent exited with an error");
             Ok(())
         })?;
@@ -124,7 +90,7 @@ fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
 fn with_the_rights_of_old_manifests_the_api_server_is_reached_through_any_node() -> Result<()> {
     let two = "-all,+net_admin,+net_raw";
     let through = ["setpriv", "--inh-caps", two, "--bounding-set", two];
-    Cluster::start_through(&through, &[("lb_enable", "true")])?.explain(|cluster| {
+    start_through(&through, &[("lb_enable", "true")])?.explain(|cluster| {
         let nodes: Vec<_> = cluster.lab.nodes().cloned().collect();
         let proxies = nodes.iter().map(|node| kube_proxy(&cluster.server, node));
         let _proxies = proxies.collect::<Result<Vec<_>>>()?;
@@ -143,7 +109,7 @@ fn with_the_rights_of_old_manifests_the_api_server_is_reached_through_any_node()
             ensure!(status.contains("BPF and PERFMON"), "{status}");
             owners.push(owner);
             if owners.len() < nodes.len() {
-                cluster.change(|agent| {
+                change(cluster, |agent| {
                     ensure!(agent.stop()?.success(), "the agent exited with an error");
                     Ok(())
                 })?;

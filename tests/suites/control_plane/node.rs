@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Admin, Agent, ApiServer, Host, Lab, OwnerPoller, VIPS, arp_reply, eventually,
+    Agent, ApiServer, Host, Kubernetes, Lab, OwnerPoller, VIPS, arp_reply, eventually,
     expect_one_answer, managing, outage, who_has,
 };
 use nix::sys::signal::Signal;
@@ -14,58 +14,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const LEASE: &str = "plndr-cp-lock";
 const HAS_IP: &str = "kube-vip.io/has-ip";
 
-struct Cluster {
-    agents: Vec<Agent>,
-    admin: Admin,
-    server: ApiServer,
-    lab: Lab,
-}
-
-impl Cluster {
-    /// The API server is on n1, and every node has an agent.
-    fn start(nodes: u8, more: &[(&str, &str)]) -> Result<Self> {
-        let lab = Lab::bridge(nodes.into(), 1)?;
-        let server = ApiServer::start(lab.host("n1"))?;
-        let admin = Admin::new(&server, lab.host("n1"))?;
-        lab.nodes().try_for_each(|node| server.register(node, true))?;
-        let start = |node| Agent::start_as(node, "", &managing(node, &server.kubeconfig(), more));
-        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-        Ok(Self { agents, admin, server, lab })
-    }
-
-    /// Waits until one node owns both VIPs; the IPv6 VIP comes up slightly later.
-    fn owner(&self) -> Result<String> {
-        eventually(TIMEOUT, "an owner", || {
-            let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
-            let (v4, v6) = (v4?, v6?);
-            ensure!(v4 == v6, "{v4} and {v6}");
-            Ok(v4)
-        })
-    }
-
-    fn agent(&mut self, name: &str) -> &mut Agent {
-        let found = self.agents.iter_mut().find(|agent| agent.host().name() == name);
-        found.unwrap_or_else(|| panic!("no agent on {name}"))
-    }
-
-    fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        test(&mut self).map_err(|error| {
-            let logs = self.agents.iter();
-            let logs = logs.map(|it| format!("== {} ==\n{}", it.host().name(), it.log()));
-            anyhow::anyhow!("{error:#}\n{}", logs.collect::<Vec<_>>().join("\n"))
-        })
-    }
-
-    /// Scrapes a node for the metric whose line starts with `series`.
-    fn metric(&self, node: &str, series: &str) -> Result<f64> {
-        let at = (self.lab.host(node).v4(), 2112).into();
-        let (_, page) = self.lab.host("c1").page(at, "/metrics")?;
-        let values = page.lines().filter(|line| line.starts_with(series));
-        let values = values.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-        let values: Vec<f64> = values.collect();
-        ensure!(!values.is_empty(), "no {series} in\n{page}");
-        Ok(values.iter().sum())
-    }
+/// Scrapes a node for the metric whose line starts with `series`.
+fn metric(cluster: &Kubernetes, node: &str, series: &str) -> Result<f64> {
+    let at = (cluster.lab.host(node).v4(), 2112).into();
+    let (_, page) = cluster.lab.host("c1").page(at, "/metrics")?;
+    let values = page.lines().filter(|line| line.starts_with(series));
+    let values = values.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    let values: Vec<f64> = values.collect();
+    ensure!(!values.is_empty(), "no {series} in\n{page}");
+    Ok(values.iter().sum())
 }
 
 fn ping(from: &Host, address: IpAddr) -> Result<()> {
@@ -93,7 +50,7 @@ fn the_node_name_defaults_to_the_hostname() -> Result<()> {
 
 #[test]
 fn each_node_reaches_the_address_wherever_it_is() -> Result<()> {
-    Cluster::start(3, &[])?.explain(|cluster| {
+    Kubernetes::start(Lab::bridge(3, 1)?, &[])?.explain(|cluster| {
         cluster.owner()?;
         for node in cluster.lab.nodes() {
             for vip in VIPS {
@@ -110,10 +67,10 @@ fn each_node_reaches_the_address_wherever_it_is() -> Result<()> {
 #[test]
 fn metrics_show_the_leader_and_that_only_it_writes() -> Result<()> {
     const WRITES: [&str; 3] = ["create", "update", "patch"];
-    Cluster::start(3, &[])?.explain(|cluster| {
+    Kubernetes::start(Lab::bridge(3, 1)?, &[])?.explain(|cluster| {
         let owner = cluster.owner()?;
         let names = ["n1", "n2", "n3"];
-        let writes = |cluster: &Cluster, node: &str| -> Result<f64> {
+        let writes = |cluster: &Kubernetes, node: &str| -> Result<f64> {
             let host = cluster.lab.host(node);
             let at = (host.v4(), 2112).into();
             // Remote scrapers see only the metrics that Go kube-vip exposes.
@@ -129,7 +86,7 @@ fn metrics_show_the_leader_and_that_only_it_writes() -> Result<()> {
         };
         // Let the startup writes finish.
         std::thread::sleep(Duration::from_secs(3));
-        let all = |cluster: &Cluster| names.map(|name| writes(cluster, name));
+        let all = |cluster: &Kubernetes| names.map(|name| writes(cluster, name));
         let (before, since) = (all(cluster), Instant::now());
         std::thread::sleep(Duration::from_secs(8));
         let (after, seconds) = (all(cluster), since.elapsed().as_secs_f64());
@@ -145,10 +102,10 @@ fn metrics_show_the_leader_and_that_only_it_writes() -> Result<()> {
         }
         for name in names {
             let series = format!("kube_vip_is_leader{{lease_name=\"{LEASE}\",node=\"{name}\"}}");
-            let leads = cluster.metric(name, &series)?;
+            let leads = metric(cluster, name, &series)?;
             ensure!((leads == 1.0) == (name == owner), "{series} {leads}");
-            ensure!(cluster.metric(name, "kube_vip_build_info{")? == 1.0);
-            let resident = cluster.metric(name, "process_resident_memory_bytes")?;
+            ensure!(metric(cluster, name, "kube_vip_build_info{")? == 1.0);
+            let resident = metric(cluster, name, "process_resident_memory_bytes")?;
             ensure!(resident > 1e6 && resident < 1e9, "{resident} bytes");
         }
         Ok(())
@@ -157,8 +114,8 @@ fn metrics_show_the_leader_and_that_only_it_writes() -> Result<()> {
 
 #[test]
 fn the_owner_is_labelled_and_changes_become_events() -> Result<()> {
-    Cluster::start(3, &[("enable_node_labeling", "true")])?.explain(|cluster| {
-        let labelled = |cluster: &Cluster| -> Result<Vec<String>> {
+    Kubernetes::start(Lab::bridge(3, 1)?, &[("enable_node_labeling", "true")])?.explain(|cluster| {
+        let labelled = |cluster: &Kubernetes| -> Result<Vec<String>> {
             let selector = format!("{HAS_IP}%3D{}", VIPS[0]);
             let nodes = cluster.admin.get(&format!("/api/v1/nodes?labelSelector={selector}"))?;
             let nodes = nodes["items"].as_array().cloned().unwrap_or_default();
@@ -166,7 +123,7 @@ fn the_owner_is_labelled_and_changes_become_events() -> Result<()> {
                 |node: &serde_json::Value| node["metadata"]["name"].as_str().map(str::to_owned);
             Ok(nodes.iter().filter_map(name).collect())
         };
-        let only = |cluster: &Cluster, owner: &str| {
+        let only = |cluster: &Kubernetes, owner: &str| {
             eventually(TIMEOUT, "one label", || {
                 let labelled = labelled(cluster)?;
                 ensure!(labelled == [owner], "{owner} owns, {labelled:?} are labelled");
@@ -244,7 +201,7 @@ fn a_link_that_stays_down_costs_ownership_at_once_or_after_a_time() -> Result<()
 #[test]
 fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
     let allowed = [("vip_allow_interface_not_up", "true")];
-    Cluster::start(1, &allowed)?.explain(|cluster| {
+    Kubernetes::start(Lab::bridge(1, 1)?, &allowed)?.explain(|cluster| {
         cluster.owner()?;
         cluster.lab.unplug("n1")?;
         let node = cluster.lab.host("n1").clone();
@@ -265,7 +222,7 @@ fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
 #[test]
 fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
     let keeps = [("vip_preserve_on_leadership_loss", "true"), ("vip_strictlease", "true")];
-    Cluster::start(2, &keeps)?.explain(|cluster| {
+    Kubernetes::start(Lab::bridge(2, 1)?, &keeps)?.explain(|cluster| {
         let owner = cluster.owner()?;
         let node = cluster.lab.host(&owner).clone();
         let questions = OwnerPoller::start(cluster.lab.host("c1"), VIPS[0])?;
@@ -295,7 +252,7 @@ fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
 
 #[test]
 fn sigusr1_has_everything_printed_and_ends_nothing() -> Result<()> {
-    Cluster::start(1, &[])?.explain(|cluster| {
+    Kubernetes::start(Lab::bridge(1, 1)?, &[])?.explain(|cluster| {
         cluster.owner()?;
         for number in 1..=2 {
             cluster.agent("n1").process().signal(Signal::SIGUSR1)?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::{
-    Admin, Agent, ApiServer, Burst, Cluster, Host, Lab, SIDE_VIP, Setup, Topology, VIPS, by_quorum,
-    container, eventually, managing, program, web, who_has,
+    Admin, Agent, ApiServer, Burst, Cluster, Host, Kubernetes, Lab, SIDE_VIP, Setup, Topology,
+    VIPS, by_quorum, container, eventually, managing, program, web, who_has,
 };
 use serde_json::json;
 
@@ -14,50 +14,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 const LEASE: &str = "plndr-cp-lock";
 
-/// Nodes that hold the control plane's address, with an API server on n1.
-struct Nodes {
-    agents: Vec<Agent>,
-    server: ApiServer,
-    lab: Lab,
-}
-
-impl Nodes {
-    fn start(lab: Lab, more: &[(&str, &str)]) -> Result<Self> {
-        let server = ApiServer::start(lab.host("n1"))?;
-        lab.nodes().try_for_each(|node| server.register(node, true))?;
-        let kubeconfig = server.kubeconfig();
-        let start = |node| Agent::start_as(node, "", &managing(node, &kubeconfig, more));
-        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-        Ok(Self { agents, server, lab })
-    }
-
-    fn agent(&mut self, name: &str) -> &mut Agent {
-        let found = self.agents.iter_mut().find(|agent| agent.host().name() == name);
-        found.unwrap_or_else(|| panic!("no agent on {name}"))
-    }
-
-    fn owner(&self) -> Result<String> {
-        eventually(TIMEOUT, "an owner", || self.server.holder(LEASE)?.context("no holder"))
-    }
-
-    /// Waits until 20 consecutive requests through `vip` reach the API server.
-    fn expect_answers(&self, from: &str, vip: IpAddr) -> Result<()> {
-        let from = self.lab.host(from);
-        eventually(TIMEOUT, "twenty answers through the address", || {
-            (0..20).try_for_each(|_| self.server.answers(from, vip))
-        })
-    }
-
-    fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        test(&mut self).map_err(|error| {
-            let logs = self.agents.iter().map(|it| {
-                let status = it.cli(&["status", "-o", "wide"]);
-                let status = status.unwrap_or_else(|error| format!("{error:#}"));
-                format!("== {} ==\n{}\n{status}", it.host().name(), it.log())
-            });
-            anyhow::anyhow!("{error:#}\n{}", logs.collect::<Vec<_>>().join("\n"))
-        })
-    }
+/// Waits until 20 consecutive requests through `vip` reach the API server.
+fn expect_answers(cluster: &Kubernetes, from: &str, vip: IpAddr) -> Result<()> {
+    let from = cluster.lab.host(from);
+    eventually(TIMEOUT, "twenty answers through the address", || {
+        (0..20).try_for_each(|_| cluster.server.answers(from, vip))
+    })
 }
 
 #[test]
@@ -70,15 +32,15 @@ fn clients_on_another_link_than_the_nodes_own_are_served_by_each_owner() -> Resu
     client.sysctl(&[("net.ipv4.conf.eth1.arp_ignore", "2")])?;
     let address = SIDE_VIP.to_string();
     let settings = [("vip_interface", "eth1"), ("address", &address), ("lb_enable", "true")];
-    Nodes::start(lab, &settings)?.explain(|nodes| {
-        let first = nodes.owner()?;
-        nodes.expect_answers("c2", SIDE_VIP)?;
+    Kubernetes::start(lab, &settings)?.explain(|nodes| {
+        let first = nodes.holder()?;
+        expect_answers(nodes, "c2", SIDE_VIP)?;
         ensure!(nodes.agent(&first).stop()?.success(), "{first} exited with an error");
         eventually(TIMEOUT, "another owner", || {
-            ensure!(nodes.owner()? != first, "still {first}");
+            ensure!(nodes.holder()? != first, "still {first}");
             Ok(())
         })?;
-        nodes.expect_answers("c2", SIDE_VIP)?;
+        expect_answers(nodes, "c2", SIDE_VIP)?;
         for agent in &nodes.agents {
             let log = agent.log();
             ensure!(
@@ -93,8 +55,8 @@ fn clients_on_another_link_than_the_nodes_own_are_served_by_each_owner() -> Resu
 #[test]
 fn a_node_with_a_changed_address_stays_eligible() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
-    Nodes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
-        nodes.owner()?;
+    Kubernetes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
+        nodes.holder()?;
         nodes.agent("n2").wait_ready()?;
         let node = nodes.lab.host("n2").clone();
         node.shell("ip addr add 10.77.0.99/24 dev eth0; ip addr del 10.77.0.12/24 dev eth0")?;
@@ -111,10 +73,10 @@ fn a_node_with_a_changed_address_stays_eligible() -> Result<()> {
         })?;
         ensure!(nodes.agent("n1").stop()?.success(), "n1 exited with an error");
         eventually(TIMEOUT, "another owner", || {
-            ensure!(nodes.owner()? == "n2", "still n1");
+            ensure!(nodes.holder()? == "n2", "still n1");
             Ok(())
         })?;
-        nodes.expect_answers("c1", VIPS[0])
+        expect_answers(nodes, "c1", VIPS[0])
     })
 }
 
@@ -124,8 +86,8 @@ fn an_address_that_another_program_has_left_is_taken_over() -> Result<()> {
     for node in lab.nodes() {
         node.shell("ip addr add 10.77.0.100/32 dev eth0")?;
     }
-    Nodes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
-        let owner = nodes.owner()?;
+    Kubernetes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
+        let owner = nodes.holder()?;
         let other = if owner == "n1" { "n2" } else { "n1" };
         nodes.agent(other).wait_ready()?;
         let held =
@@ -135,7 +97,7 @@ fn an_address_that_another_program_has_left_is_taken_over() -> Result<()> {
             ensure!(!held(nodes.lab.host(&owner))?.is_empty(), "{owner} has not got it");
             Ok(())
         })?;
-        nodes.expect_answers(other, VIPS[0])?;
+        expect_answers(nodes, other, VIPS[0])?;
         ensure!(nodes.agent(other).stop()?.success(), "{other} exited with an error");
         let answers = who_has(nodes.lab.host("c1"), VIPS[0])?;
         ensure!(answers.len() == 1, "{answers:?}");
@@ -213,8 +175,8 @@ fn an_address_in_use_is_taken_only_after_its_user_leaves() -> Result<()> {
     let lab = Lab::bridge(2, 2)?;
     let stranger = lab.host("c2").clone();
     stranger.run(&["ip", "addr", "add", "10.77.0.100/32", "dev", "eth0"])?;
-    Nodes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
-        let owner = nodes.owner()?;
+    Kubernetes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
+        let owner = nodes.holder()?;
         let taken = format!("10.77.0.100 is already in use by {}", stranger.mac());
         eventually(TIMEOUT, "the conflict in the status", || {
             let status = nodes.agent(&owner).cli(&["status", "-o", "wide"])?;
@@ -227,9 +189,9 @@ fn an_address_in_use_is_taken_only_after_its_user_leaves() -> Result<()> {
             ensure!(answers.iter().eq([&stranger.mac()]), "{answers:?} answer");
         }
         // The IPv6 VIP has no conflict.
-        nodes.expect_answers("c1", VIPS[1])?;
+        expect_answers(nodes, "c1", VIPS[1])?;
         stranger.run(&["ip", "addr", "del", "10.77.0.100/32", "dev", "eth0"])?;
-        nodes.expect_answers("c1", VIPS[0])
+        expect_answers(nodes, "c1", VIPS[0])
     })
 }
 
@@ -290,8 +252,8 @@ fn forbidden_endpoint_slices_are_reported() -> Result<()> {
 fn lo_as_the_interface_for_arp_stands_for_the_link_with_the_address() -> Result<()> {
     let settings =
         [("vip_interface", "lo"), ("vip_servicesinterface", "lo"), ("lb_enable", "true")];
-    Nodes::start(Lab::bridge(2, 1)?, &settings)?.explain(|nodes| {
-        nodes.expect_answers("c1", VIPS[0])?;
+    Kubernetes::start(Lab::bridge(2, 1)?, &settings)?.explain(|nodes| {
+        expect_answers(nodes, "c1", VIPS[0])?;
         let log = nodes.agent("n1").log();
         ensure!(log.matches("using eth0 for VIPs").count() == 1, "it is not said once");
         ensure!(log.contains("using eth0 for Services"), "nothing is said of Services");
@@ -308,14 +270,16 @@ fn nodes_without_ipv6_hold_an_ipv4_address() -> Result<()> {
     let (kubeconfig, settings) = (server.kubeconfig(), [("address", "10.77.0.100")]);
     let start = |node| Agent::start_as(node, "", &managing(node, &kubeconfig, &settings));
     let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-    Nodes { agents, server, lab }.explain(|nodes| {
-        eventually(TIMEOUT, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
-        for name in ["n1", "n2"] {
-            nodes.agent(name).wait_ready()?;
-            ensure!(!nodes.agent(name).log().contains("ERROR"), "{name} logs an error");
-        }
-        Ok(())
-    })
+    Kubernetes { admin: Admin::new(&server, server.host())?, agents, server, lab }.explain(
+        |nodes| {
+            eventually(TIMEOUT, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
+            for name in ["n1", "n2"] {
+                nodes.agent(name).wait_ready()?;
+                ensure!(!nodes.agent(name).log().contains("ERROR"), "{name} logs an error");
+            }
+            Ok(())
+        },
+    )
 }
 
 /// Kubelets and network plugins take an interface's first address for the node's.

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Admin, Agent, ApiServer, Host, Lab, container, eventually, program};
+use lab::{Admin, Agent, Host, Kubernetes, Lab, container, eventually, program};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,103 +21,84 @@ const POOL: &str = "10.77.8.0/23";
 const SERVICES: usize = 500;
 const WRITERS: usize = 8;
 
-struct Cluster {
-    agents: Vec<Agent>,
-    admin: Admin,
-    server: ApiServer,
-    lab: Lab,
-}
-
-impl Cluster {
-    /// Starts two nodes from the DaemonSet and RBAC that `kube-vip manifest` prints.
-    fn start() -> Result<Self> {
-        let lab = Lab::bridge(2, 0)?;
-        let node = lab.host("n1");
-        let server = ApiServer::start(node)?;
-        lab.nodes().try_for_each(|node| server.register(node, true))?;
-        let admin = Admin::new(&server, node)?;
-        admin.apply(&printed(node, "manifest rbac --features pools,events")?)?;
-        let line = "manifest daemonset --services --pools --inCluster --arp --interface eth0";
-        let manifest = printed(node, line)?;
-        let start = |node| Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?);
-        let agents: Vec<Agent> = lab.nodes().map(start).collect::<Result<_>>()?;
-        eventually(TIMEOUT, "agents that are ready", || {
-            agents.iter().try_for_each(|agent| {
-                ensure!(agent.status()?["ready"] == true, "{} is not", agent.host().name());
-                Ok(())
-            })
-        })?;
-        Ok(Self { agents, admin, server, lab })
-    }
-
-    fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        test(&mut self).with_context(|| {
-            let log = |agent: &Agent| format!("== {} ==\n{}", agent.host().name(), agent.log());
-            self.agents.iter().map(log).collect::<Vec<_>>().join("\n")
-        })
-    }
-
-    fn set_pools(&self, pools: &str) -> Result<()> {
-        self.admin.apply(&format!(
-            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: kubevip, namespace: kube-system}}, \
-             data: {{{pools}}}}}"
-        ))
-    }
-
-    /// Waits for an allocator on a node other than `but`.
-    fn allocator(&mut self, but: &str) -> Result<&mut Agent> {
-        let holder = eventually(TIMEOUT, "an allocator", || {
-            let holder = self.server.holder(LEASE)?.context("no holder")?;
-            ensure!(but.is_empty() || !holder.starts_with(but), "still {holder}");
-            Ok(holder)
-        })?;
-        let mut agents = self.agents.iter_mut();
-        let found = agents.find(|agent| holder == format!("{}_default", agent.host().name()));
-        found.with_context(|| format!("{holder} is none of the agents"))
-    }
-
-    /// Allocated addresses by Service name.
-    fn given(&self) -> Result<BTreeMap<String, Ipv4Addr>> {
-        // Throttle polling, so that large lists do not starve the writers.
-        std::thread::sleep(Duration::from_millis(200));
-        let services = self.admin.get("/api/v1/namespaces/default/services")?;
-        let address = |service: &Value| {
-            let metadata = &service["metadata"];
-            let address = metadata["annotations"]["kube-vip.io/loadbalancerIPs"].as_str()?;
-            let same = service["spec"]["loadBalancerIP"] == address
-                && metadata["labels"]["implementation"] == "kube-vip";
-            same.then_some((metadata["name"].as_str()?.to_owned(), address.parse().ok()?))
-        };
-        Ok(services["items"].as_array().into_iter().flatten().filter_map(address).collect())
-    }
-
-    /// Waits until `count` Services have distinct addresses.
-    fn wait_given(&self, count: usize) -> Result<BTreeMap<String, Ipv4Addr>> {
-        let given = eventually(TIMEOUT, "an address for each", || {
-            let given = self.given()?;
-            ensure!(given.len() == count, "{} of {count}", given.len());
-            Ok(given)
-        })?;
-        let distinct: BTreeSet<&Ipv4Addr> = given.values().collect();
-        ensure!(distinct.len() == count, "{} addresses for {count} Services", distinct.len());
-        Ok(given)
-    }
-
-    /// Waits for a Service event with this reason whose note contains `words`.
-    fn expect_event(&self, namespace: &str, reason: &str, words: &str) -> Result<()> {
-        let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
-        eventually(TIMEOUT, "an event", || {
-            let events = self.admin.get(&path)?;
-            let mut all = events["items"].as_array().into_iter().flatten();
-            let found = all.any(|event| {
-                event["reason"] == reason
-                    && event["regarding"]["kind"] == "Service"
-                    && event["note"].as_str().is_some_and(|note| note.contains(words))
-            });
-            ensure!(found, "no {reason} with {words:?}: {events:#}");
+/// Starts two nodes from the DaemonSet and RBAC that `kube-vip manifest` prints.
+fn start() -> Result<Kubernetes> {
+    let cluster = Kubernetes::without_agents(Lab::bridge(2, 0)?)?;
+    let node = cluster.lab.host("n1");
+    cluster.admin.apply(&printed(node, "manifest rbac --features pools,events")?)?;
+    let manifest =
+        printed(node, "manifest daemonset --services --pools --inCluster --arp --interface eth0")?;
+    let cluster = cluster
+        .launch(|cluster, node| container(&manifest, node, &cluster.server, &cluster.admin))?;
+    eventually(TIMEOUT, "agents that are ready", || {
+        cluster.agents.iter().try_for_each(|agent| {
+            ensure!(agent.status()?["ready"] == true, "{} is not", agent.host().name());
             Ok(())
         })
-    }
+    })?;
+    Ok(cluster)
+}
+
+fn set_pools(cluster: &Kubernetes, pools: &str) -> Result<()> {
+    cluster.admin.apply(&format!(
+        "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: kubevip, namespace: kube-system}}, \
+             data: {{{pools}}}}}"
+    ))
+}
+
+/// Waits for an allocator on a node other than `but`.
+fn await_allocator<'a>(cluster: &'a mut Kubernetes, but: &str) -> Result<&'a mut Agent> {
+    let holder = eventually(TIMEOUT, "an allocator", || {
+        let holder = cluster.server.holder(LEASE)?.context("no holder")?;
+        ensure!(but.is_empty() || !holder.starts_with(but), "still {holder}");
+        Ok(holder)
+    })?;
+    let mut agents = cluster.agents.iter_mut();
+    let found = agents.find(|agent| holder == format!("{}_default", agent.host().name()));
+    found.with_context(|| format!("{holder} is none of the agents"))
+}
+
+/// Allocated addresses by Service name.
+fn allocations(cluster: &Kubernetes) -> Result<BTreeMap<String, Ipv4Addr>> {
+    // Throttle polling, so that large lists do not starve the writers.
+    std::thread::sleep(Duration::from_millis(200));
+    let services = cluster.admin.get("/api/v1/namespaces/default/services")?;
+    let address = |service: &Value| {
+        let metadata = &service["metadata"];
+        let address = metadata["annotations"]["kube-vip.io/loadbalancerIPs"].as_str()?;
+        let same = service["spec"]["loadBalancerIP"] == address
+            && metadata["labels"]["implementation"] == "kube-vip";
+        same.then_some((metadata["name"].as_str()?.to_owned(), address.parse().ok()?))
+    };
+    Ok(services["items"].as_array().into_iter().flatten().filter_map(address).collect())
+}
+
+/// Waits until `count` Services have distinct addresses.
+fn wait_given(cluster: &Kubernetes, count: usize) -> Result<BTreeMap<String, Ipv4Addr>> {
+    let given = eventually(TIMEOUT, "an address for each", || {
+        let given = allocations(cluster)?;
+        ensure!(given.len() == count, "{} of {count}", given.len());
+        Ok(given)
+    })?;
+    let distinct: BTreeSet<&Ipv4Addr> = given.values().collect();
+    ensure!(distinct.len() == count, "{} addresses for {count} Services", distinct.len());
+    Ok(given)
+}
+
+/// Waits for a Service event with this reason whose note contains `words`.
+fn expect_event(cluster: &Kubernetes, namespace: &str, reason: &str, words: &str) -> Result<()> {
+    let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
+    eventually(TIMEOUT, "an event", || {
+        let events = cluster.admin.get(&path)?;
+        let mut all = events["items"].as_array().into_iter().flatten();
+        let found = all.any(|event| {
+            event["reason"] == reason
+                && event["regarding"]["kind"] == "Service"
+                && event["note"].as_str().is_some_and(|note| note.contains(words))
+        });
+        ensure!(found, "no {reason} with {words:?}: {events:#}");
+        Ok(())
+    })
 }
 
 /// Runs `kube-vip` with these arguments and returns its output.
@@ -142,9 +123,9 @@ fn serve(admin: &Admin, namespace: &str, number: usize) -> Result<()> {
 
 #[test]
 fn addresses_are_unique_across_allocators() -> Result<()> {
-    Cluster::start()?.explain(|cluster| {
-        cluster.set_pools(&format!("cidr-global: {POOL}, cidr-kube-public: 10.77.8/24"))?;
-        let first = cluster.allocator("")?.host().name().to_owned();
+    start()?.explain(|cluster| {
+        set_pools(cluster, &format!("cidr-global: {POOL}, cidr-kube-public: 10.77.8/24"))?;
+        let first = await_allocator(cluster, "")?.host().name().to_owned();
 
         // Stop the allocator while Services are being created.
         let admins = (0..WRITERS).map(|_| Admin::new(&cluster.server, cluster.lab.host("n1")));
@@ -157,16 +138,19 @@ fn addresses_are_unique_across_allocators() -> Result<()> {
             });
             let hands: Vec<_> = hands.collect();
             eventually(TIMEOUT, "the first addresses", || {
-                ensure!(cluster.given()?.len() >= SERVICES / 10, "too few");
+                ensure!(allocations(cluster,)?.len() >= SERVICES / 10, "too few");
                 Ok(())
             })?;
-            ensure!(cluster.allocator("")?.stop()?.success(), "the agent exited with an error");
+            ensure!(
+                await_allocator(cluster, "")?.stop()?.success(),
+                "the agent exited with an error"
+            );
             hands.into_iter().try_for_each(|hand| hand.join().expect("a writer panicked"))
         })?;
-        let given = cluster.wait_given(SERVICES)?;
+        let given = wait_given(cluster, SERVICES)?;
 
         // The next allocator runs out of addresses for the last three Services, and reassigns none.
-        let second = cluster.allocator(&first)?;
+        let second = await_allocator(cluster, &first)?;
         let stopped = second.host().name().to_owned();
         ensure!(second.stop()?.success(), "the agent exited with an error");
         let agent = cluster.agents.iter_mut().find(|agent| agent.host().name() == first);
@@ -175,10 +159,11 @@ fn addresses_are_unique_across_allocators() -> Result<()> {
             serve(&cluster.admin, "default", number)?;
         }
         serve(&cluster.admin, "kube-public", 1)?;
-        let last = cluster.wait_given(FREE)?;
+        let last = wait_given(cluster, FREE)?;
         ensure!(given.iter().all(|(name, address)| last.get(name) == Some(address)), "moved");
-        cluster.expect_event("default", "AddressPoolExhausted", "cidr-global has no free IPv4")?;
-        cluster.expect_event(
+        expect_event(cluster, "default", "AddressPoolExhausted", "cidr-global has no free IPv4")?;
+        expect_event(
+            cluster,
             "kube-public",
             "AddressPoolUnreadable",
             "invalid entry \"10.77.8/24\"",
@@ -198,12 +183,12 @@ fn addresses_are_unique_across_allocators() -> Result<()> {
         // A deleted Service's address is reused.
         cluster.admin.delete("/api/v1/namespaces/default/services/s0")?;
         let next = eventually(TIMEOUT, "its address at another", || {
-            let now = cluster.wait_given(FREE)?;
+            let now = wait_given(cluster, FREE)?;
             ensure!(!now.contains_key("s0"), "it is there still");
             Ok(now)
         })?;
         ensure!(next.values().any(|address| *address == last["s0"]), "nobody has {}", last["s0"]);
-        cluster.set_pools(&format!("cidr-global: '{POOL},10.77.10.1-10.77.10.3'"))?;
-        cluster.wait_given(FREE + 2).map(drop)
+        set_pools(cluster, &format!("cidr-global: '{POOL},10.77.10.1-10.77.10.3'"))?;
+        wait_given(cluster, FREE + 2).map(drop)
     })
 }
