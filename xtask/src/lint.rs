@@ -11,13 +11,13 @@ use crate::background::{Background, LOWEST};
 use crate::progress::{Step, note};
 use crate::setup::{self, Need, Tools};
 use crate::toolchain::{Kind, ToolchainArgs};
-use crate::{build, build_ebpf, child, links, lint_tables, paths};
+use crate::{build, build_ebpf, checkers, child, links, lint_tables, paths};
 
 /// Check formatting, lints and licences of both workspaces; warnings are errors
 ///
 /// Runs rustfmt and clippy on the user-space and eBPF workspaces, the latter with the eBPF toolchain. Also checks
-/// links, compares the two lint tables, and runs cargo-deny (licences, banned and duplicate crates, sources) if it is
-/// installed. Vulnerabilities are checked only with --advisories, which needs network access.
+/// links, compares the two lint tables, and runs cargo-deny (licences, banned and duplicate crates, sources).
+/// Vulnerabilities are checked only with --advisories, which needs network access.
 ///
 /// All checks run even if one fails; the exit code is 0 only if none did. Needs no root,
 /// except to install missing linters.
@@ -79,6 +79,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Starts `cargo xtask lint` in the background.
 pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
     setup::ensure(&[Need::Toolchain, Need::BpfClippy, Need::ScriptLinters], toolchain)?;
+    checkers::DENY.ensure()?;
     let mut lint = Command::new(env::args_os().next().context("argv[0] is missing")?);
     lint.arg("lint");
     if let Some(kind) = toolchain.toolchain.and_then(|kind| kind.to_possible_value()) {
@@ -161,21 +162,17 @@ fn deny(advisories: bool) -> Result<&'static str> {
     if !advisories {
         note("skipping advisories, which need network access; enable them with --advisories");
     }
-    let there = paths::find_program("cargo-deny").is_some();
-    if !there {
-        note("cargo-deny is not installed; dependency licences and bans were not checked.");
-        note("To install it (takes some minutes): cargo install --locked cargo-deny");
-        return Ok("NOT CHECKED");
-    }
+    let program = checkers::DENY.ensure()?;
     let mut checks = vec!["bans", "licenses", "sources"];
     if advisories {
         checks.push("advisories");
     }
     for manifest in ["Cargo.toml", "kube-vip-ebpf/Cargo.toml"] {
-        let mut cargo: Command = child::cargo();
+        let mut cargo = Command::new(&program);
         // It finds deny.toml in the manifest's directory or above; its versions disagree on the place of `--config`.
         cargo
-            .args(["deny", "--all-features", "--manifest-path", manifest])
+            .current_dir(paths::root())
+            .args(["--all-features", "--manifest-path", manifest])
             .args(["check", "--hide-inclusion-graph"])
             .args(&checks);
         child::stream(&mut cargo, &format!("cargo deny for {manifest}"))?;

@@ -6,8 +6,10 @@ mod btf;
 mod build;
 mod build_ebpf;
 mod chaos;
+mod checkers;
 mod child;
 mod clusters;
+mod conda;
 mod demo;
 mod fingerprint;
 mod go;
@@ -36,8 +38,10 @@ mod runner;
 mod saved;
 mod schedule;
 mod seed;
+mod semver;
 mod setup;
 mod stack;
+mod store;
 mod strip;
 mod test;
 mod toolchain;
@@ -67,6 +71,7 @@ enum Command {
     Chaos(chaos::Args),
     Bench(bench::Args),
     Lint(lint::Args),
+    Semver(semver::Args),
     #[command(hide = true)]
     NoteTestProgram(programs::NoteArgs),
 }
@@ -84,6 +89,7 @@ fn main() -> ExitCode {
         Command::Chaos(args) => chaos::run(&args),
         Command::Bench(args) => bench::run(args).map(|()| true),
         Command::Lint(args) => lint::run(&args).map(|()| true),
+        Command::Semver(args) => semver::run(&args),
         Command::NoteTestProgram(args) => programs::note(args),
     };
     match passed {

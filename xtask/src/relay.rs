@@ -18,6 +18,8 @@ pub(crate) struct Summary {
     pub(crate) failed: u32,
     /// Tests skipped because they need root.
     pub(crate) skipped: u32,
+    /// The tests that passed only when they were retried.
+    pub(crate) flaky: Vec<String>,
 }
 
 impl Summary {

@@ -127,8 +127,11 @@ pub(crate) fn run(
     Ok(outcomes)
 }
 
-/// Runs one test in isolation.
-pub(crate) fn run_alone(programs: &[&Program], test: &str, timeout: Duration) -> Result<Outcome> {
+/// Runs a failed test again in isolation, and keeps its first log.
+pub(crate) fn retry(programs: &[&Program], test: &str, timeout: Duration) -> Result<Outcome> {
+    let log = log_of(test);
+    fs::rename(&log, log.with_extension("first.log"))
+        .with_context(|| format!("renaming {}", log.display()))?;
     for program in programs {
         let choice = vec![test.into(), "--exact".into()];
         // The test may be marked `#[ignore]`.
@@ -248,6 +251,10 @@ fn logs() -> PathBuf {
     paths::target().join("xtask/tests")
 }
 
+fn log_of(test: &str) -> PathBuf {
+    logs().join(format!("{}.log", test.replace("::", ".")))
+}
+
 impl LibtestArgs {
     fn parse(arguments: &[OsString]) -> Option<Self> {
         let mut wanted = Self::default();
@@ -280,7 +287,7 @@ impl LibtestArgs {
 impl Running {
     fn start(test: &Test<'_>) -> Result<Self> {
         let Test { name, program, each } = test;
-        let log = logs().join(format!("{}.log", name.replace("::", ".")));
+        let log = log_of(name);
         fs::create_dir_all(logs()).with_context(|| format!("creating {}", logs().display()))?;
         let file = File::create(&log).with_context(|| format!("writing {}", log.display()))?;
         let words = ["--exact", name, "--nocapture"].map(OsString::from);

@@ -9,7 +9,6 @@ use crate::background::{Background, LOWEST};
 use crate::programs::Program;
 use crate::progress::{Step, note};
 use crate::relay::{Shown, Summary, run_relayed};
-use crate::runner::Outcome;
 use crate::{clusters, long, retry, runner};
 
 /// The binary with the lab tests.
@@ -111,8 +110,7 @@ impl Schedule {
         if !self.lab.is_empty() {
             let step =
                 Step::start("testing the lab", "several at once; output in target/xtask/tests");
-            summary
-                .add(&run_with_retries(&self.lab.iter().collect::<Vec<_>>(), TEST_TIMEOUT + soak)?);
+            run_with_retries(&self.lab.iter().collect::<Vec<_>>(), TEST_TIMEOUT + soak, summary)?;
             step.done("tested");
         }
         self.last.iter().try_for_each(|program| run_program(program, summary))?;
@@ -177,24 +175,21 @@ fn counted(
 }
 
 /// Runs the lab tests and retries eligible failures once.
-fn run_with_retries(programs: &[&Program], timeout: Duration) -> Result<Vec<Outcome>> {
+fn run_with_retries(programs: &[&Program], timeout: Duration, summary: &mut Summary) -> Result<()> {
     let mut outcomes = runner::run(programs, &CONCURRENCY_LIMITS, timeout)?;
     let again = retry::candidates(&outcomes);
     let again: Vec<String> = again.iter().map(|outcome| outcome.test.clone()).collect();
-    let mut late = Vec::new();
     for test in again {
         let step = Step::start(&format!("retrying {test}"), "in isolation");
-        let passed = runner::run_alone(programs, &test, timeout)?.passed;
+        let passed = runner::retry(programs, &test, timeout)?.passed;
         step.done(if passed { "passed on retry" } else { "failed again" });
         if passed {
             outcomes.iter_mut().filter(|it| it.test == test).for_each(|it| it.passed = true);
-            late.push(test);
+            summary.flaky.push(test);
         }
     }
-    if !late.is_empty() {
-        println!("failed among the others, passed alone: {}", late.join(", "));
-    }
-    Ok(outcomes)
+    summary.add(&outcomes);
+    Ok(())
 }
 
 #[cfg(test)]

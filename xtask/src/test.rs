@@ -34,7 +34,7 @@ const UPGRADES: &str =
 /// rest without it. An unfiltered run includes `cargo xtask lint` as one more test.
 ///
 /// The last line of output is `N passed, M failed`, and the exit code is 0 only if all passed. Lab tests depend on
-/// timing, so a small number of failures are retried once in isolation and listed.
+/// timing, so a small number of failures are retried once in isolation and listed as flaky above that line.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask test                           everything but the long tests (root)
@@ -137,6 +137,10 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     }
     if summary.skipped > 0 {
         println!("{} skipped: they need root", summary.skipped);
+    }
+    if !summary.flaky.is_empty() {
+        let (count, names) = (summary.flaky.len(), summary.flaky.join(", "));
+        println!("{count} FLAKY, see target/xtask/tests/*.first.log: {names}");
     }
     println!("{} passed, {} failed", summary.passed, summary.failed);
     Ok(summary.failed == 0)

@@ -13,9 +13,9 @@ use std::time::SystemTime;
 use anyhow::{Context, Result, bail};
 
 use self::debian::Debian;
-use crate::kubernetes;
 use crate::progress::Step;
 use crate::setup::{self, Need};
+use crate::store;
 use crate::toolchain::ToolchainArgs;
 
 /// Environment variable for a directory of unpacked kernels, laid out as `6.1/boot` and `6.1/lib/modules`.
@@ -194,7 +194,7 @@ impl Store {
     }
 
     fn open() -> Result<Self> {
-        let directory = kubernetes::cache()?.join("kernels");
+        let directory = store::cache()?.join("kernels");
         fs::create_dir_all(&directory)
             .with_context(|| format!("failed to create {}", directory.display()))?;
         let lock = File::create(directory.join("lock"))?;

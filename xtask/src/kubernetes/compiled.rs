@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::{RELEASE, store};
+use super::RELEASE;
 use crate::fingerprint::Fingerprint;
 use crate::progress::Step;
-use crate::{child, go, paths};
+use crate::{child, go, paths, store};
 
 /// A Go binary to build.
 #[derive(Clone, Copy, Debug)]

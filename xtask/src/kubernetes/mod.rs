@@ -2,7 +2,6 @@
 
 mod compiled;
 mod packaged;
-mod store;
 
 use std::env;
 use std::fs;
@@ -12,7 +11,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use self::compiled::{CANDIDATE, EARLIER, HELM, KUBERNETES};
-pub(crate) use self::store::cache;
 use crate::paths;
 use crate::progress::note;
 

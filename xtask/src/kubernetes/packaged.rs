@@ -1,16 +1,15 @@
 //! Fetches Kubernetes binaries from conda-forge if micromamba is installed.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
+use super::RELEASE;
 use super::compiled::{ETCD, HELM};
-use super::{RELEASE, store};
 use crate::fingerprint::Fingerprint;
-use crate::progress::{Step, note};
-use crate::{child, paths};
+use crate::progress::note;
+use crate::{conda, paths, store};
 
 /// Excludes etcd, whose conda-forge version is too old.
 const PACKAGES: [&str; 4] = [
@@ -28,26 +27,9 @@ pub(super) fn directory() -> Result<Option<PathBuf>> {
     inputs.value("packages", &PACKAGES.join(" "));
     inputs.value("etcd", &etcd.display().to_string());
     let kept = store::once("packages", &inputs, |made| {
-        fetch(&micromamba, made)?;
+        let programs = RELEASE.into_iter().filter(|name| *name != ETCD.name).chain([HELM.name]);
+        conda::fetch(&micromamba, &PACKAGES, programs, made)?;
         fs::hard_link(&etcd, made.join(ETCD.name)).context("failed to link etcd")
     });
     Ok(kept.inspect_err(|error| note(&format!("building from source instead: {error:#}"))).ok())
-}
-
-/// Copies the binaries out of a temporary conda environment, which they do not depend on.
-fn fetch(micromamba: &Path, made: &Path) -> Result<()> {
-    let step = Step::start("fetching from conda-forge", &PACKAGES.join(" "));
-    let root = made.join("micromamba");
-    let prefix = root.join("tests");
-    let mut create = Command::new(micromamba);
-    create.args(["create", "--yes", "--override-channels", "--channel", "conda-forge"]);
-    create.arg("--root-prefix").arg(&root).arg("--prefix").arg(&prefix).args(PACKAGES);
-    child::hidden(&mut create, "micromamba create", "micromamba")?;
-    for name in RELEASE.iter().filter(|name| **name != ETCD.name).chain([&HELM.name]) {
-        fs::copy(prefix.join("bin").join(name), made.join(name))
-            .with_context(|| format!("the packages have no {name}"))?;
-    }
-    fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
-    step.done("fetched");
-    Ok(())
 }

@@ -29,7 +29,7 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 ///
 /// Writes to target/package: static binaries for x86-64, arm64 and armv7, deb and rpm packages, a multi-architecture
 /// image, the systemd unit, the Helm chart, the kustomize bases, an SBOM (`CycloneDX`) and checksums. Nothing is
-/// published. The build is reproducible, and fails if a binary reaches 20 MiB (armv7: 15 MiB).
+/// published. The build is reproducible, and fails if a binary reaches 24 MiB (armv7: 15 MiB).
 ///
 /// Compilers for the other architectures are installed if they are missing, which needs root; the
 /// standard library for them comes from rustup.

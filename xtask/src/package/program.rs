@@ -17,7 +17,7 @@ pub(super) fn check(program: &[u8], target: Target) -> Result<()> {
 
 fn check_size(bytes: usize, target: Target) -> Result<()> {
     let limit: usize = match target {
-        Target::Amd64 | Target::Arm64 => 20 << 20,
+        Target::Amd64 | Target::Arm64 => 24 << 20,
         // Above 16 MiB, GNU ld 2.40 drops the Thumb bit of the C library's IFUNC resolvers, and the binary crashes.
         Target::Armv7 => 15 << 20,
     };

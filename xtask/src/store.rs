@@ -16,7 +16,7 @@ use crate::paths;
 const MAX_AGE: Duration = Duration::from_hours(30 * 24);
 
 /// Returns the cached directory for `inputs`, calling `make` to fill it on a miss.
-pub(super) fn once(
+pub(crate) fn once(
     name: &str,
     inputs: &Fingerprint,
     make: impl FnOnce(&Path) -> Result<()>,

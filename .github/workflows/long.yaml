@@ -1,0 +1,40 @@
+name: long
+on:
+  schedule:
+    - cron: "43 2 * * 2,5"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        arguments:
+          - "--long"
+          - "cluster::"
+          - "kernels::host -- --ignored"
+          - "kernels::stacked -- --ignored"
+          - "kernels::cards -- --ignored"
+          - "kernels::ipvs -- --ignored"
+          - "kernels::arm -- --ignored"
+          - "install:: -- --ignored"
+          - "cluster::install -- --ignored"
+    container:
+      image: rust:1.95.0-bookworm
+      # The lab creates namespaces and loads eBPF programs.
+      options: --privileged --init
+      volumes: ["/lib/modules:/lib/modules:ro"]
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup component add clippy rustfmt
+      - run: git config --global --add safe.directory "$PWD"
+      - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
+      - run: cargo xtask test ${{ matrix.arguments }}
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ strategy.job-index }}
+          path: target/xtask/tests

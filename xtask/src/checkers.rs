@@ -1,0 +1,56 @@
+//! Finds or installs the cargo subcommands that check dependencies and exports.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+
+use crate::fingerprint::Fingerprint;
+use crate::progress::{Step, note};
+use crate::{child, conda, paths, store};
+
+pub(crate) const DENY: Checker = Checker { name: "cargo-deny", version: "0.19.0" };
+pub(crate) const SEMVER: Checker = Checker { name: "cargo-semver-checks", version: "0.51.0" };
+
+#[derive(Clone, Copy)]
+pub(crate) struct Checker {
+    name: &'static str,
+    version: &'static str,
+}
+
+impl Checker {
+    /// The program in PATH, or else the pinned version in the cache.
+    pub(crate) fn ensure(self) -> Result<PathBuf> {
+        if let Some(path) = paths::find_program(self.name) {
+            return Ok(path);
+        }
+        let mut inputs = Fingerprint::default();
+        inputs.value("version", self.version);
+        Ok(store::once(self.name, &inputs, |root| self.install(root))?.join("bin").join(self.name))
+    }
+
+    fn install(self, root: &Path) -> Result<()> {
+        let Self { name, version } = self;
+        fs::create_dir(root.join("bin"))?;
+        if let Some(micromamba) = paths::find_program("micromamba") {
+            match conda::fetch(
+                &micromamba,
+                &[&format!("{name}={version}")],
+                [name],
+                &root.join("bin"),
+            ) {
+                Ok(()) => return Ok(()),
+                Err(error) => note(&format!("building from source instead: {error:#}")),
+            }
+        }
+        let step = Step::start(&format!("compiling {name}"), "once; takes some minutes");
+        let mut cargo = child::cargo();
+        // Optimising would take longer than all the runs that it speeds up.
+        cargo
+            .args(["install", "--locked", "--debug", name, "--version", version, "--root"])
+            .arg(root);
+        child::hidden(cargo.env("CARGO_PROFILE_DEV_DEBUG", "false"), "cargo install", name)?;
+        step.done("installed");
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! `cargo xtask semver`: compares the exported Rust items with those of a release.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::progress::Step;
+use crate::{checkers, child, paths};
+
+const EXCEPTIONS: &str = "xtask/semver-exceptions.txt";
+
+/// Check that code written for a release still compiles
+///
+/// Runs cargo-semver-checks on each library of that release. The exit code is 0 only if every break is listed in
+/// xtask/semver-exceptions.txt. Needs the Git history.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  cargo xtask semver
+  cargo xtask semver --baseline main")]
+pub(crate) struct Args {
+    /// The release's commit or tag
+    #[arg(long, value_name = "REVISION", default_value = "02a477be")]
+    baseline: String,
+}
+
+pub(crate) fn run(args: &Args) -> Result<bool> {
+    let old = document(&export(&args.baseline)?, "baseline")?;
+    let new = document(&paths::root(), "current")?;
+    let checker = checkers::SEMVER.ensure()?;
+    let exceptions = fs::read_to_string(paths::root().join(EXCEPTIONS)).context(EXCEPTIONS)?;
+    let files: BTreeSet<OsString> =
+        old.read_dir()?.flatten().map(|entry| entry.file_name()).collect();
+    let mut unlisted = 0;
+    for file in &files {
+        let Some(library) = file.to_str().and_then(|name| name.strip_suffix(".json")) else {
+            continue;
+        };
+        let step = Step::start("comparing", library);
+        let mut check = Command::new(&checker);
+        check.args(["semver-checks", "--color=never", "--release-type=minor"]);
+        check
+            .arg("--baseline-rustdoc")
+            .arg(old.join(file))
+            .arg("--current-rustdoc")
+            .arg(new.join(file));
+        let output = check.output().context("failed to start cargo-semver-checks")?;
+        let breaks = breaks(&String::from_utf8_lossy(&output.stdout));
+        ensure!(
+            output.status.success() || !breaks.is_empty(),
+            "cargo-semver-checks failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        for line in breaks.iter().map(|item| format!("{library} {item}")) {
+            if !exceptions.lines().any(|listed| listed == line) {
+                println!("{line}");
+                unlisted += 1;
+            }
+        }
+        step.done("compared");
+    }
+    println!("{unlisted} breaks that {EXCEPTIONS} does not list");
+    Ok(unlisted == 0)
+}
+
+/// A path below `target/semver` at which nothing exists.
+fn vacant(name: &str) -> PathBuf {
+    let path = paths::target().join("semver").join(name);
+    let _ = fs::remove_dir_all(&path);
+    path
+}
+
+fn export(revision: &str) -> Result<PathBuf> {
+    let tree = vacant("source");
+    fs::create_dir_all(&tree)?;
+    let archive = tree.with_extension("tar");
+    child::output(
+        Command::new("git")
+            .current_dir(paths::root())
+            .args(["archive", "-o"])
+            .arg(&archive)
+            .arg(revision),
+    )?;
+    child::output(Command::new("tar").current_dir(&tree).arg("-xf").arg(&archive))?;
+    Ok(tree)
+}
+
+/// Writes rustdoc's JSON for all libraries at once. cargo-semver-checks would compile the dependencies anew for each.
+fn document(workspace: &Path, name: &str) -> Result<PathBuf> {
+    let step = Step::start("documenting", name);
+    let build = paths::target().join("semver/build");
+    let cargo = |arguments: &str| {
+        let mut cargo = child::cargo();
+        cargo.current_dir(workspace).args(arguments.split(' ')).arg("--target-dir").arg(&build);
+        cargo.env("RUSTC_BOOTSTRAP", "1").env(
+            "RUSTDOCFLAGS",
+            "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow",
+        );
+        child::hidden(&mut cargo, &format!("cargo {arguments}"), "semver")
+    };
+    // Cargo would take one tree's crates for the other's, if their versions are equal.
+    cargo("clean --workspace")?;
+    cargo(
+        "doc --no-deps --lib --workspace --exclude=kube-vip-tests --exclude=kube-vip-model --exclude=bench --exclude=demo",
+    )?;
+    let directory = vacant(name);
+    fs::rename(build.join("doc"), &directory).context("rustdoc has written nothing")?;
+    step.done("documented");
+    Ok(directory)
+}
+
+/// Each failure in the checker's report as `LINT: ITEM`, without its position in the source.
+fn breaks(report: &str) -> BTreeSet<String> {
+    let sections = report.split("\n--- ").filter_map(|section| {
+        Some((
+            section.strip_prefix("failure ")?.split(':').next()?,
+            section.split_once("Failed in:\n")?.1,
+        ))
+    });
+    let items = sections.flat_map(|(lint, list)| {
+        list.lines().take_while(|line| !line.is_empty()).map(move |line| {
+            let item = line.rsplit_once(" in ").map_or(line, |(item, _)| item);
+            format!("{lint}: {}", item.trim_end_matches("previously").trim_matches([' ', ',']))
+        })
+    });
+    items.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn breaks_omit_warnings_and_source_positions() {
+        let report = "\n--- failure gone: text ---\n\nFailed in:\n  struct a::B, previously in file b.rs:1\n\
+                      \n--- warning odd: text ---\n\nFailed in:\n  field C.d in c.rs:2\n";
+        assert_eq!(Vec::from_iter(super::breaks(report)), ["gone: struct a::B"]);
+    }
+}
