@@ -1,6 +1,7 @@
-FROM rust:1.95-bookworm AS build
+FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY . .
+ARG KUBE_VIP_COMMIT
 RUN cargo xtask build --release
 
 FROM scratch

@@ -1,9 +1,10 @@
-//! Locates the compiled eBPF object that is embedded in the agent.
+//! Locates the compiled eBPF object that is embedded in the agent, and the commit that is built.
 //!
 //! The script compiles nothing, so building needs no BPF toolchain. If no object exists, it embeds an empty one,
 //! which the agent refuses to load.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs, io};
 
 const VARIABLE: &str = "KUBE_VIP_EBPF_OBJECT";
@@ -13,6 +14,8 @@ fn main() -> io::Result<()> {
     println!("cargo:rerun-if-changed=build.rs");
     let manifest = PathBuf::from(variable("CARGO_MANIFEST_DIR")?);
     let workspace = manifest.parent().unwrap_or(&manifest);
+    let metadata = commit(workspace).map(|commit| format!("+{commit:.8}")).unwrap_or_default();
+    println!("cargo:rustc-env=KUBE_VIP_VERSION={}{metadata}", variable("CARGO_PKG_VERSION")?);
     let built = workspace.join("target/bpf/kube-vip-ebpf.o");
     let named = env::var_os(VARIABLE).filter(|value| !value.is_empty());
     let object = match named {
@@ -41,6 +44,33 @@ fn main() -> io::Result<()> {
     };
     println!("cargo:rustc-env={VARIABLE}={}", object.display());
     Ok(())
+}
+
+/// From `KUBE_VIP_COMMIT`, or else from the checkout.
+fn commit(workspace: &Path) -> Option<String> {
+    println!("cargo:rerun-if-env-changed=KUBE_VIP_COMMIT");
+    if let Some(commit) = env::var("KUBE_VIP_COMMIT").ok().filter(|commit| !commit.is_empty()) {
+        return Some(commit);
+    }
+    let rev_parse = |arguments: &[&str]| {
+        // Unpacked sources may lie inside another project's repository.
+        let mut git = Command::new("git");
+        let output = git
+            .arg("--git-dir")
+            .arg(workspace.join(".git"))
+            .arg("rev-parse")
+            .args(arguments)
+            .output()
+            .ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    for name in ["HEAD", "logs/HEAD"] {
+        let path = rev_parse(&["--git-path", name])?;
+        if Path::new(&path).exists() {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    rev_parse(&["HEAD"])
 }
 
 /// Reruns this script when the object appears. Watches the directory, because watching a missing file would rebuild

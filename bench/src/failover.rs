@@ -109,7 +109,7 @@ impl Outages {
             }
             let leads = round.is_multiple_of(2);
             let owner = place(cluster, vip, leads)?;
-            let reported = cluster.agents.said();
+            let reported = cluster.agents.log_lengths();
             let lab = &cluster.lab;
             let outage = during(lab.host("c1"), vip, || {
                 lab.unplug(&owner)?;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use super::instance::Instance;
 use super::output::{self, Format};
 use crate::drivers::dataplane::{DryRun, DryRunError};
-use crate::status::{self, DataPlaneKind, ServiceStatus, Status};
+use crate::status::{self, DataPlaneKind, ServiceStatus, Status, version};
 use crate::text::words::printable;
 use crate::tools::explain::{Packet, Protocol, explain};
 
@@ -172,7 +172,7 @@ pub(super) fn has_programs(status: &Status) -> anyhow::Result<()> {
 
 /// On a build mismatch, replaces the error with advice to use the agent's own binary.
 fn of_another_build(error: DryRunError, status: &Status) -> anyhow::Error {
-    let (theirs, ours, pid) = (&status.version, env!("CARGO_PKG_VERSION"), status.pid);
+    let (theirs, ours, pid) = (&status.version, version::FULL, status.pid);
     if matches!(error, DryRunError::Other) || theirs != ours {
         return anyhow::anyhow!(
             "the agent runs a different build (version {theirs}, this is {ours}); use its \

@@ -37,7 +37,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 /// One host owns each virtual IP (VIP) and answers for it. eBPF programs balance its traffic across backends on all
 /// hosts.
 #[derive(Debug, Parser)]
-#[command(name = "kube-vip", version, propagate_version = false, max_term_width = 100)]
+#[command(name = "kube-vip", version = crate::status::version::FULL, propagate_version = false, max_term_width = 100)]
 #[command(after_help = EXAMPLES)]
 struct Cli {
     #[command(subcommand)]

@@ -1,6 +1,7 @@
 //! `kube-vip version`: prints the version.
 
 use super::output::{self, Format};
+use crate::status::version;
 
 /// Print the version
 #[derive(Debug, clap::Args)]
@@ -16,10 +17,12 @@ pub(super) struct Version {
 
 impl Version {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let version = env!("CARGO_PKG_VERSION");
+        let (release, commit) = version::split(version::FULL);
         output::print(match self.output {
-            Format::Text => format!("kube-vip {version}\n"),
-            Format::Json => format!("{}\n", serde_json::json!({ "version": version })),
+            Format::Text => format!("kube-vip {}\n", version::FULL),
+            Format::Json => {
+                format!("{}\n", serde_json::json!({ "version": release, "commit": commit }))
+            }
         })
     }
 }

@@ -27,6 +27,7 @@ pub(crate) mod steps;
 mod stream;
 mod table;
 mod ui;
+pub(crate) mod version;
 mod vrrp;
 
 pub use activity::{FailoverStatus, TableStatus};

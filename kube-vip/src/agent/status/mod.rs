@@ -33,7 +33,7 @@ use crate::status::{
     AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, ConflictStatus, DataPlaneKind,
     DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, LeaseStatus, ProcessStatus,
     ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus,
-    VipStatus, VrrpStatus, XdpMode,
+    VipStatus, VrrpStatus, XdpMode, version,
 };
 
 /// Builds the full status, reading counters from the kernel.
@@ -67,7 +67,7 @@ fn without_features(state: &State) -> Status {
     let stale = state.api.as_ref().and_then(api::staleness);
     Status {
         instance: config.instance.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: version::FULL.to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
         ready: state.ready

@@ -8,7 +8,7 @@ use crate::election::quorum::Member;
 use crate::linux::process;
 use crate::status::{
     ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus, QuorumHostStatus, QuorumRole,
-    QuorumStatus, Status,
+    QuorumStatus, Status, version,
 };
 
 pub(in crate::agent) fn of_witness(
@@ -20,7 +20,7 @@ pub(in crate::agent) fn of_witness(
     let (node, reason) = (member.standing(), Some("this host is a witness".to_owned()));
     Status {
         instance: config.instance.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: version::FULL.to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
         ready: node.agreeing,

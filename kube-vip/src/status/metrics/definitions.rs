@@ -51,7 +51,7 @@ pub enum Kind {
 
 metrics! {
     /// Always 1; the version is in the labels.
-    BuildInfo = Gauge "kube_vip_build_info" ["version", "build", "node"],
+    BuildInfo = Gauge "kube_vip_build_info" ["version", "build", "node", "commit"],
     /// Whether the agent is ready.
     Ready = Gauge "kube_vip_ready" [],
     /// Whether this host owns a VIP.

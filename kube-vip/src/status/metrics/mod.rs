@@ -30,7 +30,8 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
     let node = status.host.as_str();
     let build = if cfg!(debug_assertions) { "debug" } else { "release" };
-    page.put(Metric::BuildInfo, [([status.version.as_str(), build, node], 1.0)])?;
+    let (version, commit) = super::version::split(&status.version);
+    page.put(Metric::BuildInfo, [([version, build, node, commit], 1.0)])?;
     page.put::<0, &str>(Metric::Ready, [([], truth(status.ready))])?;
     vips(&page, status)?;
     services(&page, status)?;

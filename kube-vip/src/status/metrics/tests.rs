@@ -139,3 +139,10 @@ fn names_may_hold_anything() {
     let page = page(&status, true).unwrap();
     assert!(page.contains(r#"frontend="a \"b\"\\\n""#), "{page}");
 }
+
+#[test]
+fn the_build_metric_separates_version_and_commit() {
+    let status = Status { version: "0.2.0+1a2b3c4d".to_owned(), ..Status::default() };
+    let text = page(&status, false).unwrap();
+    assert!(text.contains(r#"commit="1a2b3c4d""#) && text.contains(r#"version="0.2.0""#), "{text}");
+}

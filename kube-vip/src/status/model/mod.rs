@@ -21,7 +21,7 @@ use crate::features::wireguard::status::TunnelStatus;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub instance: String,
-    /// Version of the agent.
+    /// Version of the agent, followed by `+` and its commit if that is known.
     pub version: String,
     /// This host's id among the peers.
     pub host: String,
