@@ -8,7 +8,7 @@ use super::judgement::{Effect, Judgement, compare};
 use super::report::Report;
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
-use crate::status::diagnosis::{CONNECTIONS_FAIL, PROXY_FALLBACK};
+use crate::status::finding::{CONNECTIONS_FAIL, PROXY_FALLBACK};
 use crate::status::{Finding, Severity};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

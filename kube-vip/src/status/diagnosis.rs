@@ -2,17 +2,13 @@
 
 use std::net::SocketAddr;
 
-use super::finding::{SHOW_DETAILS, split};
+use super::finding::{CONNECTIONS_FAIL, PROXY_FALLBACK, SHOW_DETAILS, split};
 use super::{
     BackendState, DataPlaneKind, EgressMode, FenceStrength, Finding, FrontendStatus, ProxyStatus,
     ServiceStatus, SessionState, Status, Topic, VipStatus, VrrpStatus, XdpMode,
 };
 use crate::config::ServiceCondition;
 use crate::features;
-
-/// The reasons of the conditions that summarise the problems of a Service's backends.
-pub(crate) const CONNECTIONS_FAIL: &str = "ConnectionsFail";
-pub(crate) const PROXY_FALLBACK: &str = "ProxyFallback";
 
 pub(crate) const NOT_READY: &str = "the agent is not ready";
 pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 112 between the hosts and give them \

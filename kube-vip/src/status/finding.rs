@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::columns::{Cell, Style, not_ready};
 use crate::text::words::printable;
 
+/// The reasons of the conditions that summarise the problems of a Service's backends.
+pub(crate) const CONNECTIONS_FAIL: &str = "ConnectionsFail";
+pub(crate) const PROXY_FALLBACK: &str = "ProxyFallback";
+
 pub(super) const SHOW_DETAILS: &str = "kube-vip status -o wide";
 
 /// Findings listed for one check. A fault that affects every Service would otherwise hide all others.

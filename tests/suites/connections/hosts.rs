@@ -65,7 +65,7 @@ fn one_allow_list_lacks_the_client(lab: &Lab, client: &lab::Client) -> Result<()
         lab.host("n1"),
         "web",
         0,
-        &["ok reply path 10.77.0.11:8080 on n1, 10.77.0.12:8080 on n2, 10.77.0.13"],
+        &["ok firewall 10.77.0.11:8080 on n1, 10.77.0.12:8080 on n2, 10.77.0.13"],
     )
 }
 

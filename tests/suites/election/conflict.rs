@@ -211,7 +211,7 @@ fn a_vip_is_defended_at_once_but_once_in_ten_seconds_and_never_against_an_agent(
                 frame[6..12].copy_from_slice(&stranger.mac().0);
                 let capture = Capture::start(&stranger, "eth0")?;
                 let began = Instant::now();
-                for _ in 0..30 {
+                while began.elapsed() < Duration::from_secs(3) {
                     stranger.send_frame("eth0", &frame)?;
                     std::thread::sleep(Duration::from_millis(100));
                 }

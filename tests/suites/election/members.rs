@@ -220,8 +220,8 @@ fn a_host_whose_disk_was_full_takes_part_again() -> Result<()> {
         let full = ["n1", "n2", "n3"].into_iter().find(|name| *name != leader).context("n")?;
         let node = cluster.host(full).clone();
         node.shell(&format!("cat /dev/zero >{STATE_DIR}/zeros 2>/dev/null || true"))?;
-        // Each move appends to the Raft log.
-        eventually(SETTLE_TIMEOUT, "the host says what is wrong", || {
+        // Each move appends to the Raft log, and it takes dozens to fill the page that the log already has.
+        eventually(6 * SETTLE_TIMEOUT, "the disk error", || {
             for to in ["n1", "n2", "n3"] {
                 let _ = cluster.agents.on(&leader).cli(&["move", &VIPS[0].to_string(), to]);
             }

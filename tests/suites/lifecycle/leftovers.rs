@@ -276,9 +276,7 @@ fn keep_connecting(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(u
     const PART: usize = 30;
     let (mut count, mut lost) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
-        // Time out before the first retransmission, so that any lost segment counts.
-        let burst = Burst::new((vip, 80), PART).timeout(Duration::from_millis(900));
-        let report = client.connect(burst.reset())?;
+        let report = client.connect(Burst::new((vip, 80), PART).timeout(SETTLE_TIMEOUT).reset())?;
         for failure in &report.failures {
             println!("after {count}: {} {}", failure.stage, failure.reason);
         }
@@ -286,6 +284,17 @@ fn keep_connecting(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(u
         count += PART;
     }
     Ok((count, lost))
+}
+
+/// The segments that clients and servers had to repeat. Unlike a timeout, this does not count a slow server as a loss.
+fn lost_segments(lab: &Lab) -> Result<i64> {
+    let read = |host: &Host, counter| -> Result<i64> {
+        let output = host.run(&["nstat", "-asz", counter])?;
+        Ok(output.split_whitespace().nth(2).with_context(|| output.clone())?.parse()?)
+    };
+    // A D-SACK means that the original arrived too (RFC 2883).
+    let lost = |host| Ok(read(host, "TcpRetransSegs")? - read(host, "TcpExtTCPDSACKOldSent")?);
+    lab.nodes().chain([lab.host("c1")]).map(lost).sum()
 }
 
 #[test]
@@ -319,6 +328,7 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
             report.expect_even(&["n1", "n2", "n3"], 0.5)?;
             held.extend(report.held);
         }
+        let lost_before = lost_segments(&cluster.lab)?;
         let stop = &AtomicBool::new(false);
         let clients = [Client::start(cluster.host("c1"))?, Client::start(cluster.host("c1"))?];
         thread::scope(|scope| {
@@ -341,6 +351,8 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
             }
             changed
         })?;
+        let lost = lost_segments(&cluster.lab)? - lost_before;
+        ensure!(lost <= 0, "{lost} segments were lost");
         for (who, connection) in &mut held {
             let now = connection.who().with_context(|| format!("{who:?}"))?;
             ensure!(now == *who, "{who:?} became {now:?}");

@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_binary_at_the_size_limit_is_rejected() {
-        for (target, mib) in [(Target::Amd64, 20), (Target::Arm64, 20), (Target::Armv7, 15)] {
+        for (target, mib) in [(Target::Amd64, 24), (Target::Arm64, 24), (Target::Armv7, 15)] {
             check_size((mib << 20) - 1, target).unwrap();
             let error = check(&vec![0; mib << 20], target).unwrap_err().to_string();
             assert!(error.contains(&format!("must be under {mib}")), "{error}");

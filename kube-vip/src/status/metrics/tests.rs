@@ -76,6 +76,8 @@ fn the_page_has_exactly_the_defined_metrics() {
     let mut status = example();
     status.frontends[0].backends[1].connections.problem =
         Some(crate::status::Topic::Backend.error("", ""));
+    let egress = r#"[{"service": "a/b", "address": "10.0.0.1", "pods": [], "ports": 0, "error": "no ports"}]"#;
+    status.egress = serde_json::from_str(egress).unwrap();
     let page = page(
         &Status {
             routing,
@@ -87,6 +89,7 @@ fn the_page_has_exactly_the_defined_metrics() {
     )
     .unwrap();
     assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
+    assert!(page.contains("kube_vip_feature_problems{feature=\"egress\"} 1"), "{page}");
     assert_eq!(names(&page), Definition::all().iter().map(|metric| metric.name).collect());
 }
 
