@@ -109,14 +109,14 @@ impl Outages {
             }
             let leads = round.is_multiple_of(2);
             let owner = place(cluster, vip, leads)?;
-            let reported = cluster.agents.log_lengths();
+            let lengths = cluster.agents.log_lengths();
             let lab = &cluster.lab;
             let outage = during(lab.host("c1"), vip, || {
                 lab.unplug(&owner)?;
                 other_owner(lab, vip, &owner)
             })?;
             if milliseconds(outage) > LOSS_P99 {
-                let since = cluster.agents.logs_since(&reported);
+                let since = cluster.agents.logs_since(&lengths);
                 progress(&format!("{outage:.0?} without {owner}:\n{since}"));
             }
             cluster.lab.plug_in(&owner)?;

@@ -29,6 +29,7 @@ pub mod pools;
 mod rate_limit;
 mod relist;
 pub mod requests;
+#[doc(hidden)]
 pub mod saved;
 pub mod secrets;
 pub mod service_labels;

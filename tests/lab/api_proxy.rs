@@ -57,12 +57,12 @@ impl ApiProxy {
     /// Starts forwarding to an API server on the same host.
     pub fn start(host: &Host, credentials: &Credentials, port: u16) -> Result<Self> {
         let runtime = NetRuntime::start(Some(host))?;
-        let (answers, reported) = watch::channel(ApiProxyMode::True);
+        let (answers, mode) = watch::channel(ApiProxyMode::True);
         let (tls, https) = (credentials.loopback()?, credentials.https(false)?);
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         runtime.run(async move {
             let listener = TcpListener::bind(Self::address()).await.context("listening")?;
-            tokio::spawn(accept(listener, tls, Upstream { https, server, answers: reported }));
+            tokio::spawn(accept(listener, tls, Upstream { https, server, answers: mode }));
             Ok(())
         })?;
         Ok(Self { answers, _runtime: runtime })
@@ -133,7 +133,7 @@ async fn relay(
 
 /// Builds an error response in the API server's format.
 fn refuse(status: u16) -> Result<Response<Either<Incoming, Full<Bytes>>>> {
-    let reported = json!({
+    let mode = json!({
         "kind": "Status",
         "apiVersion": "v1",
         "metadata": {},
@@ -144,5 +144,5 @@ fn refuse(status: u16) -> Result<Response<Either<Incoming, Full<Bytes>>>> {
     });
     let answer = Response::builder().status(status).header(CONTENT_TYPE, "application/json");
     let answer = if status == 429 { answer.header(RETRY_AFTER, "1") } else { answer };
-    Ok(answer.body(Either::Right(Full::from(reported.to_string())))?)
+    Ok(answer.body(Either::Right(Full::from(mode.to_string())))?)
 }

@@ -225,8 +225,8 @@ impl ControlPlane {
     pub fn expect_kubectl_everywhere(&self) -> Result<()> {
         for host in self.lab.hosts() {
             for vip in VIPS {
-                let reported = self.kubectl(host, vip, &["get", "nodes", "-o", "name"])?;
-                ensure!(reported == "node/n1\nnode/n2\nnode/n3\n", "{host:?} at {vip}: {reported}");
+                let output = self.kubectl(host, vip, &["get", "nodes", "-o", "name"])?;
+                ensure!(output == "node/n1\nnode/n2\nnode/n3\n", "{host:?} at {vip}: {output}");
             }
         }
         Ok(())

@@ -304,7 +304,7 @@ impl Services {
     }
 
     /// The addresses in the Service's `status.loadBalancer.ingress`.
-    pub fn told(&self, name: &str) -> Result<Vec<String>> {
+    pub fn ingress(&self, name: &str) -> Result<Vec<String>> {
         let service = self.service(name)?;
         let reported =
             service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
@@ -314,7 +314,7 @@ impl Services {
     /// Waits until the Service's status lists exactly these addresses.
     pub fn expect_status(&self, name: &str, addresses: &[&str]) -> Result<()> {
         eventually(TIMEOUT, "the Service's status", || {
-            let reported = self.told(name)?;
+            let reported = self.ingress(name)?;
             ensure!(reported == addresses, "{name} is at {reported:?}, not at {addresses:?}");
             Ok(())
         })

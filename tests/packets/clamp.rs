@@ -52,9 +52,9 @@ fn limit(v6: bool) -> u16 {
 fn a_larger_mss_is_brought_down() {
     let mut kernel = limited();
     for v6 in FAMILIES {
-        for reported in [1460, 1341, 8960, 65495, u16::MAX] {
-            let changed = mss(limit(v6).min(reported));
-            leaves(&mut kernel, v6, SYN | ACK, &mss(reported), &changed);
+        for mss_value in [1460, 1341, 8960, 65495, u16::MAX] {
+            let changed = mss(limit(v6).min(mss_value));
+            leaves(&mut kernel, v6, SYN | ACK, &mss(mss_value), &changed);
         }
     }
 }

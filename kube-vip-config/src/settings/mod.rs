@@ -10,6 +10,7 @@
 //! is a tree, while these settings are a flat list.
 
 mod arguments;
+mod compat;
 mod file;
 mod ineffective;
 mod manager;
@@ -24,6 +25,7 @@ mod table;
 use std::path::Path;
 
 pub use arguments::{Flags, help, takes_next};
+pub use compat::*;
 pub use file::File;
 pub use manager::{
     Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, ElectionBackend, HealthCheck, Kubernetes,
@@ -53,10 +55,3 @@ fn with_file(flags: &Flags, variables: &Words) -> Settings {
 
 #[cfg(test)]
 mod tests;
-
-#[deprecated = "renamed to `ElectionBackend`"]
-pub type Agreement = ElectionBackend;
-#[deprecated = "renamed to `LinkDownPolicy`"]
-pub type Unlinked = LinkDownPolicy;
-#[deprecated = "renamed to `ObsoleteSetting`"]
-pub type Old = ObsoleteSetting;

@@ -74,12 +74,12 @@ fn cleaning_up_on_the_host_leaves_the_agent_in_its_container_alone() -> Result<(
         let owner = site.holder("n1")?;
         let clients = site.watch()?;
         // The output and exit status do not matter here.
-        let reported = site.node(&owner).shell("kube-vip cleanup --all 2>&1 || true")?;
+        let output = site.node(&owner).shell("kube-vip cleanup --all 2>&1 || true")?;
         std::thread::sleep(Duration::from_secs(20));
         let seen = clients.finish()?;
         seen.expect_outage_below(MAX_OUTAGE)?;
         let pins = site.node(&owner).shell("ls /sys/fs/bpf/kube-vip/control-plane")?;
-        ensure!(!pins.trim().is_empty(), "its data plane is gone; cleanup said: {reported}");
+        ensure!(!pins.trim().is_empty(), "its data plane is gone; cleanup said: {output}");
         Ok(())
     })
 }

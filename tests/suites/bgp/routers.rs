@@ -48,8 +48,8 @@ fn bird_dials_a_passive_node_at_any_port_with_password_and_bfd() -> Result<()> {
             Ok(())
         })?;
         ensure!(first.agent.stop()?.success());
-        let reported = router.birdc("show protocols")?;
-        ensure!(reported.contains("Administrative shutdown"), "{reported}");
+        let output = router.birdc("show protocols")?;
+        ensure!(output.contains("Administrative shutdown"), "{output}");
         Ok(())
     })
 }

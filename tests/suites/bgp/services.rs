@@ -64,8 +64,8 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
         cluster.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
         let table = cluster.agent("n3").cli(&["status"])?;
         ensure!(table.lines().any(|it| it.contains("/web ") && it.contains("any node")), "{table}");
-        let reported = cluster.agent("n3").cli(&["explain", "tcp", "10.77.2.201:40000", "10.99.0.1:80"])?;
-        ensure!(reported.contains("any node, by the router's choice"), "{reported}");
+        let output = cluster.agent("n3").cli(&["explain", "tcp", "10.77.2.201:40000", "10.99.0.1:80"])?;
+        ensure!(output.contains("any node, by the router's choice"), "{output}");
         println!("{}", cluster.agent("n3").cli(&["status"])?);
         let events = cluster.admin.get("/api/v1/events?fieldSelector=reason%3DBGPSessionUp")?;
         ensure!(events["items"].as_array().is_some_and(|all| all.len() >= NODES.len()), "{events}");

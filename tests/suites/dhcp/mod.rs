@@ -63,7 +63,7 @@ fn annotation(cluster: &Services, service: &str, name: &str) -> Result<String> {
 fn leased<const N: usize>(cluster: &Services, service: &str) -> Result<[IpAddr; N]> {
     eventually(TIMEOUT, "leased addresses", || {
         let found =
-            cluster.told(service)?.iter().map(|it| it.parse()).collect::<Result<Vec<_>, _>>()?;
+            cluster.ingress(service)?.iter().map(|it| it.parse()).collect::<Result<Vec<_>, _>>()?;
         found[..].try_into().with_context(|| format!("{service} has {found:?}"))
     })
 }

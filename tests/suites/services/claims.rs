@@ -67,7 +67,7 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
         ] {
             cluster.serve(name, "web", &annotated(request))?;
             cluster.expect_event(name, "AddressRefused", note)?;
-            ensure!(cluster.told(name)?.is_empty(), "{name} has an address in its status");
+            ensure!(cluster.ingress(name)?.is_empty(), "{name} has an address in its status");
         }
         // A Service with a free address is unaffected.
         cluster.serve("web", "web", &annotated(WEB))?;
@@ -89,7 +89,7 @@ fn an_agent_with_both_jobs_gives_no_service_its_control_planes_address() -> Resu
         cluster.run_pod("n1", "web")?;
         cluster.serve("plane", "web", &annotated(CONTROL_PLANE_VIP))?;
         cluster.expect_event("plane", "AddressRefused", "is the control plane's virtual IP")?;
-        ensure!(cluster.told("plane")?.is_empty(), "the Service has an address in its status");
+        ensure!(cluster.ingress("plane")?.is_empty(), "the Service has an address in its status");
         Ok(())
     })
 }

@@ -118,7 +118,7 @@ fn a_service_that_another_program_serves_at_the_nodes_addresses_takes_none_of_th
                 ensure!(!all.contains(&format!(" {}/", other.v4())), "{}: {all}", node.name());
             }
         }
-        let reported = cluster.told("other")?;
+        let reported = cluster.ingress("other")?;
         ensure!(reported.len() == 3, "its status is that program's: {reported:?}");
         Ok(())
     })

@@ -263,8 +263,11 @@ fn a_service_reports_its_state() -> Result<()> {
         cluster.expect_event("web", "NoEndpoints", WEB[0])?;
         cluster.expect_event("own", "NoEndpoints", OWN)?;
         cluster.expect_status("own", &[OWN])?;
-        ensure!(cluster.told("web")? == WEB[..1], "the address left the status with the last Pod");
-        ensure!(cluster.told("rival")?.is_empty(), "a Service without a port has an address");
+        ensure!(
+            cluster.ingress("web")? == WEB[..1],
+            "the address left the status with the last Pod"
+        );
+        ensure!(cluster.ingress("rival")?.is_empty(), "a Service without a port has an address");
 
         // A Service that never had a Pod gets a status, and loses it when its address is refused.
         cluster.serve("early", "none", &annotated(&["10.77.0.114"]))?;
@@ -279,7 +282,7 @@ fn a_service_reports_its_state() -> Result<()> {
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         let mut reported = BTreeSet::new();
         eventually(TIMEOUT, "another owner's name", || {
-            reported.insert(cluster.told("web")?);
+            reported.insert(cluster.ingress("web")?);
             let service = cluster.service("web")?;
             let host = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
             ensure!(*host != *owner, "still {owner}");

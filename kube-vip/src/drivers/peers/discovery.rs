@@ -64,9 +64,9 @@ impl Discovery {
         claim_key: Option<String>,
     ) -> DiscoveryTask {
         let (end, ended) = oneshot::channel();
-        let (reported, last_error) = watch::channel(None);
+        let (errors, last_error) = watch::channel(None);
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.run(post, receiver, claim_key, reported, ended));
+        tasks.spawn(self.run(post, receiver, claim_key, errors, ended));
         DiscoveryTask { last_error, end, tasks }
     }
 
@@ -143,11 +143,11 @@ impl Discovery {
                 }
                 Err(error) => {
                     let port = self.port;
-                    let reported =
+                    let message =
                         format!("failed to listen on TCP port {port} (vip_peerport): {error}");
-                    if last_error.borrow().as_ref() != Some(&reported) {
-                        warn!("agents on other nodes cannot reach this one: {reported}");
-                        last_error.send_replace(Some(reported));
+                    if last_error.borrow().as_ref() != Some(&message) {
+                        warn!("agents on other nodes cannot reach this one: {message}");
+                        last_error.send_replace(Some(message));
                     }
                 }
             }

@@ -141,13 +141,13 @@ impl Shared {
         &self,
         snapshot: &MapSnapshot,
         from: &str,
-        reported: &Stray,
+        received: &Stray,
     ) -> Result<bool, SysError> {
-        let age = Duration::from_secs(reported.age.into());
-        let is_old = reported.flow.port().is_some_and(|port| self.authority().predates(&port, age));
+        let age = Duration::from_secs(received.age.into());
+        let is_old = received.flow.port().is_some_and(|port| self.authority().predates(&port, age));
         let Some(node) = snapshot.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
         let Some(records) = &self.records else { return Ok(false) };
-        let (put, newer) = records.offer_stray(&recorded(reported, Records::now()), *node)?;
+        let (put, newer) = records.offer_stray(&recorded(received, Records::now()), *node)?;
         self.correct(from, newer.into_iter().collect());
         Ok(put == Put::Written)
     }
@@ -233,11 +233,11 @@ fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation
     }
     // A removed backend may still have connections.
     let (backend, way) = snapshot.backend(&port, record.server).unwrap_or_default();
-    let reported = |there: Mac, uplink: Option<Uplink>| {
+    let received = |there: Mac, uplink: Option<Uplink>| {
         let (interface, own) = uplink.filter(|_| there != Mac::default())?;
         Some(Link { interface, there, own })
     };
-    let to_server = way.or_else(|| reported(record.to_server, snapshot.uplink));
+    let to_server = way.or_else(|| received(record.to_server, snapshot.uplink));
     Some(Translation {
         flow: record.flow,
         port: record.port,
@@ -246,7 +246,7 @@ fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation
         state: record.state,
         // Backdate by one second, so that the first packet from either side counts as an update.
         seen: Records::now().wrapping_sub(record.idle.saturating_add(1)),
-        to_client: reported(record.to_client, snapshot.uplink_of(port.0)),
+        to_client: received(record.to_client, snapshot.uplink_of(port.0)),
         to_server,
     })
 }

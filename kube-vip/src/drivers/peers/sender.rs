@@ -121,10 +121,10 @@ impl PeerSender {
             let snapshot = shared.snapshot();
             let Some(records) = &shared.records else { return };
             let result = records.translations(|some| {
-                let reported =
+                let received =
                     some.iter().filter(|known| should_replicate(known, sweep, &snapshot));
-                let reported: Vec<_> = reported.map(|known| translated(&snapshot, known)).collect();
-                reported.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
+                let received: Vec<_> = received.map(|known| translated(&snapshot, known)).collect();
+                received.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
             });
             if let Err(error) = result {
                 tracing::warn!(

@@ -57,9 +57,9 @@ impl Notifier {
     }
 
     async fn notify(&self, kind: Kind) {
-        let (done, reported) = oneshot::channel();
+        let (done, finished) = oneshot::channel();
         if self.notices.send((kind, done)).await.is_ok() {
-            let _ = reported.await;
+            let _ = finished.await;
         }
     }
 }

@@ -261,13 +261,13 @@ mod tests {
         let vips = all.iter().flat_map(|service| &service.vips);
         let vips = vips.map(|vip| (*vip, Vip { grant, ..Vip::default() }));
         desired.dataplane.vips = vips.collect();
-        let mut reported = Vec::new();
+        let mut events = Vec::new();
         event_state.follow(&desired, leaving, now, |event| {
-            let takes = reported.len() < most && event.about != Subject::Node;
-            reported.extend(takes.then_some((event.reason, event.warning)));
+            let takes = events.len() < most && event.about != Subject::Node;
+            events.extend(takes.then_some((event.reason, event.warning)));
             takes
         });
-        reported
+        events
     }
 
     #[test]
@@ -309,13 +309,13 @@ mod tests {
     fn conditions_of_many_services_are_reported_gradually() {
         let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         let many = vec![news("1", &[], &[("AddressRefused", false)]); 1000];
-        let mut reported = Vec::new();
+        let mut events = Vec::new();
         for seconds in 0..30 {
             let now = start + Duration::from_secs(seconds);
-            reported.push(emit(&mut event_state, &many, (now, 100), false).len());
+            events.push(emit(&mut event_state, &many, (now, 100), false).len());
         }
-        assert!(reported.iter().all(|count| *count <= 100));
-        assert_eq!(reported.iter().sum::<usize>(), many.len());
+        assert!(events.iter().all(|count| *count <= 100));
+        assert_eq!(events.iter().sum::<usize>(), many.len());
     }
 
     #[test]

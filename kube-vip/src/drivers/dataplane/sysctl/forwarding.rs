@@ -138,12 +138,12 @@ mod tests {
             format!("{none} {length} {none} 00 {none} 00000400 1 0 {flags} {interface}\n")
         };
         let learnt = line("00", "00450003", "eth0");
-        let reported = |routes: &str, accepts: &str| {
+        let at_risk = |routes: &str, accepts: &str| {
             ra_route_at_risk(routes, |_| Some(accepts.to_owned())).map(str::to_owned)
         };
-        assert_eq!(reported(&learnt, "1"), Some("eth0".to_owned()));
-        assert_eq!(reported(&learnt, "2"), None);
-        assert_eq!(reported(&line("00", "00000003", "eth0"), "1"), None, "a static route");
-        assert_eq!(reported(&line("40", "00450003", "eth0"), "1"), None);
+        assert_eq!(at_risk(&learnt, "1"), Some("eth0".to_owned()));
+        assert_eq!(at_risk(&learnt, "2"), None);
+        assert_eq!(at_risk(&line("00", "00000003", "eth0"), "1"), None, "a static route");
+        assert_eq!(at_risk(&line("40", "00450003", "eth0"), "1"), None);
     }
 }
