@@ -21,7 +21,7 @@ use crate::view::{IpForwarding, Probe, View, VipRole, VipRoles};
 
 /// A snapshot of the election results.
 struct Elected {
-    standings: VipRoles,
+    roles: VipRoles,
     /// Backends that the quorum has excluded as unhealthy.
     unready: Option<BTreeSet<String>>,
 }
@@ -153,15 +153,13 @@ impl Agent {
             );
             self.election.set_unverified(&conflict_detector.unverified());
         }
-        Elected {
-            standings: roles,
-            unready: self.election.member().and_then(|member| member.unready()),
-        }
+        Elected { roles, unready: self.election.member().and_then(|member| member.unready()) }
     }
 
     /// Collects the current observations for the planner.
     fn view(&self, state: &State, elected: Elected, forwards: Option<IpForwarding>) -> View {
-        let (Elected { standings: roles, unready }, summary) = (elected, self.election.summary());
+        let Elected { roles, unready } = elected;
+        let summary = self.election.summary();
         let config = match lacks_ipv6(state) {
             true => Arc::new(state.config.of_ipv4()),
             false => Arc::clone(&state.config),

@@ -137,7 +137,7 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
     let no_interface = |name: &&String| !state.view.links.contains_key(*name);
     let missing = state.config.interfaces().find(no_interface);
     let missing = missing.map(|name| format!("{name}: no such interface"));
-    let error = state.quorum.as_ref().and_then(|election_state| election_state.trouble.clone());
+    let error = state.quorum.as_ref().and_then(|quorum| quorum.trouble.clone());
     let beginning = || (!state.ready).then(|| "the agent is starting".to_owned());
     AgentHealth {
         broken: missing.or_else(|| state.drivers.dataplane.trouble()),
