@@ -162,7 +162,8 @@ fn a_server_that_hangs_is_found_by_an_http_check_and_not_by_connecting() -> Resu
             found.len() == 2 && found.iter().all(|health| health["up"] == false)
         })?;
         for found in health(&status, "by HTTP") {
-            ensure!(found["error"] == "http: timeout after 300ms", "{found}");
+            let expected = format!("http: timeout after 300ms (check port {WEB_PORT})");
+            ensure!(found["error"] == expected, "{found}");
         }
         for found in health(&status, "by TCP") {
             ensure!(found["up"] == true, "{found}");
