@@ -160,11 +160,14 @@ fn a_lease_is_released_on_shutdown_at_any_moment() -> Result<()> {
     nodes.iter().try_for_each(|node| server.register(node, true))?;
     let launch = |node: &&Host| managing(node, &server.kubeconfig(), &[]);
     let start = |node| Agent::start_as(node, "", &launch(&node));
+    let began = Instant::now();
     let mut agents = nodes.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     eventually(TIMEOUT, "its first term", || server.holder(LEASE)?.context("no holder").map(drop))?;
+    // The moments must reach from before the election to after it, however long agents take to start.
+    let step = began.elapsed() / 6;
     let mut held = 0;
     for round in (0..12).step_by(brief_or(2, 1)) {
-        let moment = Duration::from_millis(150 * round);
+        let moment = step * round;
         std::thread::sleep(moment);
         held += usize::from(server.holder(LEASE)?.is_some());
         // The remaining agents take the Lease in turn, and may be stopped in the middle of acquiring it.
