@@ -104,6 +104,9 @@ pub(crate) fn install(toolchain: &Toolchain) -> Result<Linker> {
     command
         .args(["install", "bpf-linker", "--locked", "--force", "--no-default-features"])
         .args(["--version", VERSION, "--features", &format!("llvm-{major}")])
+        // LLVM's library does the work, so optimising would gain nothing.
+        .arg("--debug")
+        .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .env("LLVM_PREFIX", &prefix)
         .env("PATH", path)
         .current_dir("/");

@@ -42,9 +42,11 @@ type Check<'a> = (&'a str, &'a str, Box<dyn Fn() -> Result<&'static str> + 'a>);
 
 const OK: &str = "ok";
 
+pub(crate) const NEEDS: [Need; 4] =
+    [Need::Toolchain, Need::Linker, Need::BpfClippy, Need::ScriptLinters];
+
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let needs = [Need::Toolchain, Need::Linker, Need::BpfClippy, Need::ScriptLinters];
-    let tools = setup::ensure(&needs, args.toolchain)?;
+    let tools = setup::ensure(&NEEDS, args.toolchain)?;
     let checks: [Check<'_>; 8] = [
         (
             "links",
@@ -78,8 +80,6 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// Starts `cargo xtask lint` in the background.
 pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
-    setup::ensure(&[Need::Toolchain, Need::BpfClippy, Need::ScriptLinters], toolchain)?;
-    checkers::DENY.ensure()?;
     let mut lint = Command::new(env::args_os().next().context("argv[0] is missing")?);
     lint.arg("lint");
     if let Some(kind) = toolchain.toolchain.and_then(|kind| kind.to_possible_value()) {

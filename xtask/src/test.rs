@@ -15,7 +15,9 @@ use crate::relay::{Shown, Summary, run_relayed};
 use crate::schedule::{LAB, Schedule};
 use crate::setup::{self, Need, Tools};
 use crate::toolchain::ToolchainArgs;
-use crate::{build_ebpf, clusters, kernels, lint, mutation, privilege, seed};
+use crate::{
+    build_ebpf, checkers, clusters, kernels, lint, mutation, paths, privilege, saved, seed,
+};
 
 /// The packages whose tests make namespaces or load programs.
 const ROOT_PACKAGES: [&str; 2] = ["kube-vip-tests", "kube-vip-model"];
@@ -100,8 +102,12 @@ impl Args {
         !self.full && self.soak.is_none()
     }
 
+    fn is_everything(&self) -> bool {
+        !self.unit && self.arguments.is_empty()
+    }
+
     fn skips_long_tests(&self) -> bool {
-        !self.unit && self.arguments.is_empty() && self.is_brief() && !self.long
+        self.is_everything() && self.is_brief() && !self.long
     }
 }
 
@@ -113,25 +119,29 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let mut variables = sizes(args);
     let seed = args.random.map(|seed| seed.unwrap_or_else(seed::draw));
     variables.extend(seed.into_iter().flat_map(seed::variables));
-    let tools = (!args.unit).then(|| prepare(args, &mut variables)).transpose()?;
+    if !args.unit {
+        check_prerequisites(args)?;
+    }
     let mut summary = Summary::default();
-    // Overlap the downloads with the CPU-bound compilation.
-    let (programs, peers) = thread::scope(|scope| {
-        let peers = tools.is_some().then(|| scope.spawn(|| peers(args)));
+    // Installing mostly waits or uses one core, so it overlaps the compilation.
+    let (programs, installed) = thread::scope(|scope| {
+        let installer = (!args.unit).then(|| scope.spawn(|| install(args)));
         let programs = compile(args, variables, &mut summary);
-        (programs, peers.map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic))))
+        (programs, installer.map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic))))
     });
-    let (mut programs, mut variables) = (programs?, peers.transpose()?.unwrap_or_default());
-    // Built after the tests, whose build compiles the agent in parallel with them.
-    variables.extend(tools.map(|tools| agents(args, &tools)).transpose()?.unwrap_or_default());
-    programs.iter_mut().for_each(|program| program.add_variables(&variables));
+    let mut programs = programs?;
+    if let Some((tools, mut variables)) = installed.transpose()? {
+        // These run cargo in the same target directory, so they cannot overlap it.
+        variables.extend(kernels::release::ensure_for(&args.arguments, args.toolchain)?);
+        variables.extend(agents(args, &tools)?);
+        programs.iter_mut().for_each(|program| program.add_variables(&variables));
+    }
     if privilege::require_lab("testing", "").is_ok() {
         programs.iter_mut().for_each(include_root_tests);
     }
-    let is_everything = !args.unit && args.arguments.is_empty();
-    let linter = is_everything.then(|| lint::start(args.toolchain)).transpose()?;
+    let linter = args.is_everything().then(|| lint::start(args.toolchain)).transpose()?;
     let mut schedule =
-        Schedule::of(programs, is_everything, clusters::are_requested(&args.arguments));
+        Schedule::of(programs, args.is_everything(), clusters::are_requested(&args.arguments));
     if args.skips_long_tests() {
         schedule.shorten();
     }
@@ -167,8 +177,8 @@ fn include_root_tests(program: &mut Program) {
     }
 }
 
-/// Installs the lab's tools and compiles the eBPF programs.
-fn prepare(args: &Args, variables: &mut Variables) -> Result<Tools> {
+/// Fails before the long compilation if root is missing or the checked-in eBPF object is out of date.
+fn check_prerequisites(args: &Args) -> Result<()> {
     privilege::require_lab(
         "running packet and lab tests",
         &format!(
@@ -176,12 +186,29 @@ fn prepare(args: &Args, variables: &mut Variables) -> Result<Tools> {
             privilege::with_sudo("cargo xtask test")
         ),
     )?;
-    let needs = [Need::Toolchain, Need::Linker, Need::Lab, Need::Go, Need::Observers];
+    if saved::fresh()?.is_none() {
+        build_ebpf::check_saved(args.toolchain)?;
+    }
+    // An object from another compiler is kept, because replacing it would rebuild the agent.
+    if paths::bpf_objects().join("stamp").is_file() {
+        build_ebpf::ensure(args.toolchain).map(drop)
+    } else {
+        build_ebpf::ensure_agent_object(args.toolchain)
+    }
+}
+
+/// Installs the tools and peers of the lab, and compiles the eBPF programs.
+fn install(args: &Args) -> Result<(Tools, Variables)> {
+    let mut needs = vec![Need::Toolchain, Need::Linker, Need::Lab, Need::Go, Need::Observers];
+    if args.is_everything() {
+        needs.extend(lint::NEEDS);
+        checkers::DENY.ensure()?;
+    }
     let tools = setup::ensure(&needs, args.toolchain)?;
-    variables.push(("KUBE_VIP_BPF_DIR", build_ebpf::ensure(args.toolchain)?.dir.into()));
     build_ebpf::check_saved(args.toolchain)?;
-    variables.extend(kernels::release::ensure_for(&args.arguments, args.toolchain)?);
-    Ok(tools)
+    let mut variables = peers(args)?;
+    variables.push(("KUBE_VIP_BPF_DIR", paths::bpf_objects().into()));
+    Ok((tools, variables))
 }
 
 /// Fetches or builds third-party test dependencies: Kubernetes, kernels and routers.

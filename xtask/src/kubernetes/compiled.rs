@@ -38,6 +38,9 @@ pub(super) const HELM: Build =
 pub(super) const EARLIER: Build =
     Build { name: "kubeadm-earlier", module: "earlier", package: "k8s.io/kubernetes/cmd/kubeadm" };
 
+/// client-go has a package for every API group, and the candidate sends a few requests per second.
+const UNOPTIMISED_CLIENT: &str = "-gcflags=k8s.io/...=-dwarf=false -N -l";
+
 impl Build {
     /// Builds the binary if necessary and returns its path.
     pub(super) fn program(self) -> Result<PathBuf> {
@@ -68,6 +71,7 @@ impl Build {
             // Saves compile time on garbage collection and on debug information that the linker would drop.
             .envs([("GOGC", "800"), ("GOMEMLIMIT", "3GiB")])
             .args(["build", "-trimpath", "-gcflags=all=-dwarf=false"])
+            .args((name == CANDIDATE.name).then_some(UNOPTIMISED_CLIENT))
             .args(["-ldflags", &format!("-s -w {}", version(source)?), "-o"])
             .arg(made.join(name))
             .arg(package)
