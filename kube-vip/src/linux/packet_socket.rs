@@ -125,9 +125,13 @@ impl AsyncPacketSocket {
 
     /// Waits for an incoming frame, and returns its interface and length. Cancel safe.
     pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(u32, usize)> {
+        self.0.async_io(Interest::READABLE, |_| self.try_receive(buffer)).await
+    }
+
+    /// Like [`Self::receive`], but fails unless a frame is queued in the kernel.
+    pub(crate) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(u32, usize)> {
         loop {
-            let read = |socket: &Socket| Ok(recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer)?);
-            let (length, from) = self.0.async_io(Interest::READABLE, read).await?;
+            let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), buffer)?;
             if let Some(from) = from.filter(|it| it.pkttype() != libc::PACKET_OUTGOING) {
                 return Ok((from.ifindex() as u32, length.min(buffer.len())));
             }

@@ -1,13 +1,17 @@
-//! Busy nodes and a lossy network cause no failover.
+//! Busy nodes and a lossy network cause no failover, and slow agents no second owner.
 //!
 //! `KUBE_VIP_LOAD_SECONDS` sets the duration (default: 600).
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Host, Process, Services};
+use lab::{Host, Process, SeededRng, Services};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
-use super::{LIMIT, lab, settle, start, web};
+use super::{API, LIMIT, lab, settle, start, web};
 
 /// Eight busy processes per core, and all of the lab's processes at the same priority.
 fn load(host: &Host) -> Result<Vec<Process>> {
@@ -16,7 +20,7 @@ fn load(host: &Host) -> Result<Vec<Process>> {
         command.args(["-c", "while :; do :; done"]);
         host.spawn(&format!("busy-{number}"), command)
     };
-    (0..8 * std::thread::available_parallelism()?.get()).map(spin).collect()
+    (0..8 * thread::available_parallelism()?.get()).map(spin).collect()
 }
 
 fn transitions(cluster: &Services) -> Result<u64> {
@@ -44,7 +48,7 @@ fn load_and_packet_loss_cause_no_failover() -> Result<()> {
         // The second half is spent without the API server.
         for _ in 0..2 {
             let gap = cluster.unanswered(web()[0], |_| {
-                std::thread::sleep(Duration::from_secs(seconds / 2));
+                thread::sleep(Duration::from_secs(seconds / 2));
                 Ok(())
             })?;
             println!("longest time without an answer: {gap:?}");
@@ -56,5 +60,47 @@ fn load_and_packet_loss_cause_no_failover() -> Result<()> {
         ensure!(cluster.lab.owner_of(web()[0])? == owner, "the address has moved");
         ensure!(transitions(cluster)? == before, "the agents saw another owner");
         Ok(())
+    })
+}
+
+/// Lets a process run for only a few milliseconds at a time, as a tight CPU quota does.
+fn throttle(pid: u32, has_ended: &AtomicBool) {
+    let (mut random, pid) = (SeededRng::new(pid.into()), Pid::from_raw(pid.cast_signed()));
+    while !has_ended.load(Ordering::Relaxed) {
+        for (signal, longest) in [(Signal::SIGSTOP, 250), (Signal::SIGCONT, 10)] {
+            let _ = kill(pid, signal);
+            thread::sleep(Duration::from_millis(1 + random.below(longest) as u64));
+        }
+    }
+}
+
+fn fail_over_throttled(cluster: &mut Services, nodes: &mut Vec<String>) -> Result<()> {
+    let owner = cluster.lab.owner_of(web()[0])?;
+    nodes.retain(|node| *node != owner);
+    let pids: Vec<_> = nodes.iter().map(|node| cluster.agent(node).process().pid()).collect();
+    let has_ended = &AtomicBool::new(false);
+    let gap = cluster.unanswered(web()[0], |cluster| {
+        thread::scope(|scope| {
+            pids.into_iter().for_each(|pid| _ = scope.spawn(move || throttle(pid, has_ended)));
+            let result =
+                cluster.power_off(&owner).and_then(|()| cluster.owner_other_than(web()[0], &owner));
+            // A second successor would answer in this time.
+            thread::sleep(LIMIT);
+            has_ended.store(true, Ordering::Relaxed);
+            result.map(drop)
+        })
+    })?;
+    println!("{} successors: unanswered for {gap:?}", nodes.len());
+    Ok(())
+}
+
+#[test]
+fn throttled_successors_never_answer_together() -> Result<()> {
+    start(lab(8)?, &[])?.explain(|cluster| {
+        settle(cluster, "link")?;
+        let mut nodes = cluster.node_names();
+        (0..2).try_for_each(|_| fail_over_throttled(cluster, &mut nodes))?;
+        cluster.power_off(API)?;
+        (0..3).try_for_each(|_| fail_over_throttled(cluster, &mut nodes))
     })
 }

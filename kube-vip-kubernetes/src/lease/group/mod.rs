@@ -3,6 +3,7 @@
 //! The caller carries [`Message`]s between agents, reports whether their kernels answer, and asks the link for
 //! addresses. [`Succession`](super::Succession) draws the conclusions for one Lease.
 
+mod contest;
 mod members;
 mod seat;
 
@@ -49,6 +50,9 @@ pub struct Group {
     /// Leases with a message to send.
     news: BTreeSet<LeaseId>,
     requested_checks: BTreeSet<LeaseId>,
+    /// Leases that wait for [`Self::caught_up`], and the first time that one waits for.
+    contests: BTreeSet<LeaseId>,
+    next_catch_up: Duration,
     signs_of_life: u8,
     next_heartbeat: Duration,
     next_message: Duration,
@@ -70,6 +74,8 @@ impl Group {
             changed: BTreeSet::new(),
             news: BTreeSet::new(),
             requested_checks: BTreeSet::new(),
+            contests: BTreeSet::new(),
+            next_catch_up: Duration::MAX,
             signs_of_life: 0,
             next_heartbeat: Duration::ZERO,
             next_message: Duration::ZERO,
@@ -213,12 +219,34 @@ impl Group {
             let Some(seat) = self.seats.get_mut(&lease) else { continue };
             claims.extend(seat.statements(now).map(|claim| (lease, claim)));
             self.news.extend(seat.has_news().then_some(lease));
+            if seat.is(ClaimKind::Taking) && seat.contest.send() {
+                self.contests.insert(lease);
+                self.next_catch_up = Duration::ZERO;
+            }
         }
         self.signs_of_life = self.signs_of_life.saturating_sub(1);
         self.next_message = now + REPEAT_INTERVAL;
         let searches = self.kept() > 0 && self.members.is_incomplete(now);
         self.next_search = if searches { now + SEARCH_INTERVAL } else { Duration::MAX };
         Some(Message { has_api: self.offers_api(), claims })
+    }
+
+    /// Whether a takeover waits for [`Self::caught_up`].
+    pub fn must_catch_up(&self, now: Duration) -> bool {
+        self.next_catch_up <= now
+    }
+
+    /// Reports that all polled messages were sent before `as_of`, and all that had arrived by then have been received.
+    pub fn caught_up(&mut self, as_of: Duration) {
+        self.next_catch_up = Duration::MAX;
+        self.contests.retain(|lease| {
+            let due = self.seats.get_mut(lease).and_then(|seat| seat.contest.caught_up(as_of));
+            match due {
+                Some(due) => self.next_catch_up = self.next_catch_up.min(due),
+                None => _ = self.changed.insert(*lease),
+            }
+            due.is_some()
+        });
     }
 
     /// The Leases whose addresses the link is to be asked for now. Each result goes to [`Self::checked`].
@@ -259,13 +287,15 @@ impl Group {
         }
     }
 
-    /// When [`Self::poll`] or [`Self::take_checks`] is due.
+    /// When [`Self::poll`], [`Self::take_checks`] or [`Self::caught_up`] is due.
     pub fn wake(&self) -> Duration {
         if !self.requested_checks.is_empty() {
             return Duration::ZERO;
         }
-        let heartbeat = self.next_heartbeat.min(self.next_kept_check).min(self.next_search);
-        if self.has_news() { heartbeat.min(self.next_message) } else { heartbeat }
+        let message = if self.has_news() { self.next_message } else { Duration::MAX };
+        [self.next_heartbeat, self.next_kept_check, self.next_search, self.next_catch_up]
+            .into_iter()
+            .fold(message, Duration::min)
     }
 
     /// The Leases whose candidates must get [`Event::Wake`](super::Event::Wake).

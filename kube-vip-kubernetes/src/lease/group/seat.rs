@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::contest::Contest;
 use super::{Members, Rule};
 use crate::lease::claim::{
     CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, LeaseId, is_newer, newest, wins,
@@ -71,6 +72,7 @@ pub(crate) struct Seat {
     /// The newest epoch under which any host is known to have answered.
     pub(crate) highest: Option<u32>,
     own: Option<Claim>,
+    pub(crate) contest: Contest,
     /// How and when this host's last tenure ended.
     pub(crate) ended: Option<(Claim, Duration)>,
     announces_end: bool,
@@ -128,6 +130,10 @@ impl Seat {
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
         if std::mem::replace(&mut self.own, claim) != claim && claim.is_some() {
             self.repeats = REPEATS;
+            self.contest.restart();
+        }
+        if self.is_owner() {
+            self.contest.decide();
         }
         if let Some(claim) = claim.filter(|it| it.kind.is_active()) {
             self.highest = newest([self.highest, Some(claim.epoch)]);
@@ -174,6 +180,20 @@ impl Seat {
         claim: Claim,
         members: &Members,
     ) -> bool {
+        let has_withdrawn = self.contest.hear(now, from, claim.kind);
+        let is_news = self.compare(now, from, claim, members);
+        if self.is(ClaimKind::Taking) {
+            return is_news || has_withdrawn;
+        }
+        let answers = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
+        if answers && self.rival.as_ref().is_some_and(|it| it.node == from) {
+            self.contest.decide();
+        }
+        is_news
+    }
+
+    /// Replies to a claim, and makes it the rival's if it is the strongest. Returns whether it is news.
+    fn compare(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         let is_active = self.own.is_some_and(|own| own.kind.is_active());
         let holder = self.rival.as_ref().filter(|it| it.node != from && it.is_live(now, members));
         match claim.kind {

@@ -11,6 +11,9 @@ use crate::lease::{Action, Record, Term};
 /// Between announcing a takeover and answering. A live holder yields in this time, to the claim or to the record.
 const TAKEOVER_DELAY: Duration = Duration::from_millis(100);
 
+/// A takeover that neither answers nor is recorded this long after its start has outdated evidence.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// A loser that keeps claiming for this long cannot hear the winner, which then stops instead.
 const CONCEDE_AFTER: Duration = Duration::from_millis(1500);
 
@@ -77,6 +80,19 @@ impl Tenure {
         members.rule(now, links) == Rule::Link || members.keep_from(now, links) >= Some(delivered)
     }
 
+    /// Whether no other agent can have started to answer, or start before it reads this host's claim.
+    fn is_unopposed(step: &mut Step<'_>) -> bool {
+        let (seat, members) = (&*step.seat, step.members);
+        if !members.is_empty() && !(seat.is(ClaimKind::Taking) && seat.contest.is_complete()) {
+            return false;
+        }
+        // A silent contender may have opened its fence.
+        let is_dead = |node| members.is_down(node) && members.is_on(node, &seat.links);
+        let contenders = seat.contest.contenders().filter(|(node, _)| !is_dead(node));
+        let expiry = contenders.map(|(_, heard)| heard + HEARTBEAT + seat.duration).max();
+        expiry.is_none_or(|expiry| step.has_reached(expiry))
+    }
+
     fn withdraw(&mut self, step: &mut Step<'_>) {
         step.actions.retain(|action| !matches!(action, Action::Offer(_)));
         if self.until.take().is_some() {
@@ -100,6 +116,7 @@ impl Succession {
         });
         let tenure = Tenure::new(epoch, step.now.boot + TAKEOVER_DELAY, self.record().cloned());
         self.tenure = Some(Tenure { is_checked: true, ..tenure });
+        step.seat.contest.delay = TAKEOVER_DELAY;
         self.hold(step);
     }
 
@@ -107,8 +124,11 @@ impl Succession {
     pub(super) fn confirm(&mut self, step: &mut Step<'_>, term: Term) {
         let epoch = term.epoch as u32;
         let is_checked = self.attempt.has_passed();
-        let new = || Tenure { is_checked, ..Tenure::new(epoch, step.now.boot, None) };
-        let tenure = self.tenure.get_or_insert_with(new);
+        let tenure = self.tenure.get_or_insert_with(|| {
+            // The record excludes all but successors without it, whose delay gives the claims time to arrive.
+            step.seat.contest.delay = Duration::ZERO;
+            Tenure { is_checked, ..Tenure::new(epoch, step.now.boot, None) }
+        });
         if tenure.confirmed.is_none() && tenure.epoch != epoch {
             // A late renewal of an earlier tenure.
             return;
@@ -200,9 +220,11 @@ impl Succession {
         }
         let now = step.now.boot;
         let until = match tenure.confirmed {
+            None if step.has_reached(tenure.start + TAKEOVER_TIMEOUT) => {
+                return Err(ClaimKind::Released);
+            }
+            _ if !Tenure::is_unopposed(step) => return Ok(()),
             Some(until) => until,
-            // A host that was paused since its claim has outdated evidence.
-            None if now > tenure.start + 5 * TAKEOVER_DELAY => return Err(ClaimKind::Released),
             None if !tenure.is_acknowledged(step) => {
                 step.has_reached(now + TAKEOVER_DELAY / 10);
                 return Ok(());

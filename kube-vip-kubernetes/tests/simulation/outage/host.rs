@@ -1,9 +1,11 @@
 //! A simulated host: its kernel's fence, and the agent that runs on it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use kube_vip_kubernetes::lease::{Action, Candidate, Event, Group, LeaseId, Now, Succession};
+use kube_vip_kubernetes::lease::{
+    Action, Candidate, Event, Group, LeaseId, Message, Now, Succession,
+};
 
 use crate::client_go::ClientGo;
 use crate::clock::Clock;
@@ -43,6 +45,11 @@ pub(super) struct Host {
     /// Counts the host's processes, so that none receives its predecessor's responses.
     pub(super) life: u64,
     pub(super) frozen_until: u64,
+    /// Unread messages, each with its sender and link.
+    pub(super) inbox: VecDeque<(usize, Option<u32>, Message)>,
+    /// Its group's task reads one message at a time, and then waits for the CPU until `starved_until`.
+    pub(super) is_starved: bool,
+    pub(super) starved_until: u64,
     /// The kernel's deadline, by the host's clock.
     pub(super) fence: Duration,
     /// The request in flight, and the latest timer.
@@ -65,6 +72,9 @@ impl Host {
             agent: None,
             life: 0,
             frozen_until: 0,
+            inbox: VecDeque::new(),
+            is_starved: false,
+            starved_until: 0,
             fence: Duration::ZERO,
             request: 0,
             timer: 0,
@@ -116,6 +126,7 @@ impl Host {
         (self.agent, self.request, self.watched, self.frozen_until) = (None, 0, 0, 0);
         self.life += 1;
         self.misses.clear();
+        self.inbox.clear();
     }
 
     pub(super) fn lose_power(&mut self) {
@@ -154,12 +165,25 @@ impl Host {
         }
     }
 
-    pub(super) fn wake(&self) -> Duration {
+    /// Passes this many unread messages to the group.
+    pub(super) fn read(&mut self, now: Duration, count: usize, all: &[(String, Kind)]) {
+        let messages = self.inbox.drain(..count.min(self.inbox.len()));
+        if let Some(Agent::Current(agent)) = &mut self.agent {
+            messages.for_each(|(from, link, it)| agent.1.receive(now, &all[from].0, link, &it));
+        }
+    }
+
+    /// When the next task runs, in true time.
+    pub(super) fn wake(&self) -> u64 {
+        let time = |wake| self.clock.time(wake);
         match &self.agent {
-            None => Duration::MAX,
-            Some(Agent::Current(agent)) => agent.0.wake().min(agent.1.wake()),
-            Some(Agent::Strict(candidate)) => candidate.wake(),
-            Some(Agent::Go(agent)) => agent.wake(),
+            None => time(Duration::MAX),
+            Some(Agent::Current(agent)) => {
+                let group = if self.inbox.is_empty() { time(agent.1.wake()) } else { 0 };
+                time(agent.0.wake()).min(group.max(self.starved_until))
+            }
+            Some(Agent::Strict(candidate)) => time(candidate.wake()),
+            Some(Agent::Go(agent)) => time(agent.wake()),
         }
     }
 }

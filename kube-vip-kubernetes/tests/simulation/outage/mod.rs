@@ -344,6 +344,25 @@ fn contested_handover(run: Run) -> Result<(), String> {
     expect_overlap_within(&world, 0)
 }
 
+/// Owners die or leave while all agents are late in sending and reading their messages.
+fn starved_successors(run: Run) -> Result<(), String> {
+    let network = Network { is_routed: run.seed % 5 == 4, ..Network::default() };
+    let mut world = run.start(&[Kind::Current; 8], network);
+    world.hosts.iter_mut().for_each(|host| host.is_starved = true);
+    set(&mut world, ApiDown, 0, run.seed % 4 < 2);
+    let uninformed = world.rng.between(0, 8) as usize;
+    set(&mut world, ApiCut, uninformed, true);
+    for fault in [PowerLoss, Drain, Drain] {
+        world.run_for(20 * SECOND);
+        let owner = (0..8).find(|it| world.hosts[*it].answers(world.time)).ok_or("no owner")?;
+        set(&mut world, fault, owner, true);
+    }
+    world.run_for(20 * SECOND);
+    expect_overlap_within(&world, 0)?;
+    let limit = if world.network.is_routed { 30 * SECOND } else { 15 * SECOND };
+    ensure(world.clients.downtime < limit, || format!("{:?}", world.clients))
+}
+
 /// Runs the same faults against the strict rule. One of them hits the owner, and one any host.
 fn never_less_available(run: Run) -> Result<(), String> {
     let all = [&HOST_FAULTS[..], &[Partition, Deafness, OneWay(true), OneWay(false)]].concat();
@@ -455,6 +474,11 @@ fn two_successors_do_not_yield_to_each_other() {
 }
 
 #[test]
+fn successors_without_enough_cpu_never_answer_together() {
+    check(starved_successors);
+}
+
+#[test]
 fn no_fault_costs_more_than_under_the_strict_rule() {
     check(never_less_available);
 }
@@ -475,13 +499,14 @@ fn rare_schedules_have_one_owner() {
 
 #[test]
 fn broken_variants_are_caught() {
-    let variants: [(Mutation, Scenario); 6] = [
+    let variants: [(Mutation, Scenario); 7] = [
         (Mutation::LinkNotAsked, whole_link),
         (Mutation::ClaimsIgnored, partitioned_link),
         (Mutation::DeafnessIgnored, never_less_available),
         (Mutation::LinkNotVerified, no_link),
         (Mutation::DeadlineIgnored, whole_link),
         (Mutation::WithdrawalForgotten, whole_link),
+        (Mutation::BacklogIgnored, starved_successors),
     ];
     for (mutation, scenario) in variants {
         let run = |seed| scenario(Run { seed, mutation: Some(mutation), traces: false }).err();

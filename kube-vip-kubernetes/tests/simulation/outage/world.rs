@@ -30,6 +30,8 @@ pub(super) enum Mutation {
     LinkNotVerified,
     DeadlineIgnored,
     WithdrawalForgotten,
+    /// A successor does not read the messages that wait for it.
+    BacklogIgnored,
 }
 
 /// Something that happens to one host's current process.
@@ -283,10 +285,7 @@ impl World {
             Input::Response(..) | Input::Timer(_) => return,
             Input::Actions(actions) => self.act(index, actions),
             Input::Message { .. } if answers && self.mutation == Some(Mutation::ClaimsIgnored) => {}
-            Input::Message { from, link, message } => {
-                let from = &self.roster[from].0;
-                host.group().into_iter().for_each(|it| it.receive(now.boot, from, link, &message));
-            }
+            Input::Message { from, link, message } => host.inbox.push_back((from, link, message)),
             Input::Checked { started, responder, heard } => {
                 let Some(group) = host.group() else { return };
                 let is_agent = |other: usize| group.hears(now.boot, &self.roster[other].0);
@@ -350,27 +349,54 @@ impl World {
 
     /// Does what the agent's group task does, and sets the host's timer.
     fn run_group(&mut self, index: usize) {
-        let now = self.hosts[index].clock.now(self.time).boot;
+        let host = &mut self.hosts[index];
+        let (now, has_cpu) = (host.clock.now(self.time).boot, host.starved_until <= self.time);
+        if has_cpu && host.frozen_until <= self.time {
+            host.read(now, if host.is_starved { 1 } else { usize::MAX }, &self.roster);
+        }
+        if !self.consider_changes(index) {
+            return;
+        }
+        if has_cpu {
+            self.communicate(index, now);
+            if !self.consider_changes(index) {
+                return;
+            }
+            if self.hosts[index].is_starved {
+                let longest = if self.rng.permille(200) { 300 * MS } else { 20 * MS };
+                self.hosts[index].starved_until = self.time + self.rng.between(MS, longest);
+            }
+        }
+        let host = &mut self.hosts[index];
+        let at = host.wake().max(self.time + 1000);
+        if std::mem::replace(&mut host.timer, at) != at {
+            self.send(at - self.time, index, Input::Timer(at));
+        }
+    }
+
+    /// Wakes the election if the group asks for that. Returns whether the agent still runs.
+    fn consider_changes(&mut self, index: usize) -> bool {
         let is_running = |world: &Self| world.hosts[index].frozen_until <= world.time;
         if is_running(self)
             && self.hosts[index].group().is_some_and(|it| !it.take_changed().is_empty())
         {
             self.step(index, Event::Wake);
         }
-        if !is_running(self) {
-            return;
+        is_running(self)
+    }
+
+    fn communicate(&mut self, index: usize, now: Duration) {
+        let Some(group) = self.hosts[index].group() else { return };
+        let (message, checks) = (group.poll(now), group.take_checks(now));
+        if group.must_catch_up(now) {
+            let host = &mut self.hosts[index];
+            if self.mutation != Some(Mutation::BacklogIgnored) {
+                host.read(now, usize::MAX, &self.roster);
+            }
+            host.group().into_iter().for_each(|group| group.caught_up(now));
         }
-        if let Some((message, checks)) =
-            self.hosts[index].group().map(|it| (it.poll(now), it.take_checks(now)))
-        {
-            message.into_iter().for_each(|message| self.broadcast(index, &message));
-            checks.iter().for_each(|_| self.check(index, now));
-        }
-        let host = &mut self.hosts[index];
-        let at = host.clock.time(host.wake()).max(self.time + 1000);
-        if std::mem::replace(&mut host.timer, at) != at {
-            self.send(at - self.time, index, Input::Timer(at));
-        }
+        message.into_iter().for_each(|message| self.broadcast(index, &message));
+        checks.iter().for_each(|_| self.check(index, now));
     }
 
     fn broadcast(&mut self, from: usize, message: &Message) {

@@ -10,6 +10,7 @@
 //! [`verifier`] checks whether the network also carries forwarded packets and their replies.
 
 mod hysteresis;
+mod inbox;
 mod path_wire;
 mod peer_state;
 mod sockets;
@@ -17,7 +18,6 @@ mod verifier;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kube_vip_common::hash::HASH_VERSION;
@@ -25,6 +25,8 @@ use kube_vip_common::probe::{Kind, Message, VERSION};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+pub(crate) use self::inbox::Datagrams;
+use self::inbox::Inbox;
 use self::path_wire::{PathSocket, decode_report, encode_report};
 use self::peer_state::PeerState;
 use self::sockets::Sockets;
@@ -35,16 +37,13 @@ use crate::view::{PathReport, Probes, Served, Target, Targets};
 #[derive(Clone, Debug)]
 pub struct Notifier {
     notices: mpsc::Sender<(Kind, oneshot::Sender<()>)>,
-    others: Arc<OnceLock<mpsc::Sender<Vec<u8>>>>,
+    inbox: Inbox,
 }
 
 impl Notifier {
-    /// Subscribes to the other datagrams that arrive at the peer port. Only the first subscriber gets them.
-    pub(crate) fn other_datagrams(&self) -> mpsc::Receiver<Vec<u8>> {
-        const QUEUE_LEN: usize = 256;
-        let (sender, receiver) = mpsc::channel(QUEUE_LEN);
-        let _ = self.others.set(sender);
-        receiver
+    /// Subscribes to the other datagrams that arrive at the peer port.
+    pub(crate) fn other_datagrams(&self) -> Datagrams {
+        self.inbox.subscribe()
     }
 
     /// Notifies peers that this host's data plane is up, so that they probe it immediately.
@@ -77,7 +76,7 @@ pub(crate) fn follow_at(
     let (known, receiver) = watch::channel(Probes::new());
     let (notifier, notices) = mpsc::channel(1);
     let (peers, sockets) = (BTreeMap::new(), Sockets::default());
-    let notifier = Notifier { notices: notifier, others: Arc::clone(&sockets.others) };
+    let notifier = Notifier { notices: notifier, inbox: sockets.inbox.clone() };
     let prober = Prober {
         known,
         peers,

@@ -3,30 +3,21 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::sync::Arc;
 
-use kube_vip_common::probe::{Kind, Message, WORDS};
+use kube_vip_common::probe::Message;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
-use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
+use super::inbox::{Inbox, LENGTH, Received};
 use crate::view::Served;
-
-/// The size of a message in bytes.
-const LENGTH: usize = WORDS * 4;
-
-/// The longest datagram that is passed on.
-const MAX_DATAGRAM: usize = 1232;
 
 #[derive(Default)]
 pub(super) struct Sockets {
-    /// Receives the datagrams that are no probe messages.
-    pub(super) others: Arc<OnceLock<mpsc::Sender<Vec<u8>>>>,
+    pub(super) inbox: Inbox,
     wanted: Vec<SocketAddr>,
-    open: Vec<(SocketAddr, UdpSocket)>,
+    open: Vec<(SocketAddr, Arc<UdpSocket>)>,
     /// Addresses that failed to bind, so that each failure is logged only once.
     failed: Vec<SocketAddr>,
 }
@@ -50,7 +41,8 @@ impl Sockets {
             match open(*address) {
                 Ok(socket) => {
                     self.failed.retain(|failed| failed != address);
-                    self.open.push((*address, socket));
+                    self.open.push((*address, Arc::new(socket)));
+                    self.inbox.set_sockets(self.open.iter().map(|(_, socket)| socket));
                 }
                 Err(error) if !self.failed.contains(address) => {
                     warn!(%address, %error, "failed to bind the peer probe socket; retrying");
@@ -93,48 +85,10 @@ impl Sockets {
         }
     }
 
-    /// Receives the next valid message, with its sender and any served VIPs.
-    pub(super) async fn receive(&self) -> (IpAddr, Message, Option<Served>) {
-        let mut buffer = [0; MAX_DATAGRAM];
-        loop {
-            let Some((from, length)) = poll_fn(|context| self.poll(context, &mut buffer)).await
-            else {
-                continue;
-            };
-            if let Some((message, served)) = read(&buffer[..length]) {
-                return (from, message, served);
-            }
-            if let Some(others) = self.others.get() {
-                let _ = others.try_send(buffer[..length].to_vec());
-            }
-        }
+    /// Receives the next valid message.
+    pub(super) async fn receive(&self) -> Received {
+        poll_fn(|context| self.inbox.poll(context)).await
     }
-
-    /// Receives one datagram from any socket; `None` after an error.
-    fn poll(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<Option<(IpAddr, usize)>> {
-        for (address, socket) in &self.open {
-            let mut buffer = ReadBuf::new(buffer);
-            if let Poll::Ready(result) = socket.poll_recv_from(context, &mut buffer) {
-                // An ICMP error shows up as an unanswered probe.
-                let result = result.inspect_err(|error| {
-                    debug!(%address, %error, "failed to receive on the peer probe socket");
-                });
-                return Poll::Ready(result.ok().map(|from| (from.ip(), buffer.filled().len())));
-            }
-        }
-        Poll::Pending
-    }
-}
-
-/// A message and, for `Serves`, the sender's VIPs.
-type Received = (Message, Option<Served>);
-
-fn read(bytes: &[u8]) -> Option<Received> {
-    let (message, more) = bytes.split_first_chunk::<LENGTH>()?;
-    let (words, _) = message.as_chunks::<4>();
-    let message = Message::read(words.try_into().ok()?)?;
-    let served = more.first_chunk().filter(|_| message.kind == Kind::Serves).map(Served::read);
-    Some((message, served))
 }
 
 fn open(address: SocketAddr) -> io::Result<UdpSocket> {

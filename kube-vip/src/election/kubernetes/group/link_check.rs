@@ -149,6 +149,11 @@ impl LinkChecker {
         self.socket.as_ref()?.receive(buffer).await.ok()
     }
 
+    /// Like [`Self::receive`], for a frame that is queued already.
+    pub(super) fn try_receive(&self, buffer: &mut [u8]) -> Option<(u32, usize)> {
+        self.socket.as_ref()?.try_receive(buffer).ok()
+    }
+
     /// Notes a frame. Returns whether it came from another host.
     pub(super) fn hear(&mut self, interface: u32, frame: &[u8], all: &Links) -> bool {
         // A switch port in hairpin mode returns this host's own frames.

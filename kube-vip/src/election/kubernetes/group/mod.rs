@@ -34,6 +34,7 @@ use crate::config::Config;
 use crate::linux::{AsyncPacketSocket, PacketSocket, StateFile, boot_time, run_dir};
 use crate::sources::links::Links;
 use crate::sources::neighbours::Hops;
+use crate::sources::probes::Datagrams;
 use crate::view::Mac;
 
 /// Room for a burst in which all agents of a large cluster reply.
@@ -55,7 +56,7 @@ pub(crate) struct Membership {
 pub(crate) struct Connections {
     pub(crate) links: watch::Receiver<Links>,
     pub(crate) hops: watch::Receiver<Hops>,
-    pub(crate) datagrams: mpsc::Receiver<Vec<u8>>,
+    pub(crate) datagrams: Datagrams,
     pub(crate) monitored: watch::Sender<BTreeSet<IpAddr>>,
     pub(crate) liveness: watch::Receiver<BTreeMap<IpAddr, Liveness>>,
     /// Addresses of this host for which another agent has answered.

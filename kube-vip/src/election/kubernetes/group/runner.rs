@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::directory::{Card, Rejection};
 use super::link_check::{LinkChecker, Outcome, Samples};
 use super::wire::{ETHERTYPE, Signer};
-use super::{Connections, Shared, now};
+use super::{Connections, QUEUED_FRAMES, Shared, now};
 use crate::config::{Config, Owner, Vip};
 use crate::linux::{AsyncPacketSocket, frames};
 use crate::view::{Hop, Link, Mac};
@@ -24,6 +24,13 @@ const FORGERY_PAUSE: Duration = Duration::from_millis(1);
 
 /// Changes of the monitored nodes are applied at most this often.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A socket's whole queue is read with this many frames, unless they arrive faster. The kernel doubles the reserved room.
+const BACKLOG: usize = 4 * QUEUED_FRAMES;
+
+/// The longest claim, and the part of an ARP or neighbour discovery frame that is read.
+const FRAME_LEN: usize = 1280;
+const ANSWER_LEN: usize = 128;
 
 pub(super) struct Runner {
     pub(super) shared: Arc<Shared>,
@@ -41,7 +48,8 @@ impl Runner {
             [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()].map(|any| {
                 UdpSocket::bind((any, 0)).ok().filter(|socket| socket.set_nonblocking(true).is_ok())
             });
-        let (mut checker, mut frame, mut claim) = (LinkChecker::default(), [0; 1280], [0; 128]);
+        let mut checker = LinkChecker::default();
+        let (mut frame, mut answer) = ([0; FRAME_LEN], [0; ANSWER_LEN]);
         let mut monitor_due = Some(Duration::ZERO);
         loop {
             let wake = self.shared.group.with(|group| group.wake()).min(checker.wake());
@@ -49,20 +57,13 @@ impl Runner {
             let nodes = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
             tokio::select! {
                 Ok((interface, length)) = self.frames.receive(&mut frame) => {
-                    if let Some((source, payload)) = frames::split(&frame[..length]) {
-                        self.receive(payload, Some((interface, source))).await;
-                    }
+                    self.receive_frame(interface, &frame[..length]).await;
                 }
-                Some(datagram) = self.connections.datagrams.recv() => {
+                Some(datagram) = self.connections.datagrams.receive() => {
                     self.receive(&datagram, None).await;
                 }
-                Some((interface, length)) = checker.receive(&mut claim) => {
-                    let is_relevant = self.shared.interfaces.borrow().contains(&interface);
-                    if is_relevant
-                        && checker.hear(interface, &claim[..length], &self.connections.links.borrow())
-                    {
-                        self.shared.group.with(|group| group.hear_link(now()));
-                    }
+                Some((interface, length)) = checker.receive(&mut answer) => {
+                    self.hear_link(&mut checker, interface, &answer[..length]);
                 }
                 Some((address, mac)) = self.dropped_claims.recv() => {
                     checker.answered(address, mac, None);
@@ -78,6 +79,9 @@ impl Runner {
             if let Some(message) = &message {
                 self.send(message, &senders);
             }
+            if self.shared.group.with(|group| group.must_catch_up(now)) {
+                self.catch_up().await;
+            }
             self.check(&mut checker, now, requests).await;
             if monitor_due.take_if(|due| *due <= now).is_some() {
                 self.monitor();
@@ -85,6 +89,44 @@ impl Runner {
             } else {
                 monitor_due.get_or_insert(now + MONITOR_INTERVAL);
             }
+        }
+    }
+
+    /// Reads all claims that have arrived, which a takeover waits for.
+    async fn catch_up(&mut self) {
+        let (as_of, mut frame) = (now(), [0; FRAME_LEN]);
+        for _ in 0..BACKLOG {
+            let Ok((interface, length)) = self.frames.try_receive(&mut frame) else { break };
+            self.receive_frame(interface, &frame[..length]).await;
+        }
+        for datagram in self.connections.datagrams.take_backlog() {
+            self.receive(&datagram, None).await;
+        }
+        self.shared.group.with(|group| group.caught_up(as_of));
+    }
+
+    /// Reads all answers that have arrived, so that a check overlooks none.
+    fn read_answers(&mut self, checker: &mut LinkChecker) {
+        let mut answer = [0; ANSWER_LEN];
+        for _ in 0..BACKLOG {
+            let Some((interface, length)) = checker.try_receive(&mut answer) else { break };
+            self.hear_link(checker, interface, &answer[..length]);
+        }
+        while let Ok((address, mac)) = self.dropped_claims.try_recv() {
+            checker.answered(address, mac, None);
+        }
+    }
+
+    fn hear_link(&self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
+        let is_relevant = self.shared.interfaces.borrow().contains(&interface);
+        if is_relevant && checker.hear(interface, frame, &self.connections.links.borrow()) {
+            self.shared.group.with(|group| group.hear_link(now()));
+        }
+    }
+
+    async fn receive_frame(&self, interface: u32, frame: &[u8]) {
+        if let Some((source, payload)) = frames::split(frame) {
+            self.receive(payload, Some((interface, source))).await;
         }
     }
 
@@ -139,6 +181,7 @@ impl Runner {
         if requests.is_empty() && now < checker.wake() {
             return;
         }
+        self.read_answers(checker);
         let config = self.shared.config.borrow().clone();
         let mut samples = self.samples(&config, requests.iter().map(|it| it.lease).collect());
         for request in requests {

@@ -1,0 +1,84 @@
+//! Mutual exclusion among hosts that claim a Lease at the same time, however slowly their agents run.
+//!
+//! A host answers only after it has sent its claim and then read everything that has arrived. Of any two hosts, at
+//! least one thus knows of the other, and waits until that one has withdrawn.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::lease::claim::ClaimKind;
+
+#[derive(Debug, Default)]
+pub(crate) struct Contest {
+    /// For how long this host listens after its claim has left.
+    pub(crate) delay: Duration,
+    progress: Progress,
+    /// Agents that were about to answer and have not withdrawn, with the time of their last claim.
+    contenders: BTreeMap<String, Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Progress {
+    #[default]
+    Unsent,
+    Sending,
+    ListeningUntil(Duration),
+    Complete,
+}
+
+impl Contest {
+    /// Whether this host's claim has been sent, and the others' claims have been read.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.progress == Progress::Complete
+    }
+
+    pub(crate) fn contenders(&self) -> impl Iterator<Item = (&str, Duration)> {
+        self.contenders.iter().map(|(node, heard)| (node.as_str(), *heard))
+    }
+
+    /// This host's claim has changed.
+    pub(super) fn restart(&mut self) {
+        self.progress = Progress::Unsent;
+    }
+
+    /// Some host has won, and answers.
+    pub(super) fn decide(&mut self) {
+        self.contenders.clear();
+    }
+
+    /// The claim is in a message. Returns whether it is the first.
+    pub(super) fn send(&mut self) -> bool {
+        let is_first = self.progress == Progress::Unsent;
+        if is_first {
+            self.progress = Progress::Sending;
+        }
+        is_first
+    }
+
+    /// See [`Group::caught_up`](super::Group::caught_up). Returns when that is due again.
+    pub(super) fn caught_up(&mut self, as_of: Duration) -> Option<Duration> {
+        let until = match self.progress {
+            Progress::Unsent | Progress::Complete => return None,
+            Progress::Sending => as_of + self.delay,
+            Progress::ListeningUntil(until) => until,
+        };
+        let until = Some(until).filter(|until| as_of < *until);
+        self.progress = until.map_or(Progress::Complete, Progress::ListeningUntil);
+        until
+    }
+
+    /// Notes another agent's claim. Returns whether a contender has withdrawn.
+    pub(super) fn hear(&mut self, now: Duration, from: &str, kind: ClaimKind) -> bool {
+        match kind {
+            ClaimKind::Taking => _ = self.contenders.insert(from.to_owned(), now),
+            ClaimKind::Held | ClaimKind::Kept => {
+                self.contenders.get_mut(from).into_iter().for_each(|heard| *heard = now);
+            }
+            ClaimKind::Veto => {}
+            ClaimKind::Intent | ClaimKind::Released | ClaimKind::Displaced | ClaimKind::Reserve => {
+                return self.contenders.remove(from).is_some();
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,159 @@
+//! Sorts what arrives at the peer port into probe messages and the election's datagrams.
+//!
+//! The prober reads the sockets. Before a takeover the election does too, because it must know of all that has arrived.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, Waker};
+
+use kube_vip_common::probe::{Kind, Message, WORDS};
+use nix::errno::Errno;
+use nix::sys::socket::{SockaddrStorage, recvfrom};
+use tokio::io::ReadBuf;
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tracing::debug;
+
+use crate::view::Served;
+
+/// The size of a message in bytes.
+pub(super) const LENGTH: usize = WORDS * 4;
+
+/// The longest datagram that is passed on.
+const MAX_DATAGRAM: usize = 1232;
+
+/// More than a socket's default buffer holds.
+const QUEUE_LEN: usize = 1024;
+
+/// A message, its sender and, for `Serves`, the sender's VIPs.
+pub(super) type Received = (IpAddr, Message, Option<Served>);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Inbox(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    sockets: Vec<Weak<UdpSocket>>,
+    others: Option<mpsc::Sender<Vec<u8>>>,
+    /// Messages that the election has read, and the prober that waits for them.
+    messages: VecDeque<Received>,
+    prober: Option<Waker>,
+}
+
+/// The datagrams at the peer port that are no probe messages.
+pub(crate) struct Datagrams {
+    inbox: Inbox,
+    queue: mpsc::Receiver<Vec<u8>>,
+}
+
+impl Inbox {
+    pub(super) fn set_sockets<'a>(&self, sockets: impl Iterator<Item = &'a Arc<UdpSocket>>) {
+        self.lock().sockets = sockets.map(Arc::downgrade).collect();
+    }
+
+    /// Replaces any earlier subscriber.
+    pub(super) fn subscribe(&self) -> Datagrams {
+        let (sender, queue) = mpsc::channel(QUEUE_LEN);
+        self.lock().others = Some(sender);
+        Datagrams { inbox: self.clone(), queue }
+    }
+
+    /// Receives the next valid probe message.
+    pub(super) fn poll(&self, context: &mut Context<'_>) -> Poll<Received> {
+        let mut state = self.lock();
+        if let Some(received) = state.messages.pop_front() {
+            return Poll::Ready(received);
+        }
+        let mut bytes = [0; MAX_DATAGRAM];
+        for socket in state.sockets.iter().filter_map(Weak::upgrade) {
+            let mut buffer = ReadBuf::new(&mut bytes);
+            while let Poll::Ready(result) = socket.poll_recv_from(context, &mut buffer) {
+                match result.map(|from| read(from.ip(), buffer.filled())) {
+                    Ok(Some(received)) => return Poll::Ready(received),
+                    Ok(None) => {
+                        _ = state.others.as_ref().map(|it| it.try_send(buffer.filled().to_vec()));
+                    }
+                    // An ICMP error shows up as an unanswered probe.
+                    Err(error) => debug!(%error, "failed to receive on the peer probe socket"),
+                }
+                buffer.clear();
+            }
+        }
+        state.prober = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Datagrams {
+    /// Cancel safe.
+    pub(crate) async fn receive(&mut self) -> Option<Vec<u8>> {
+        self.queue.recv().await
+    }
+
+    /// Takes all that have reached this host, whether or not the prober or the runtime has noticed them.
+    pub(crate) fn take_backlog(&mut self) -> Vec<Vec<u8>> {
+        let State { sockets, messages, prober, .. } = &mut *self.inbox.lock();
+        let mut datagrams: Vec<_> = std::iter::from_fn(|| self.queue.try_recv().ok()).collect();
+        let mut buffer = [0; MAX_DATAGRAM];
+        for socket in sockets.iter().filter_map(Weak::upgrade) {
+            for _ in 0..QUEUE_LEN {
+                let (length, from) = match recvfrom(socket.as_raw_fd(), &mut buffer) {
+                    Ok((length, from)) => (length.min(MAX_DATAGRAM), from.as_ref().and_then(ip)),
+                    Err(Errno::EAGAIN) => break,
+                    Err(_) => continue,
+                };
+                match from.and_then(|from| read(from, &buffer[..length])) {
+                    Some(_) if messages.len() >= QUEUE_LEN => {}
+                    Some(received) => messages.push_back(received),
+                    None => datagrams.push(buffer[..length].to_vec()),
+                }
+            }
+        }
+        prober.take_if(|_| !messages.is_empty()).into_iter().for_each(Waker::wake);
+        datagrams
+    }
+}
+
+fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+    let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
+    v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+}
+
+fn read(from: IpAddr, bytes: &[u8]) -> Option<Received> {
+    let (message, more) = bytes.split_first_chunk::<LENGTH>()?;
+    let (words, _) = message.as_chunks::<4>();
+    let message = Message::read(words.try_into().ok()?)?;
+    let served = more.first_chunk().filter(|_| message.kind == Kind::Serves).map(Served::read);
+    Some((from, message, served))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_backlog_is_read_without_the_prober_which_still_gets_its_messages() {
+        let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let inbox = Inbox::default();
+        inbox.set_sockets([&socket].into_iter());
+        let mut datagrams = inbox.subscribe();
+        let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let hello = |nonce| super::super::message(Kind::Hello, nonce).words().concat();
+        for bytes in [b"first".to_vec(), hello(1), b"second".to_vec(), hello(2), b"third".to_vec()]
+        {
+            sender.send_to(&bytes, socket.local_addr().unwrap()).unwrap();
+        }
+        let next = async || poll_fn(|context| inbox.poll(context)).await.1.nonce;
+        assert_eq!(next().await, 1);
+        assert_eq!(datagrams.take_backlog(), [&b"first"[..], b"second", b"third"]);
+        assert_eq!(next().await, 2);
+    }
+}
