@@ -24,6 +24,14 @@ pub trait Kernel {
     /// The previous term still applies.
     fn offer(&mut self, address: &IpAddr, term: Term) -> io::Result<()>;
 
+    /// Like [`Self::offer`], for all addresses of a Lease.
+    ///
+    /// # Errors
+    /// The previous term still applies to some.
+    fn offer_all(&mut self, terms: &[(IpAddr, Term)]) -> io::Result<()> {
+        terms.iter().map(|(address, term)| self.offer(address, *term)).fold(Ok(()), Result::and)
+    }
+
     /// Stops this node from answering for an address.
     ///
     /// # Errors
@@ -222,7 +230,10 @@ impl<K: Kernel> Ownership<K> {
         tenure.term = term;
         if state.is_recorded() {
             state.recorded.clone_from(&state.tenure);
-            state.granted.clone().iter().for_each(|address| self.extend(address, term));
+            let granted = state.granted.clone();
+            let terms = granted.iter().filter_map(|it| Some((*it, self.granted_term(it, term)?)));
+            let terms: Vec<_> = terms.collect();
+            log_failure(self.kernel.offer_all(&terms));
         }
         false
     }
@@ -376,11 +387,15 @@ impl<K: Kernel> Ownership<K> {
             && (is_overdue || companions.iter().all(is_secured))
     }
 
-    /// An address keeps its epoch when it moves, so that the new Lease's deadline replaces the old one at once.
     fn extend(&mut self, address: &IpAddr, term: Term) {
-        if let Some(&epoch) = self.grants.get(address) {
-            log_failure(self.kernel.offer(address, Term { epoch, ..term }));
+        if let Some(term) = self.granted_term(address, term) {
+            log_failure(self.kernel.offer(address, term));
         }
+    }
+
+    /// An address keeps its epoch when it moves, so that the new Lease's deadline replaces the old one at once.
+    fn granted_term(&self, address: &IpAddr, term: Term) -> Option<Term> {
+        Some(Term { epoch: *self.grants.get(address)?, ..term })
     }
 
     fn expire(&mut self, lease: &LeaseName) {

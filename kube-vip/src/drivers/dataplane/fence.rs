@@ -16,10 +16,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use aya::maps::{Array, MapData, MapError};
 use kube_vip_common::lease::{LEASES, Lease};
 
-use super::ebpf::sys::read_batches;
+use super::ebpf::sys::{read_batches, update_batch};
 use super::nftables::{NftFence, TunnelFence};
 use crate::linux::boot_time;
 use crate::linux::memory::pack;
+
+/// From this many leases on, reading the whole map is faster than a system call for each.
+const BATCH_THRESHOLD: usize = 1000;
 
 /// A shared handle to the kernel-enforced VIP leases.
 #[derive(Clone)]
@@ -43,7 +46,7 @@ struct Inner {
 
 /// The kernel's store of lease deadlines.
 enum Leases {
-    /// The eBPF map `LEASES`, with a second descriptor for batch reads.
+    /// The eBPF map `LEASES`, with a second descriptor for batches.
     Map(Array<MapData, Lease>, OwnedFd),
     /// nftables rules.
     Rules(NftFence),
@@ -126,6 +129,37 @@ impl Fence {
         inner.write(vip)
     }
 
+    /// Like [`offer`](Self::offer) for each VIP. Returns the first error after trying all.
+    pub(crate) fn offer_all(
+        &self,
+        terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
+    ) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        let Inner { leases, known, ended, tunnels, backstop, .. } = &mut *inner;
+        let map = match leases {
+            Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
+                (*map).as_fd()
+            }
+            _ => {
+                drop(inner);
+                return terms.map(|(vip, term)| self.offer(&vip, term)).fold(Ok(()), Result::and);
+            }
+        };
+        let old = read_all(map).map_err(|error| failed(0, error))?;
+        let (now, mut indices, mut values) = (boot_time(), Vec::new(), Vec::new());
+        for (vip, term) in terms {
+            let state = known.entry(vip).or_default();
+            state.offered = Some(term);
+            let Some((index, _)) = state.active() else { continue };
+            let lease = renewed(old.get(index as usize).copied().unwrap_or_default(), term, now);
+            ended.remove(&index);
+            backstop.iter().for_each(|rules| rules.queue(index, lease));
+            indices.push(index);
+            values.push(lease);
+        }
+        update_batch(map, "LEASES", &indices, &values).map_err(|error| failed(0, error.source))
+    }
+
     /// Ends ownership immediately, and discards the offered term.
     pub fn withdraw(&self, vip: &IpAddr) -> Result<(), FenceError> {
         let mut inner = self.lock();
@@ -202,8 +236,11 @@ impl Fence {
     pub fn end_left(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let now = boot_time();
-        let left = match &inner.leases {
-            Leases::Map(_, map) => held(map.as_fd(), now).map_err(|error| failed(0, error))?,
+        let left: Vec<u32> = match &inner.leases {
+            Leases::Map(_, map) => {
+                let all = (0..).zip(read_all(map.as_fd()).map_err(|error| failed(0, error))?);
+                all.filter(|(_, lease)| lease.until > now).map(|(index, _)| index).collect()
+            }
             Leases::Rules(_) => (0..LEASES as u32).collect(),
             Leases::None => return Ok(()),
         };
@@ -282,26 +319,25 @@ impl Fence {
     }
 }
 
+impl LeaseState {
+    /// The lease index and the offered term, if that belongs to the active grant.
+    fn active(&self) -> Option<(u32, Term)> {
+        let (term, (index, epoch)) = self.offered.zip(self.taken_up)?;
+        (term.epoch == epoch).then_some((index, term))
+    }
+}
+
 impl Inner {
     /// Writes the offered term if it belongs to the active grant.
     fn write(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
-        let Some(LeaseState { offered: Some(term), taken_up: Some((index, epoch)) }) =
-            self.known.get(vip)
-        else {
+        let Some((index, term)) = self.known.get(vip).and_then(LeaseState::active) else {
             return Ok(());
         };
-        let (term, index) = (*term, *index);
-        if term.epoch != *epoch {
-            return Ok(());
-        }
-        let old = self.leases.get(index)?;
-        let now = boot_time();
-        let goes_on = old.epoch == term.epoch && old.holds_at(now);
-        let since = if goes_on { old.since } else { now };
+        let lease = renewed(self.leases.get(index)?, term, boot_time());
         self.ended.remove(&index);
         // The writer logs a failure, and the earlier deadline stands.
         let _ = self.write_tunnel(vip);
-        self.set(index, Lease { since, until: term.until, epoch: term.epoch })
+        self.set(index, lease)
     }
 
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
@@ -312,10 +348,9 @@ impl Inner {
     /// Gives a VIP's tunnel the term that is in force, if any.
     fn write_tunnel(&self, vip: &IpAddr) -> io::Result<()> {
         let Some(tunnels) = &self.tunnels else { return Ok(()) };
-        let known = self.known.get(vip).and_then(|it| it.offered.zip(it.taken_up));
-        let term = known.filter(|(term, (_, epoch))| term.epoch == *epoch);
+        let term = self.known.get(vip).and_then(LeaseState::active);
         tunnels
-            .set(vip, Lease { until: term.map_or(0, |(term, _)| term.until), ..Lease::default() })
+            .set(vip, Lease { until: term.map_or(0, |(_, term)| term.until), ..Lease::default() })
     }
 
     /// Ends a lease by setting its deadline to now, which preserves its start time.
@@ -358,14 +393,17 @@ impl Leases {
     }
 }
 
-/// The indices of the unexpired leases.
-fn held(map: BorrowedFd<'_>, now: u64) -> io::Result<Vec<u32>> {
-    let mut held = Vec::new();
-    let read = read_batches(map, "LEASES", |indices: &[u32], leases: &[Lease]| {
-        let all = indices.iter().zip(leases);
-        held.extend(all.filter(|(_, lease)| lease.until > now).map(|(index, _)| *index));
-    });
-    read.map(|()| held).map_err(|error| error.source)
+/// An uninterrupted lease keeps its start time.
+fn renewed(old: Lease, term: Term, now: u64) -> Lease {
+    let since = if old.epoch == term.epoch && old.holds_at(now) { old.since } else { now };
+    Lease { since, until: term.until, epoch: term.epoch }
+}
+
+/// All leases, by index.
+fn read_all(map: BorrowedFd<'_>) -> io::Result<Vec<Lease>> {
+    let mut all = Vec::with_capacity(LEASES);
+    let read = read_batches(map, "LEASES", |_: &[u32], leases: &[Lease]| all.extend(leases));
+    read.map(|()| all).map_err(|error| error.source)
 }
 
 fn failed(index: u32, source: impl Into<LeaseError>) -> FenceError {

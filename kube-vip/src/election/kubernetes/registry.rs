@@ -247,6 +247,11 @@ impl Kernel for Fence {
         Fence::offer(self, address, kernel_term(term)).map_err(io::Error::other)
     }
 
+    fn offer_all(&mut self, terms: &[(IpAddr, lease::Term)]) -> io::Result<()> {
+        let terms = terms.iter().map(|(address, term)| (*address, kernel_term(*term)));
+        Fence::offer_all(self, terms).map_err(io::Error::other)
+    }
+
     fn withdraw(&mut self, address: &IpAddr) -> io::Result<()> {
         Fence::withdraw(self, address).map_err(io::Error::other)
     }
