@@ -22,6 +22,6 @@ pub(super) const MODES: Group = Group {
         ),
         number("vip_arpRate", "3000")
             .key("arpBroadcastRate")
-            .does("Gratuitous ARP interval in milliseconds; below 500 means 3000"),
+            .does("Gratuitous ARP interval in milliseconds, for 300 addresses at a time; below 500 means 3000"),
     ],
 };

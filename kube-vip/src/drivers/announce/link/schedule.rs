@@ -23,18 +23,49 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Lower bound for the configured interval, to avoid flooding the network.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The most addresses that are announced per interval. More take turns, because every host on the link gets every frame.
+const PER_INTERVAL: usize = 300;
+
+/// With more addresses than that, the rounds of a burst are at least this far apart for each of them.
+const BURST_TIME_PER_ADDRESS: Duration = Duration::from_micros(100);
+
+/// The timing that all announcements share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cadence {
+    interval: Duration,
+    turns: u32,
+}
+
+impl Cadence {
+    pub(super) fn new(interval: Duration, addresses: usize) -> Self {
+        let turns = addresses.div_ceil(PER_INTERVAL).max(1) as u32;
+        Self { interval: interval.max(MIN_INTERVAL), turns }
+    }
+
+    /// The time between two announcements of one address.
+    pub(super) fn period(self) -> Duration {
+        self.interval * self.turns
+    }
+
+    fn burst_gap(self) -> Duration {
+        BURST_TIME_PER_ADDRESS * PER_INTERVAL as u32 * (self.turns - 1)
+    }
+}
+
 /// One announcement's position in the schedule.
 #[derive(Debug)]
 pub(super) struct Schedule {
     started: Instant,
+    /// Selects its turn.
+    number: u32,
     round: usize,
     failures: u32,
 }
 
 impl Schedule {
     /// The first round is due at once.
-    pub(super) fn new(now: Instant) -> Self {
-        Self { started: now, round: 0, failures: 0 }
+    pub(super) fn new(now: Instant, number: u32) -> Self {
+        Self { started: now, number, round: 0, failures: 0 }
     }
 
     /// Whether the burst is over.
@@ -44,16 +75,25 @@ impl Schedule {
 
     /// Records a successful round and returns when the next is due. Rounds missed by a suspended or busy host are
     /// skipped.
-    pub(super) fn sent(&mut self, now: Instant, interval: Duration) -> Instant {
+    pub(super) fn sent(&mut self, now: Instant, cadence: Cadence) -> Instant {
         // The link was down for a while, so restart the burst for the neighbours that missed it.
         if self.failures > 1 {
-            *self = Self::new(now);
+            *self = Self::new(now, self.number);
         }
         self.failures = 0;
-        let due = |round: usize| BURST.get(round).map(|offset| self.started + *offset);
-        let next = (self.round + 1..BURST.len()).find(|round| due(*round) > Some(now));
+        if self.round >= BURST.len() {
+            return now + cadence.period();
+        }
+        let (last, earliest) = (BURST.len() - 1, now + cadence.burst_gap());
+        let due = |round: usize| self.started + BURST[round];
+        // An address that must wait for its turn is repeated at least once.
+        let repeat = (self.round < last && cadence.turns > 1).then_some(last);
+        let next = (self.round + 1..=last).find(|round| due(*round) > earliest).or(repeat);
         self.round = next.unwrap_or(BURST.len());
-        due(self.round).unwrap_or(now + interval.max(MIN_INTERVAL))
+        match next {
+            Some(round) => due(round).max(earliest),
+            None => now + cadence.interval * (1 + self.number % cadence.turns),
+        }
     }
 
     /// Records a failed round and returns when to retry.
@@ -68,13 +108,14 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_secs(3);
+    const FEW: Cadence = Cadence { interval: INTERVAL, turns: 1 };
 
     fn rounds(pace: &mut Schedule, first: Instant, count: usize) -> Vec<u128> {
         let mut at = first;
         let mut times = Vec::new();
         for _ in 0..count {
             times.push((at - first).as_millis());
-            at = pace.sent(at, INTERVAL);
+            at = pace.sent(at, FEW);
         }
         times
     }
@@ -82,29 +123,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_burst_then_the_interval() {
         let now = Instant::now();
-        let times = rounds(&mut Schedule::new(now), now, 9);
+        let times = rounds(&mut Schedule::new(now, 0), now, 9);
         assert_eq!(times, [0, 50, 150, 400, 900, 1200, 2000, 5000, 8000]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn missed_rounds_are_left_out() {
         let start = Instant::now();
-        let mut pace = Schedule::new(start);
-        pace.sent(start, INTERVAL);
+        let mut pace = Schedule::new(start, 0);
+        pace.sent(start, FEW);
         let late = start + Duration::from_millis(500);
-        assert_eq!(pace.sent(late, INTERVAL), start + Duration::from_millis(900));
+        assert_eq!(pace.sent(late, FEW), start + Duration::from_millis(900));
         let later = start + Duration::from_secs(60);
-        assert_eq!(pace.sent(later, INTERVAL), later + INTERVAL);
+        assert_eq!(pace.sent(later, FEW), later + INTERVAL);
         assert!(pace.settled());
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_failure_delays_the_burst_and_more_restart_it() {
         let start = Instant::now();
-        let mut pace = Schedule::new(start);
+        let mut pace = Schedule::new(start, 0);
         assert_eq!(pace.failed(start), start + RETRY);
         let second = start + RETRY;
-        assert_eq!(pace.sent(second, INTERVAL), start + Duration::from_millis(900));
+        assert_eq!(pace.sent(second, FEW), start + Duration::from_millis(900));
 
         pace.failed(second);
         pace.failed(second);
@@ -116,7 +157,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_interval_of_zero_does_not_spin() {
         let now = Instant::now();
-        let mut pace = Schedule::new(now - Duration::from_secs(60));
-        assert_eq!(pace.sent(now, Duration::ZERO), now + MIN_INTERVAL);
+        let mut pace = Schedule::new(now - Duration::from_secs(60), 0);
+        assert_eq!(pace.sent(now, Cadence::new(Duration::ZERO, 1)), now + MIN_INTERVAL);
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::schedule::Schedule;
+use super::schedule::{Cadence, Schedule};
 use crate::drivers::announce::Announcer;
 use crate::linux::memory::pack;
 use crate::linux::{Wire, frames};
@@ -41,7 +41,7 @@ struct State {
     wire: Box<dyn Wire>,
     /// Whether an address may be announced at this moment.
     allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
-    interval: Duration,
+    cadence: Cadence,
     desired: CowSet<Announcement>,
     /// The schedule of each announcement.
     running: BTreeMap<Announcement, Running>,
@@ -68,7 +68,7 @@ impl LinkAnnouncer {
             state: Mutex::new(State {
                 wire: Box::new(wire),
                 allowed: Box::new(allowed),
-                interval: Duration::from_secs(3),
+                cadence: Cadence::new(Duration::from_secs(3), 0),
                 desired: CowSet::new(),
                 running: BTreeMap::new(),
                 queue: BTreeSet::new(),
@@ -157,23 +157,23 @@ impl State {
 
         for announcement in desired.difference(&before) {
             queue.insert((now, announcement.clone()));
-            running.insert(announcement.clone(), Running { pace: Schedule::new(now), due: now });
+            let pace = Schedule::new(now, running.len() as u32);
+            running.insert(announcement.clone(), Running { pace, due: now });
         }
 
         if desired.len() > before.len() + BATCH {
             pack(running);
             pack(sent);
         }
-        let interval = interval.min(MAX_INTERVAL);
-        if interval != self.interval {
-            self.interval = interval;
+        let cadence = Cadence::new(interval.min(MAX_INTERVAL), desired.len());
+        if std::mem::replace(&mut self.cadence, cadence).period() > cadence.period() {
             self.shorten(now);
         }
     }
 
     /// Reschedules announcements that are due later than the new interval allows.
     fn shorten(&mut self, now: Instant) {
-        let latest = now + self.interval;
+        let latest = now + self.cadence.period();
         for (announcement, entry) in &mut self.running {
             if entry.pace.settled() && entry.due > latest {
                 self.queue.remove(&(entry.due, announcement.clone()));
@@ -207,7 +207,7 @@ impl State {
     }
 
     fn send(&mut self, announcement: Announcement, now: Instant) {
-        let Self { wire, allowed, interval, running, queue, sent, send_errors, .. } = self;
+        let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
         let mut result = Ok(());
@@ -226,7 +226,7 @@ impl State {
                 if send_errors.remove(&interface).is_some() {
                     info!(interface, "announcements resumed");
                 }
-                entry.pace.sent(now, *interval)
+                entry.pace.sent(now, *cadence)
             }
             Err(error) => {
                 // With thousands of VIPs the transmit queue fills briefly, which is not worth a warning.

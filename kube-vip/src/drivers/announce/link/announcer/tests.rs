@@ -85,6 +85,23 @@ async fn a_new_vip_is_announced_at_once_in_both_forms_then_in_a_burst() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn thousands_of_vips_get_a_short_burst_and_then_take_turns() {
+    let mut bench = Bench::new();
+    let all: Vec<_> = (0..9000).map(|number| format!("2001:db8::{number:x}")).collect();
+    bench.apply(&all.iter().map(String::as_str).collect::<Vec<_>>());
+    bench.pass(2_500).await;
+    let mut burst = bench.times();
+    assert_eq!(burst.len(), 3 * all.len());
+    burst.dedup_by_key(|at| *at / 100);
+    assert!(burst.len() == 3 && burst[0] < 10 && burst[2] >= 2000, "{burst:?}");
+    for _ in 0..2 * 30 {
+        bench.pass(3_000).await;
+        assert_eq!(bench.times().len(), 300);
+    }
+    assert!(bench.announcer.sent().values().all(|count| *count == 5));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_removed_vip_is_silent_when_apply_returns_and_others_keep_their_rhythm() {
     let mut bench = Bench::new();
     bench.apply(&["192.0.2.1", "2001:db8::1"]);
