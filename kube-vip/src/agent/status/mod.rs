@@ -19,6 +19,7 @@ pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
 use super::kubernetes::api;
+use crate::agent::handover::lacks_service_proxy;
 use crate::agent::state::State;
 use crate::config::LocalClients;
 use crate::drivers::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
@@ -107,6 +108,7 @@ fn without_features(state: &State) -> Status {
             .chain(state.drivers.dataplane.port_errors())
             .cloned()
             .chain(state.drivers.dataplane.capacity_warning())
+            .chain(no_service_proxy(state))
             .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
             .collect(),
         notices: config
@@ -154,6 +156,12 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
             .or_else(|| state.drivers.announce_error())
             .or_else(|| api::staleness(state.api.as_ref()?)),
     }
+}
+
+fn no_service_proxy(state: &State) -> Option<String> {
+    let text = "no Service's connections reach a Pod through this node, which has neither eBPF programs nor a \
+                detected kube-proxy; run kube-proxy here, or let the agent load its programs";
+    lacks_service_proxy(&state.view).then(|| text.to_owned())
 }
 
 fn feature_error(state: &State) -> Option<String> {
