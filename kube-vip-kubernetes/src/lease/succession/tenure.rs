@@ -83,7 +83,8 @@ impl Tenure {
     /// Whether no other agent can have started to answer, or start before it reads this host's claim.
     fn is_unopposed(step: &mut Step<'_>) -> bool {
         let (seat, members) = (&*step.seat, step.members);
-        if !members.is_empty() && !(seat.is(ClaimKind::Taking) && seat.contest.is_complete()) {
+        let has_listened = seat.is(ClaimKind::Taking) && seat.contest.is_complete();
+        if !has_listened && !members.is_empty() {
             return false;
         }
         // A silent contender may have opened its fence.
