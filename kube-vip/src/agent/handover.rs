@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::config::Config;
 use crate::connections::Verdicts;
-use crate::view::{Probe, View, VipRole};
+use crate::view::{View, VipRole};
 
 /// How long the Leases are left to the peers. If none takes them, this node serves what it can.
 const OFFER_TIME: Duration = Duration::from_secs(3);
@@ -20,8 +21,8 @@ pub(super) struct Handover {
 
 impl Handover {
     /// Whether to withdraw all routes. The control plane's VIP needs no forwarding, and would go with them.
-    pub(super) fn drains(view: &View, verdicts: &Verdicts) -> bool {
-        is_wanted(view, verdicts) && view.config.vips.records().all(|vip| vip.of_service)
+    pub(super) fn drains(config: &Config, verdicts: &Verdicts) -> bool {
+        is_wanted(config, verdicts) && config.vips.records().all(|vip| vip.of_service)
     }
 
     /// The addresses that this node must not own now.
@@ -32,7 +33,7 @@ impl Handover {
         now: Instant,
     ) -> Vec<IpAddr> {
         let vips = &view.config.vips;
-        if !is_wanted(view, verdicts) {
+        if !is_wanted(&view.config, verdicts) {
             self.offered = None;
             return Vec::new();
         }
@@ -61,15 +62,6 @@ impl Handover {
     }
 }
 
-/// Whether this node leaves its Services to a service proxy that it has not found.
-pub(super) fn lacks_service_proxy(view: &View) -> bool {
-    view.forwards.is_some() && !view.has_service_proxy && !view.ports.is_empty()
-}
-
-/// Whether this node forwards to no Pod, and another one does.
-pub(super) fn is_wanted(view: &View, verdicts: &Verdicts) -> bool {
-    // Only eBPF programs answer probes.
-    let balances = |probe: &Probe| matches!(probe, Probe::Answered(it) if it.has_agent());
-    verdicts.has_working_peer && verdicts.faulty_nodes.contains_key(&view.config.local_peer.id)
-        || lacks_service_proxy(view) && view.probes.values().any(balances)
+fn is_wanted(config: &Config, verdicts: &Verdicts) -> bool {
+    verdicts.has_working_peer && verdicts.faulty_nodes.contains_key(&config.local_peer.id)
 }

@@ -11,7 +11,7 @@ use tracing::{error, info, warn};
 
 use super::conflict_detection::ConflictDetector;
 use super::dead_hosts::DeadHosts;
-use super::handover::{self, Handover};
+use super::handover::Handover;
 use super::state::{Agent, Phase, State};
 use crate::drivers::peers::Peers;
 use crate::drivers::{Outcome, Transition};
@@ -193,14 +193,14 @@ impl Agent {
             leads: summary.leads,
             fenced: state.is_fenced(),
             has_service_proxy: *self.sources.has_service_proxy.borrow(),
+            drained: state.config.routing.as_ref().is_some_and(|it| {
+                it.drained
+                    || state.drain_ordered
+                    || Handover::drains(&state.config, &state.connections.verdicts())
+            }),
             forwards,
             ..View::beginning(config, ports, links)
         };
-        view.drained = state.config.routing.as_ref().is_some_and(|it| {
-            it.drained
-                || state.drain_ordered
-                || Handover::drains(&view, &state.connections.verdicts())
-        });
         for feature in &state.drivers.features {
             feature.observe(&mut view, &|lease| {
                 self.phase == Phase::Serving && self.election.holds(lease)
@@ -249,10 +249,7 @@ impl Agent {
         let priority = Priority {
             // The nftables data plane hides client addresses and loses connections on failover.
             degraded: balances && state.drivers.dataplane.unavailable.is_some(),
-            // A node that would hand its Leases over at once lets the others go first, too.
-            catching_up: state.drivers.peers.as_deref().is_some_and(catching_up)
-                || state.cluster.is_some()
-                    && handover::is_wanted(view, &state.connections.verdicts()),
+            catching_up: state.drivers.peers.as_deref().is_some_and(catching_up),
             health: &self.sources.health.borrow(),
         };
         self.election.set_priority(&self.written, priority);

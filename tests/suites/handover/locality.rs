@@ -1,6 +1,6 @@
-//! Without BPF, a Service's address moves to a node that can serve it.
+//! Without BPF, the owner of a Service with policy Local follows its only Pod.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lab::{Burst, Launch, ROUTED_VIPS, Routed, Services, eventually, kube_proxy};
 
 use super::{ADDRESSES, NODES, TIMEOUT, cluster};
@@ -31,24 +31,6 @@ fn with_arp() -> Result<()> {
     cluster.explain(|cluster| {
         serve(cluster, ADDRESSES[0])?;
         NODES.iter().try_for_each(|node| move_pod(cluster, node, ADDRESSES[0]))
-    })
-}
-
-#[test]
-fn a_node_without_kube_proxy_yields_to_an_agent_with_programs() -> Result<()> {
-    cluster(Launch::without_programs)?.explain(|cluster| {
-        let address = ADDRESSES[0].parse()?;
-        let metadata = format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}");
-        cluster.serve("web", "web", &metadata)?;
-        cluster.run_pod("n1", "web")?;
-        let owner = eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(address))?;
-        let warns =
-            |status: &serde_json::Value| status["warnings"].to_string().contains("kube-proxy");
-        cluster.agent(&owner).wait_until("a warning", warns)?;
-        let other = if owner == "n1" { "n2" } else { "n1" };
-        cluster.start_agent(other, &[("svc_election", "true")])?;
-        ensure!(cluster.owner_other_than(address, &owner)? == other, "a third node took over");
-        cluster.expect_all_pods(address)
     })
 }
 

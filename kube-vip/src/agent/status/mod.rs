@@ -19,7 +19,6 @@ pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
 use super::kubernetes::api;
-use crate::agent::handover::lacks_service_proxy;
 use crate::agent::state::State;
 use crate::config::LocalClients;
 use crate::drivers::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
@@ -159,9 +158,11 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
 }
 
 fn no_service_proxy(state: &State) -> Option<String> {
-    let text = "no Service's connections reach a Pod through this node, which has neither eBPF programs nor a \
-                detected kube-proxy; run kube-proxy here, or let the agent load its programs";
-    lacks_service_proxy(&state.view).then(|| text.to_owned())
+    let text = "connections to Services may fail, because this node has no eBPF programs and no kube-proxy was \
+                detected; run kube-proxy here, or let the agent load its programs";
+    let view = &state.view;
+    let is_missing = view.forwards.is_some() && !view.has_service_proxy && !view.ports.is_empty();
+    is_missing.then(|| text.to_owned())
 }
 
 fn feature_error(state: &State) -> Option<String> {
