@@ -189,7 +189,7 @@ fn check_prerequisites(args: &Args) -> Result<()> {
     if saved::fresh()?.is_none() {
         build_ebpf::check_saved(args.toolchain)?;
     }
-    // An object from another compiler is kept, because replacing it would rebuild the agent.
+    // Until this machine has compiled the programs, the checked-in object lets the tests compile without a toolchain.
     if paths::bpf_objects().join("stamp").is_file() {
         build_ebpf::ensure(args.toolchain).map(drop)
     } else {

@@ -2,7 +2,7 @@
 //!
 //! `KUBE_VIP_LOAD_SECONDS` sets the duration (default: 600).
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -63,10 +63,10 @@ fn load_and_packet_loss_cause_no_failover() -> Result<()> {
     })
 }
 
-/// Lets a process run for only a few milliseconds at a time, as a tight CPU quota does.
-fn throttle(pid: u32, has_ended: &AtomicBool) {
+/// Lets a process run for only a few milliseconds at a time, as a tight CPU quota does, while `guard` exists.
+fn throttle(pid: u32, guard: &Weak<()>) {
     let (mut random, pid) = (SeededRng::new(pid.into()), Pid::from_raw(pid.cast_signed()));
-    while !has_ended.load(Ordering::Relaxed) {
+    while guard.strong_count() > 0 {
         for (signal, longest) in [(Signal::SIGSTOP, 250), (Signal::SIGCONT, 10)] {
             let _ = kill(pid, signal);
             thread::sleep(Duration::from_millis(1 + random.below(longest) as u64));
@@ -78,16 +78,19 @@ fn fail_over_throttled(cluster: &mut Services, nodes: &mut Vec<String>) -> Resul
     let owner = cluster.lab.owner_of(web()[0])?;
     nodes.retain(|node| *node != owner);
     let pids: Vec<_> = nodes.iter().map(|node| cluster.agent(node).process().pid()).collect();
-    let has_ended = &AtomicBool::new(false);
     let gap = cluster.unanswered(web()[0], |cluster| {
         thread::scope(|scope| {
-            pids.into_iter().for_each(|pid| _ = scope.spawn(move || throttle(pid, has_ended)));
-            let result =
-                cluster.power_off(&owner).and_then(|()| cluster.owner_other_than(web()[0], &owner));
+            // Also dropped by the panic that two owners cause, so that the scope ends.
+            let guard = Arc::new(());
+            for pid in pids {
+                let guard = Arc::downgrade(&guard);
+                scope.spawn(move || throttle(pid, &guard));
+            }
+            cluster.power_off(&owner)?;
+            cluster.owner_other_than(web()[0], &owner)?;
             // A second successor would answer in this time.
             thread::sleep(LIMIT);
-            has_ended.store(true, Ordering::Relaxed);
-            result.map(drop)
+            Ok(())
         })
     })?;
     println!("{} successors: unanswered for {gap:?}", nodes.len());
