@@ -90,6 +90,9 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
     cluster.run_pod("n2", "web")?;
     serve(cluster, "a", 7, "10.7.0.100")?;
     eventually(TIMEOUT, "the VIP without BPF", || client.shell("ping -c1 -W1 10.7.0.100"))?;
+    // As after a handover, the kernel deletes the subnet's route with the last address.
+    guest.shell("/full/ip -4 addr flush dev trunk.7")?;
+    eventually(TIMEOUT, "the restored route", || client.shell("ping -c1 -W1 10.7.0.100"))?;
     // The server has one address, so the first Service must have released it.
     serve(cluster, "b", 7, "0.0.0.0")?;
     eventually(TIMEOUT, "the released address", || client.shell("ping -c1 -W1 10.7.0.50"))?;

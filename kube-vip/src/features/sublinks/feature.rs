@@ -33,7 +33,10 @@ impl Driver for Sublinks {
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
-        Box::pin(async { outcome.fail(Self::retire(self, &transition.to.network).await.err()) })
+        Box::pin(async {
+            self.restore_routes().await;
+            outcome.fail(Self::retire(self, &transition.to.network).await.err());
+        })
     }
 
     fn close<'a>(&'a mut self, _: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {

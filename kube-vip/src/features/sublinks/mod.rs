@@ -87,6 +87,21 @@ impl Sublinks {
         Ok(())
     }
 
+    /// The kernel silently deletes a link's routes with its last IPv4 address (net/ipv4/fib_frontend.c,
+    /// `fib_inetaddr_event`), and thus whenever this host gives up a VLAN's VIPs.
+    async fn restore_routes(&mut self) {
+        let mut failed = Vec::new();
+        for (name, (index, kind)) in &self.configured {
+            let SublinkKind::Vlan(id, subnets) = kind else { continue };
+            let add = async { netlink::add_routes(&Requests::open()?, *index, *id, subnets).await };
+            if !subnets.is_empty() && add.await.is_err() {
+                failed.push(name.clone());
+            }
+        }
+        // The next build configures these again, and reports any error.
+        self.configured.retain(|name, _| !failed.contains(name));
+    }
+
     /// Deletes the links that are no longer needed.
     pub async fn retire(&self, plan: &NetworkPlan) -> anyhow::Result<()> {
         if plan.stale_links.is_empty() {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage::{
     DelLink, DelRoute, GetRoute, NewLink, NewRoute, SetLink,
 };
@@ -89,33 +89,47 @@ pub(super) async fn configure(
     requests.change("bring it up", SetLink(link().up().build()), 0).await?;
     match kind {
         SublinkKind::Vlan(id, subnets) => {
-            set_routes(requests, index, ROUTE_METRIC + u32::from(*id), subnets).await
+            let wanted = add_routes(requests, index, *id, subnets).await?;
+            delete_other_routes(requests, index, *id, &wanted).await
         }
         SublinkKind::Macvlan(_) => Ok(()),
     }
 }
 
-async fn set_routes(
+/// Adds the missing routes to a VLAN's subnets, and returns all of them.
+pub(super) async fn add_routes(
     requests: &Requests,
     index: u32,
-    metric: u32,
+    id: u16,
     subnets: &BTreeSet<IpNet>,
-) -> anyhow::Result<()> {
-    let mut wanted = Vec::new();
+) -> anyhow::Result<Vec<RouteMessage>> {
+    let mut routes = Vec::new();
     for subnet in subnets {
         let route = RouteMessageBuilder::<IpAddr>::new()
             .destination_prefix(subnet.addr(), subnet.prefix_len())?;
-        let route = route.output_interface(index).scope(RouteScope::Link).priority(metric).build();
-        requests
-            .change(
-                &format!("route {subnet}"),
-                NewRoute(route.clone()),
-                NLM_F_CREATE | NLM_F_REPLACE,
-            )
-            .await?;
-        wanted.push(route);
+        let route =
+            route.output_interface(index).scope(RouteScope::Link).priority(metric(id)).build();
+        // Without NLM_F_EXCL, only an identical route counts as existing (net/ipv4/fib_trie.c, `fib_table_insert`).
+        let (action, message) = (format!("route {subnet}"), NewRoute(route.clone()));
+        match requests.change(&action, message, NLM_F_CREATE).await {
+            Err(error) if error.errno() != Some(libc::EEXIST) => return Err(error.into()),
+            _ => routes.push(route),
+        }
     }
-    let marks = [RouteAttribute::Oif(index), RouteAttribute::Priority(metric)];
+    Ok(routes)
+}
+
+fn metric(id: u16) -> u32 {
+    ROUTE_METRIC + u32::from(id)
+}
+
+async fn delete_other_routes(
+    requests: &Requests,
+    index: u32,
+    id: u16,
+    wanted: &[RouteMessage],
+) -> anyhow::Result<()> {
+    let marks = [RouteAttribute::Oif(index), RouteAttribute::Priority(metric(id))];
     for message in requests.dump("list routes", GetRoute(RouteMessage::default())).await? {
         let NewRoute(route) = message else { continue };
         let has = |attributes: &[RouteAttribute]| {
