@@ -18,8 +18,9 @@ const LEASE_INTERVALS: u32 = 2;
 /// How long a new master listens for backups whose timers expired together with its own.
 const CONTENTION_WINDOW: Duration = Duration::from_millis(10);
 
-/// How long a new master waits for a rival to resign. keepalived yields without confirming it.
-const RESIGN_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a new master waits for a rival to resign. keepalived yields without confirming it. At intervals up to
+/// 100 ms, this outlasts the lease of a rival that was killed instead, even if their clocks differ by 2%.
+const RESIGN_TIMEOUT: Duration = Duration::from_millis(205);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {

@@ -178,6 +178,19 @@ proptest! {
 }
 
 #[test]
+fn a_master_with_a_slow_clock_may_be_killed_while_it_is_preempted() {
+    for phase in 0..2 * INTERVAL_MS {
+        let mut link = Link::new(&[100, 50], Some(0));
+        (link.hosts[0].rate, link.hosts[1].rate) = (990, 1010);
+        assert_eq!(link.run(1000), Some(0));
+        link.apply(1, Event::Priority(150));
+        link.run(phase);
+        link.apply(0, Event::Kill);
+        assert_eq!(link.run(1000), Some(1));
+    }
+}
+
+#[test]
 fn takeovers_meet_the_rfc_timers() {
     // Priority 128 has a skew of half an interval.
     for (event, limit) in [(Event::Kill, 350), (Event::Freeze, 350), (Event::Stop, 50)] {
