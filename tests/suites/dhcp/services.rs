@@ -195,7 +195,11 @@ fn failover(cluster: &mut Services) -> Result<()> {
         let new = owner(&cluster.lab, &vips, &mac, old)?;
         vips.iter().try_for_each(|vip| cluster.expect_all_pods(*vip))?;
         let states = cluster.status_of(&new)?["dhcp"].take();
-        ensure!(states[0]["state"] == "bound" && states[1]["state"] == "bound", "{states}");
+        // Every 5 s, a node asks the absent server to renew a lease.
+        let has_lease = |index: usize| {
+            ["bound", "renewing"].iter().any(|state| states[index]["state"] == *state)
+        };
+        ensure!(has_lease(0) && has_lease(1), "{states}");
         Ok(new)
     };
     let first = takeover(cluster, "")?;
