@@ -14,6 +14,7 @@ jobs:
       matrix:
         arguments:
           - "--long"
+          - "--full --unit"
           - "cluster::"
           - "kernels::host -- --ignored"
           - "kernels::stacked -- --ignored"

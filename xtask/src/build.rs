@@ -43,9 +43,9 @@ const SIZE_FLAGS: [(&str, &[&str]); 2] = [
 /// Removes the unwind tables that LTO leaves. rustc runs in the root of the workspace.
 const LINKER: &str = "-Clinker=xtask/release-linker.sh";
 
-/// Package selection that resolves the same features as the tests, so that nothing is compiled twice. Features of
-/// dev-dependencies apply only if a test target is built.
-pub(crate) const AS_TESTS: [&str; 3] = ["--workspace", "--test", "layers"];
+/// The tests' profile and features, so that nothing is compiled twice. Features of dev-dependencies apply only if a
+/// test target is built.
+pub(crate) const AS_TESTS: [&str; 5] = ["--profile", "test", "--workspace", "--test", "layers"];
 
 /// The cargo profile for user-space binaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

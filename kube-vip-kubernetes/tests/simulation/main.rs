@@ -25,6 +25,12 @@ fn number(variable: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("{variable}: {value:?} is not a number")))
 }
 
+/// `KUBE_VIP_SIM_SCHEDULES`, or else `full`, of which a brief run has a fifth.
+fn schedules(full: u64) -> u64 {
+    let is_brief = env::var_os("KUBE_VIP_BRIEF").is_some_and(|value| !value.is_empty());
+    number("KUBE_VIP_SIM_SCHEDULES").unwrap_or(if is_brief { full / 5 } else { full })
+}
+
 fn fault(rng: &mut Rng, hosts: usize) -> Fault {
     let host = rng.between(0, hosts as u64) as usize;
     let length = if rng.permille(300) { 3 * SECOND } else { 40 * SECOND };
@@ -86,7 +92,7 @@ fn one_owner_at_every_instant_and_one_again_after_the_faults() {
         return;
     }
     let (mut changes, mut wronged) = (0, 0);
-    let schedules = number("KUBE_VIP_SIM_SCHEDULES").unwrap_or(10_000);
+    let schedules = schedules(10_000);
     for seed in 1..=schedules {
         let (world, result) = schedule(seed, None, false);
         if let Err(violation) = result {
@@ -102,7 +108,7 @@ fn one_owner_at_every_instant_and_one_again_after_the_faults() {
 /// Candidates that saw the deleted record wait for it to expire.
 #[test]
 fn a_lease_that_is_deleted_while_its_owner_is_cut_off_has_no_second_one() {
-    for seed in 1..=1000 {
+    for seed in 1..=schedules(1000) {
         let mut rng = Rng(seed);
         let mut world = World::new(rng.next(), 3, 0, None);
         world.rough = false;
@@ -121,7 +127,7 @@ fn a_lease_that_is_deleted_while_its_owner_is_cut_off_has_no_second_one() {
 #[test]
 fn a_release_by_a_non_holder_is_ignored() {
     let mut wronged = 0;
-    for seed in 1..=300 {
+    for seed in 1..=schedules(300) {
         let mut rng = Rng(seed);
         let mut world = World::new(rng.next(), 3, 1, None);
         world.rough = false;

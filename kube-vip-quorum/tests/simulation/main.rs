@@ -22,6 +22,12 @@ fn number(variable: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("{variable}: {value:?} is not a number")))
 }
 
+/// `KUBE_VIP_SIM_SCHEDULES`, or else `full`, of which a brief run has a fifth.
+fn schedules(full: u64) -> u64 {
+    let is_brief = env::var_os("KUBE_VIP_BRIEF").is_some_and(|value| !value.is_empty());
+    number("KUBE_VIP_SIM_SCHEDULES").unwrap_or(if is_brief { full / 5 } else { full })
+}
+
 /// Runs one fault schedule. An error describes the violated invariant.
 fn schedule(seed: u64, mutation: Option<Mutation>, trace: bool) -> (World, Result<(), String>) {
     let mut rng = Rng(seed);
@@ -67,9 +73,8 @@ fn one_owner_at_every_instant_and_one_again_after_the_faults() {
         result.unwrap();
         return;
     }
-    let schedules = number("KUBE_VIP_SIM_SCHEDULES").unwrap_or(400);
     let first = number("KUBE_VIP_SIM_FIRST").unwrap_or(1);
-    for seed in first..first + schedules {
+    for seed in first..first + schedules(400) {
         if let (_, Err(violation)) = schedule(seed, None, false) {
             panic!("{violation}; KUBE_VIP_SIM_SEED={seed} shows how");
         }
@@ -116,19 +121,17 @@ fn succession(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
 #[test]
 fn a_named_successor_waits_for_its_predecessors_grants() {
     let broken = Some(Mutation::SuccessorMovesAtOnce);
-    for seed in 1..=300 {
+    for seed in 1..=schedules(300) {
         succession(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
     let caught = (1..=300)
-        .filter(|seed| succession(*seed, broken).is_err_and(|why| why.starts_with("two owners")));
-    let caught = caught.count();
-    println!("{caught} of 300 find two owners if it does not");
-    assert!(caught > 0, "a successor that moves at once was not noticed");
+        .any(|seed| succession(seed, broken).is_err_and(|why| why.starts_with("two owners")));
+    assert!(caught, "a successor that moves at once was not noticed");
 }
 
 /// Sorted failover times in milliseconds after losing the owner, which is also the leader if `leader_too`.
 fn outages(leader_too: bool) -> Vec<u64> {
-    let mut outages: Vec<u64> = (1..=200)
+    let mut outages: Vec<u64> = (1..=schedules(200))
         .map(|seed| {
             let mut world = World::new(seed * 7919 + u64::from(leader_too), 3, 1, None);
             let vip = world.vips()[0];

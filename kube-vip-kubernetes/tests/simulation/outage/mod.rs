@@ -398,7 +398,7 @@ fn check(scenario: Scenario) {
     if let Some(seed) = number("KUBE_VIP_SIM_SEED") {
         return scenario(Run { seed, mutation: None, traces: true }).unwrap();
     }
-    let seeds = 1..=number("KUBE_VIP_SIM_SCHEDULES").unwrap_or(40);
+    let seeds = 1..=crate::schedules(40);
     let failures: Vec<_> = seeds
         .filter_map(|seed| {
             let violation = scenario(Run { seed, mutation: None, traces: false }).err()?;
