@@ -314,11 +314,13 @@ fn survey_linker(survey: &mut Survey) -> Result<()> {
 }
 
 fn survey_clippy(survey: &mut Survey) {
-    let Some(toolchain) = &survey.tools.toolchain else { return };
-    if toolchain.rustc.with_file_name("cargo-clippy").is_file() {
-        return;
-    }
-    match toolchain.kind {
+    let kind = match &survey.tools.toolchain {
+        Some(toolchain) if toolchain.rustc.with_file_name("cargo-clippy").is_file() => return,
+        Some(toolchain) => toolchain.kind,
+        // The compiler is about to be installed from packages.
+        None => Kind::Prebuilt,
+    };
+    match kind {
         Kind::Prebuilt => {
             survey.lacks("clippy for the eBPF programs".to_owned(), ["rust-web-clippy".to_owned()]);
         }
@@ -355,4 +357,16 @@ fn install(survey: Survey, needs: &[Need], args: ToolchainArgs) -> Result<Tools>
         after.tools.linker = Some(linker::install(after.tools.toolchain()?)?);
     }
     Ok(after.tools)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Survey, survey_clippy};
+
+    #[test]
+    fn clippy_is_installed_together_with_a_missing_compiler() {
+        let mut survey = Survey::default();
+        survey_clippy(&mut survey);
+        assert_eq!(survey.packages, ["rust-web-clippy"]);
+    }
 }
