@@ -247,12 +247,9 @@ impl Tracker {
     }
 
     fn publish(&self) {
-        let now = self.table.hops();
-        self.hops.send_if_modified(|known| {
-            let changed = *known != now;
-            *known = now;
-            changed
-        });
+        if !self.table.has_hops(&self.hops.borrow()) {
+            self.hops.send_replace(self.table.hops());
+        }
     }
 }
 

@@ -275,14 +275,20 @@ impl Prober {
         }
     }
 
+    /// Updates the results in place, because a large cluster has thousands and few of them change.
     fn publish(&self) {
-        let of = |(address, (_, state)): (&IpAddr, &(Target, PeerState))| (*address, state.probe());
-        let now: Probes = self.peers.iter().map(of).collect();
         self.known.send_if_modified(|known| {
-            let same = known.len() == now.len()
-                && known.iter().zip(&now).all(|((a, old), (b, new))| a == b && old.says(new));
-            *known = now;
-            !same
+            let probes = self.peers.values().map(|(_, state)| state.probe());
+            if !known.keys().eq(self.peers.keys()) {
+                *known = self.peers.keys().copied().zip(probes).collect();
+                return true;
+            }
+            let mut has_changed = false;
+            for (old, new) in known.values_mut().zip(probes) {
+                has_changed |= !old.says(&new);
+                *old = new;
+            }
+            has_changed
         });
     }
 }

@@ -209,8 +209,17 @@ impl Table {
 
     /// The next hop of each wanted address that has been looked up.
     pub(super) fn hops(&self) -> BTreeMap<IpAddr, Hop> {
+        self.each_hop().collect()
+    }
+
+    /// Compares without allocating, which matters among thousands of nodes.
+    pub(super) fn has_hops(&self, hops: &BTreeMap<IpAddr, Hop>) -> bool {
+        self.each_hop().eq(hops.iter().map(|(address, hop)| (*address, hop.clone())))
+    }
+
+    fn each_hop(&self) -> impl Iterator<Item = (IpAddr, Hop)> {
         let wanted = self.0.iter().filter(|(target, _)| target.router_on.is_none());
-        wanted.filter_map(|(target, entry)| Some((target.address, self.hop(entry)?))).collect()
+        wanted.filter_map(|(target, entry)| Some((target.address, self.hop(entry)?)))
     }
 
     fn hop(&self, entry: &Entry) -> Option<Hop> {
