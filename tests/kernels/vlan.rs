@@ -98,6 +98,7 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
     eventually(TIMEOUT, "the released address", || client.shell("ping -c1 -W1 10.7.0.50"))?;
     let status: serde_json::Value = serde_json::from_str(&guest.shell("kube-vip status -o json")?)?;
     ensure!(status["data_plane"]["kind"].as_str().is_some_and(|it| it != "programs"), "{status}");
+    ensure!(status["warnings"].to_string().contains("no kube-proxy was detected"), "{status}");
     clear(cluster, guest)
 }
 
