@@ -98,7 +98,8 @@ impl Schedule {
     /// Leaves out the [long] tests.
     pub(crate) fn shorten(&mut self) {
         let skips: Vec<_> = long::tests().flat_map(|test| ["--skip", test]).collect();
-        self.lab.iter_mut().for_each(|program| *program = program.with(&skips));
+        let beside = self.beside_lab.iter_mut().map(|(program, _)| program);
+        self.lab.iter_mut().chain(beside).for_each(|program| *program = program.with(&skips));
         self.left_out = long::tests().count();
     }
 
