@@ -87,7 +87,7 @@ impl Sublinks {
         Ok(())
     }
 
-    /// The kernel silently deletes a link's routes with its last IPv4 address (net/ipv4/fib_frontend.c,
+    /// The kernel silently deletes a link's routes with its last IPv4 address (`net/ipv4/fib_frontend.c`,
     /// `fib_inetaddr_event`), and thus whenever this host gives up a VLAN's VIPs.
     async fn restore_routes(&mut self) {
         let mut failed = Vec::new();

@@ -109,7 +109,7 @@ pub(super) async fn add_routes(
             .destination_prefix(subnet.addr(), subnet.prefix_len())?;
         let route =
             route.output_interface(index).scope(RouteScope::Link).priority(metric(id)).build();
-        // Without NLM_F_EXCL, only an identical route counts as existing (net/ipv4/fib_trie.c, `fib_table_insert`).
+        // Without `NLM_F_EXCL`, only an identical route counts as existing (net/ipv4/fib_trie.c, `fib_table_insert`).
         let (action, message) = (format!("route {subnet}"), NewRoute(route.clone()));
         match requests.change(&action, message, NLM_F_CREATE).await {
             Err(error) if error.errno() != Some(libc::EEXIST) => return Err(error.into()),
