@@ -57,13 +57,17 @@ pub enum ClaimKind {
     Displaced = 7,
     /// It leaves a free Lease to any agent that does not say the same.
     Reserve = 8,
+    /// The holder's host ignores its probes, and it cannot take over itself. For agents that do not probe.
+    Suspicion = 9,
 }
 
 impl ClaimKind {
     /// The kind with this wire number, if this version knows it.
     pub fn of(number: u8) -> Option<Self> {
-        use ClaimKind::{Displaced, Held, Intent, Kept, Released, Reserve, Taking, Veto};
-        [Intent, Veto, Taking, Held, Kept, Released, Displaced, Reserve]
+        use ClaimKind::{
+            Displaced, Held, Intent, Kept, Released, Reserve, Suspicion, Taking, Veto,
+        };
+        [Intent, Veto, Taking, Held, Kept, Released, Displaced, Reserve, Suspicion]
             .into_iter()
             .find(|kind| *kind as u8 == number)
     }

@@ -75,9 +75,11 @@ impl Contest {
                 self.contenders.get_mut(from).into_iter().for_each(|heard| *heard = now);
             }
             ClaimKind::Veto => {}
-            ClaimKind::Intent | ClaimKind::Released | ClaimKind::Displaced | ClaimKind::Reserve => {
-                return self.contenders.remove(from).is_some();
-            }
+            ClaimKind::Intent
+            | ClaimKind::Released
+            | ClaimKind::Displaced
+            | ClaimKind::Reserve
+            | ClaimKind::Suspicion => return self.contenders.remove(from).is_some(),
         }
         false
     }

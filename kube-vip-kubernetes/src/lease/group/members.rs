@@ -1,13 +1,18 @@
 //! Which agents exist, whether they are heard, and what that permits without the API server.
+//!
+//! In a large group, a fixed number of **delegates** send heartbeats, probe holders and form majorities. The other
+//! agents are **quiet**: they listen, and may hold or take a Lease, but their silence means nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::lease::claim::{CLAIM_LIFETIME, HEARTBEAT, LeaseId};
 
-/// Agents that hold nothing send less often in large clusters: together about this many messages per heartbeat.
+/// Odd, so that a quiet agent, which has no vote, needs as many others for a majority as `majority_heard` computes.
+pub(super) const DELEGATES: usize = 63;
+
+/// Delegates that hold nothing together send about this many messages per heartbeat, and so do the quiet agents.
 const MESSAGES_PER_HEARTBEAT: usize = 16;
-const MAX_HEARTBEAT_FACTOR: usize = 5;
 
 /// Whether a node's kernel answers probes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,7 +63,12 @@ pub(crate) struct Members {
     pub(super) obstacle: Option<String>,
     /// When a link check last saw another host's frame.
     pub(super) heard_link: Option<Duration>,
-    others: BTreeMap<String, Member>,
+    last_message: Option<Duration>,
+    max_delegates: usize,
+    is_delegate: bool,
+    /// The other agents.
+    delegates: BTreeMap<String, Member>,
+    quiet: BTreeMap<String, Member>,
 }
 
 impl Member {
@@ -76,33 +86,66 @@ impl Member {
 }
 
 impl Members {
-    pub(super) fn new(node: String) -> Self {
-        let obstacle = Some("the other agents are not known yet".to_owned());
-        Self { node, obstacle, heard_link: None, others: BTreeMap::new() }
+    pub(super) fn new(node: String, max_delegates: usize) -> Self {
+        Self {
+            node,
+            obstacle: Some("the other agents are not known yet".to_owned()),
+            heard_link: None,
+            last_message: None,
+            max_delegates,
+            is_delegate: true,
+            delegates: BTreeMap::new(),
+            quiet: BTreeMap::new(),
+        }
     }
 
-    /// Returns whether anything has changed.
+    /// Returns whether the delegates have changed.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
-        let known = self.others.iter().map(|(name, it)| (name, &it.is_expected));
-        let has_changed = !known.eq(&members);
-        self.others.retain(|name, _| members.contains_key(name));
+        let roll = |all: &Self| {
+            let delegates = all.delegates.iter().map(|(name, it)| (name.clone(), it.is_expected));
+            (all.is_delegate, delegates.collect::<Vec<_>>())
+        };
+        let before = roll(self);
+        // All agents compute the same order, in which a new node displaces at most one delegate.
+        let position = |name: &str, is_expected: bool| (!is_expected, LeaseId(0).score(name));
+        let own = position(&self.node, true);
+        let mut positions: Vec<_> =
+            members.iter().map(|(name, it)| position(name, *it)).chain([own]).collect();
+        positions.sort_unstable();
+        let is_delegate = |it| positions.get(self.max_delegates).is_none_or(|first| it < *first);
+        self.is_delegate = is_delegate(own);
+
+        let mut known = std::mem::take(&mut self.quiet);
+        known.append(&mut self.delegates);
         for (name, is_expected) in members {
-            self.others.entry(name).or_default().is_expected = is_expected;
+            let member = Member { is_expected, ..known.remove(&name).unwrap_or_default() };
+            match is_delegate(position(&name, is_expected)) {
+                true => self.delegates.insert(name, member),
+                false => self.quiet.insert(name, member),
+            };
         }
-        has_changed
+        roll(self) != before
+    }
+
+    fn get(&self, node: &str) -> Option<&Member> {
+        self.delegates.get(node).or_else(|| self.quiet.get(node))
+    }
+
+    fn get_mut(&mut self, node: &str) -> Option<&mut Member> {
+        self.delegates.get_mut(node).or_else(|| self.quiet.get_mut(node))
     }
 
     pub(super) fn restore_links(&mut self, node: &str, links: impl IntoIterator<Item = u32>) {
-        if let Some(member) = self.others.get_mut(node) {
+        if let Some(member) = self.get_mut(node) {
             member.links.extend(links.into_iter().map(|link| (link, None)));
         }
     }
 
     pub(super) fn links_of(&self, node: &str) -> Vec<u32> {
-        self.others.get(node).into_iter().flat_map(|it| it.links.keys()).copied().collect()
+        self.get(node).into_iter().flat_map(|it| it.links.keys()).copied().collect()
     }
 
-    /// Notes a message. Returns whether that may change a decision; `None` if the sender is unknown.
+    /// Notes a message. Returns whether that may change a decision on any Lease; `None` if the sender is unknown.
     pub(super) fn hear(
         &mut self,
         now: Duration,
@@ -110,117 +153,135 @@ impl Members {
         link: Option<u32>,
         has_api: bool,
     ) -> Option<bool> {
-        let lifetime = self.lifetime();
-        let member = self.others.get_mut(from)?;
+        let (lifetime, is_delegate) = (self.lifetime(), self.delegates.contains_key(from));
+        let member = self.get_mut(from)?;
         let before = (member.is_live(now, lifetime), member.has_api, member.links.len());
         member.was_down = false;
         member.ignores_probes |= member.liveness == Liveness::Down;
-        if !before.0 {
+        if member.heard.is_none() || is_delegate && !before.0 {
             // Silence on all paths says nothing against a link.
             member.links.values_mut().for_each(|heard| *heard = Some(now));
         }
         member.links.extend(link.map(|link| (link, Some(now))));
         member.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * lifetime));
         (member.heard, member.has_api) = (member.heard.max(Some(now)), has_api);
-        Some(before != (true, has_api, member.links.len()))
+        let has_changed = before != (true, has_api, member.links.len());
+        self.last_message = self.last_message.max(Some(now));
+        Some(is_delegate && has_changed)
     }
 
     /// Returns the previous value if it differs.
     pub(super) fn set_liveness(&mut self, node: &str, liveness: Liveness) -> Option<Liveness> {
-        let member = self.others.get_mut(node)?;
+        let member = self.get_mut(node)?;
         member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
         member.ignores_probes &= liveness == Liveness::Down;
         Some(std::mem::replace(&mut member.liveness, liveness)).filter(|it| *it != liveness)
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
-        self.others.keys()
+    /// The other delegates; in a small group, all other agents.
+    pub(crate) fn delegates(&self) -> impl Iterator<Item = &String> {
+        self.delegates.keys()
     }
 
-    /// The message interval of an agent that holds nothing.
+    /// Whether this agent is one.
+    pub(crate) fn is_delegate(&self) -> bool {
+        self.is_delegate
+    }
+
+    pub(crate) fn has_quiet_agents(&self) -> bool {
+        !self.quiet.is_empty()
+    }
+
+    /// The number of other agents.
+    pub(crate) fn len(&self) -> usize {
+        self.delegates.len() + self.quiet.len()
+    }
+
+    /// This agent's message interval while it holds nothing.
     pub(super) fn heartbeat(&self) -> Duration {
-        HEARTBEAT * self.heartbeat_factor()
+        HEARTBEAT * slowdown(if self.is_delegate { self.delegates.len() } else { self.len() })
     }
 
     fn lifetime(&self) -> Duration {
-        CLAIM_LIFETIME * self.heartbeat_factor()
-    }
-
-    fn heartbeat_factor(&self) -> u32 {
-        (self.others.len() / MESSAGES_PER_HEARTBEAT).clamp(1, MAX_HEARTBEAT_FACTOR) as u32
+        CLAIM_LIFETIME * slowdown(self.delegates.len())
     }
 
     pub(crate) fn contains(&self, node: &str) -> bool {
-        self.others.contains_key(node)
+        self.get(node).is_some()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.others.is_empty()
+        self.len() == 0
     }
 
     pub(super) fn is_live(&self, now: Duration, node: &str) -> bool {
-        self.others.get(node).is_some_and(|it| it.is_live(now, self.lifetime()))
+        self.get(node).is_some_and(|it| it.is_live(now, self.lifetime()))
+    }
+
+    /// Whether an agent is not heard, although it would be if it ran.
+    pub(super) fn is_absent(&self, now: Duration, node: &str) -> bool {
+        !self.is_live(now, node) && self.quiet.get(node).is_none_or(|it| !it.is_expected)
     }
 
     /// Whether the node's kernel has stopped answering.
     pub(crate) fn is_down(&self, node: &str) -> bool {
-        self.others.get(node).is_some_and(Member::is_down)
+        self.get(node).is_some_and(Member::is_down)
     }
 
     pub(crate) fn is_up(&self, node: &str) -> bool {
-        self.others.get(node).is_some_and(|it| it.liveness == Liveness::Up)
+        self.get(node).is_some_and(|it| it.liveness == Liveness::Up)
     }
 
     /// Whether only messages can show that the node is alive.
     pub(crate) fn lacks_probes(&self, node: &str) -> bool {
-        self.others.get(node).is_none_or(|it| it.liveness == Liveness::Unknown || it.ignores_probes)
+        self.get(node).is_none_or(|it| it.liveness == Liveness::Unknown || it.ignores_probes)
     }
 
     pub(crate) fn is_on(&self, node: &str, links: &BTreeSet<u32>) -> bool {
-        self.others.get(node).is_some_and(|it| it.is_on(links))
+        self.get(node).is_some_and(|it| it.is_on(links))
     }
 
     pub(super) fn reaches_api(&self, node: &str) -> bool {
-        self.others.get(node).is_some_and(|it| it.has_api)
+        self.get(node).is_some_and(|it| it.has_api)
     }
 
     pub(crate) fn has_api(&self, now: Duration, except: Option<&str>) -> bool {
-        let mut others = self.others.iter().filter(|(name, _)| Some(name.as_str()) != except);
+        let mut others = self.delegates.iter().filter(|(name, _)| Some(name.as_str()) != except);
         others.any(|(_, it)| it.has_api && it.is_live(now, self.lifetime()))
     }
 
     /// The last proof that this host receives.
     pub(crate) fn network_heard(&self) -> Option<Duration> {
-        self.last_heard().max(self.heard_link)
+        self.last_message.max(self.heard_link)
     }
 
-    fn last_heard(&self) -> Option<Duration> {
-        self.others.values().filter_map(|it| it.heard).max()
-    }
-
-    /// Whether an agent that should run is not heard.
+    /// Whether a delegate that should run is not heard.
     pub(super) fn is_incomplete(&self, now: Duration) -> bool {
         self.counted(now).any(|(_, it)| !it.is_live(now, self.lifetime()))
     }
 
     pub(super) fn is_isolated(&self, now: Duration) -> bool {
-        !self.is_empty() && self.last_heard().is_none_or(|heard| heard + HEARTBEAT * 3 / 2 <= now)
+        !self.is_empty() && self.last_message.is_none_or(|heard| heard + HEARTBEAT * 3 / 2 <= now)
     }
 
-    /// This host's position among the successors of a Lease.
+    /// This host's position among the successors of a Lease. Delegates come first.
     pub(crate) fn rank(&self, now: Duration, lease: LeaseId, holder: Option<&str>) -> usize {
         let own = lease.score(&self.node);
         let rivals = self
-            .others
+            .delegates
             .iter()
             .filter(|(name, it)| Some(name.as_str()) != holder && it.is_live(now, self.lifetime()));
-        rivals.filter(|(name, _)| lease.score(name) > own).count()
+        if self.is_delegate {
+            return rivals.filter(|(name, _)| lease.score(name) > own).count();
+        }
+        // Scores are uniform, so this is about the number of better ones.
+        rivals.count() + ((u128::from(!own) * (self.quiet.len() as u128 + 1)) >> u64::BITS) as usize
     }
 
-    /// The agents that might take a Lease.
+    /// The delegates that have a vote.
     fn counted(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
         let lifetime = self.lifetime();
-        self.others.iter().filter(move |(_, it)| it.is_expected || it.is_live(now, lifetime))
+        self.delegates.iter().filter(move |(_, it)| it.is_expected || it.is_live(now, lifetime))
     }
 
     /// The last moment at which this host was known to be in a majority.
@@ -237,7 +298,8 @@ impl Members {
         if self.counted(now).next().is_none() {
             return Rule::Alone;
         }
-        if self.others.values().any(|it| it.is_on(links)) {
+        let mut all = self.delegates.values().chain(self.quiet.values());
+        if !links.is_empty() && all.any(|it| it.is_on(links)) {
             return Rule::Link;
         }
         if self.majority_heard(now).is_some_and(|heard| now < heard + self.lifetime()) {
@@ -265,13 +327,18 @@ impl Members {
     }
 }
 
+/// The factor by which this many agents stretch their heartbeats.
+fn slowdown(agents: usize) -> u32 {
+    (agents / MESSAGES_PER_HEARTBEAT).max(1) as u32
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_dead_host_stays_dead_when_it_is_no_longer_probed() {
-        let mut members = Members::new("n1".to_owned());
+        let mut members = Members::new("n1".to_owned(), DELEGATES);
         members.set([("n2".to_owned(), true)].into());
         members.hear(Duration::ZERO, "n2", None, true);
         for liveness in [Liveness::Down, Liveness::Unknown, Liveness::Unknown] {
@@ -280,5 +347,21 @@ mod tests {
         }
         members.hear(HEARTBEAT, "n2", None, true);
         assert!(members.has_api(HEARTBEAT, None));
+    }
+
+    #[test]
+    fn five_thousand_agents_agree_on_the_delegates_and_send_few_messages() {
+        let all = || (0..5000).map(|number| format!("n{number}"));
+        let view = |node: &str| {
+            let mut members = Members::new(node.to_owned(), DELEGATES);
+            members.set(all().filter(|it| it != node).map(|it| (it, true)).collect());
+            members
+        };
+        let quiet = view("n0");
+        assert_eq!((quiet.is_delegate(), quiet.delegates().count()), (false, DELEGATES));
+        let delegate = view(quiet.delegates().next().unwrap());
+        assert!(delegate.is_delegate() && delegate.delegates().eq(quiet.delegates().skip(1)));
+        let rate = |count: usize, it: &Members| count as f64 / it.heartbeat().as_secs_f64();
+        assert!(rate(DELEGATES, &delegate) + rate(5000 - DELEGATES, &quiet) < 40.0);
     }
 }

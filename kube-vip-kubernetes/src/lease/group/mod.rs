@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use self::members::DELEGATES;
 pub(super) use self::members::Members;
 pub use self::members::{Liveness, Rule};
 use self::seat::REPEATS;
@@ -68,8 +69,13 @@ pub struct Group {
 impl Group {
     /// A group of one. Keeping is off until [`Self::set_obstacle`] clears the obstacle.
     pub fn new(node: String) -> Self {
+        Self::with_delegates(node, DELEGATES)
+    }
+
+    /// Lets a simulation of few hosts behave like a large group. The number must be odd.
+    pub fn with_delegates(node: String, delegates: usize) -> Self {
         Self {
-            members: Members::new(node),
+            members: Members::new(node, delegates),
             seats: BTreeMap::new(),
             changed: BTreeSet::new(),
             news: BTreeSet::new(),
@@ -91,9 +97,16 @@ impl Group {
     /// Sets the other agents by node name, each with whether it is expected to run.
     pub fn set_members(&mut self, members: BTreeMap<String, bool>) {
         if self.members.set(members) {
-            self.next_heartbeat = Duration::ZERO;
+            if self.members.is_delegate() {
+                self.next_heartbeat = Duration::ZERO;
+            }
             self.change_all();
         }
+    }
+
+    /// Whether this agent sends heartbeats and has a vote, as all do in a small group.
+    pub fn is_delegate(&self) -> bool {
+        self.members.is_delegate()
     }
 
     /// Sets the reason why some agent would not know that a Lease is kept.
@@ -150,14 +163,14 @@ impl Group {
     /// Handles an authenticated message. `link` is the interface, if it came as a frame on the link.
     pub fn receive(&mut self, now: Duration, from: &str, link: Option<u32>, message: &Message) {
         let heard = self.arrival(now);
-        let was_heard = self.members.is_live(now, from);
+        let was_absent = self.members.is_absent(now, from);
         let Some(has_changed) = self.members.hear(heard, from, link, message.has_api) else {
             return;
         };
         if has_changed {
             self.change_all();
         }
-        if !was_heard && self.holds_any() {
+        if was_absent && self.holds_any() {
             self.next_heartbeat = self.next_heartbeat.min(self.next_message);
         }
         for (lease, claim) in &message.claims {
@@ -187,15 +200,15 @@ impl Group {
         }
     }
 
-    /// The nodes to probe: all for a holder, and otherwise the holders that this host would succeed.
+    /// The nodes to probe: the holders that this host would succeed, and for a holder all delegates.
     pub fn monitored(&self) -> BTreeSet<String> {
-        if self.holds_any() {
-            return self.members.names().cloned().collect();
-        }
         let watching = self.seats.values().filter(|seat| seat.is_successor);
         let rivals = watching.filter_map(|seat| seat.rival.as_ref());
-        let nodes: BTreeSet<&String> =
+        let mut nodes: BTreeSet<&String> =
             rivals.filter(|it| it.claim.kind.is_active()).map(|it| &it.node).collect();
+        if self.holds_any() {
+            nodes.extend(self.members.delegates());
+        }
         nodes.into_iter().cloned().collect()
     }
 
@@ -211,8 +224,10 @@ impl Group {
         if is_heartbeat {
             self.seats.retain(|_, seat| seat.expires.is_none_or(|time| now < time));
             leases.extend(self.seats.keys());
-            let period = if self.holds_any() { HEARTBEAT } else { self.members.heartbeat() };
-            self.next_heartbeat = now + period;
+            self.next_heartbeat = now + self.members.heartbeat();
+        }
+        if self.seats.values().any(|seat| seat.is_owner() || seat.is(ClaimKind::Taking)) {
+            self.next_heartbeat = self.next_heartbeat.min(now + HEARTBEAT);
         }
         let mut claims = Vec::new();
         for lease in leases {
@@ -357,6 +372,11 @@ impl Group {
         self.members.is_live(now, node)
     }
 
+    /// Whether an agent is not heard, although it would be if it ran.
+    pub fn misses(&self, now: Duration, node: &str) -> bool {
+        self.members.is_absent(now, node)
+    }
+
     /// A monitored agent that is heard although its kernel answers no probes, so that its failure is noticed late.
     pub fn unprobed(&self, now: Duration) -> Option<String> {
         let mut monitored = self.monitored().into_iter();
@@ -418,7 +438,7 @@ impl Group {
         self.inherited_outage.take_if(|_| seat.has_api);
         self.news.extend(seat.has_news().then_some(lease));
         self.requested_checks.extend(std::mem::take(&mut seat.wants_check).then_some(lease));
-        if offered_api && !seat.offers_api() && !self.offers_api() {
+        if offered_api && !seat.offers_api() && !self.offers_api() && self.is_delegate() {
             // The others must not wait for this agent, which may be about to exit.
             self.signs_of_life = self.signs_of_life.max(REPEATS);
         }

@@ -12,6 +12,9 @@ use crate::lease::claim::{
 /// A changed claim is sent this often, in case of packet loss.
 pub(super) const REPEATS: u8 = 3;
 
+/// Probes take longer than this to fail, so a holder that was heard since has outlived them.
+const SUSPICION_DELAY: Duration = Duration::from_millis(250);
+
 /// Which node answered on the link for an address. Other hosts do not count, or any of them could evict an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -48,14 +51,18 @@ pub(crate) struct Rival {
     /// When the claim was first and last heard.
     pub(crate) since: Duration,
     pub(crate) heard: Duration,
+    /// Since then, another agent's probes of its host have failed.
+    is_suspected: bool,
 }
 
 impl Rival {
     /// Whether it answers or is about to, as far as this host can hear.
     pub(crate) fn is_live(&self, now: Duration, members: &Members) -> bool {
-        self.claim.kind.is_active()
-            && now < self.heard + CLAIM_LIFETIME
-            && !members.is_down(&self.node)
+        self.claim.kind.is_active() && now < self.heard + CLAIM_LIFETIME && !self.is_down(members)
+    }
+
+    pub(crate) fn is_down(&self, members: &Members) -> bool {
+        self.is_suspected || members.is_down(&self.node)
     }
 
     /// When its fence has certainly closed, unless it is heard again. It may have extended it since its last message.
@@ -198,8 +205,9 @@ impl Seat {
         let holder = self.rival.as_ref().filter(|it| it.node != from && it.is_live(now, members));
         match claim.kind {
             ClaimKind::Intent => {
-                self.vetoes |= holder.is_some_and(|it| members.is_up(&it.node))
-                    || self.is_unprotected(now, from, members);
+                self.vetoes |= members.is_delegate()
+                    && (holder.is_some_and(|it| members.is_up(&it.node))
+                        || self.is_unprotected(now, from, members));
                 // Any reply shows the sender that it can hear the network.
                 self.repeats = self.repeats.max((is_active || self.answers_intents).into());
                 self.intended = Some(now);
@@ -208,6 +216,15 @@ impl Seat {
             ClaimKind::Veto => {
                 self.vetoed = Some(now);
                 return self.is(ClaimKind::Intent);
+            }
+            ClaimKind::Suspicion => {
+                self.repeats = self.repeats.max(is_active.into());
+                let suspect = self.rival.as_mut().filter(|it| {
+                    it.claim.epoch == claim.epoch
+                        && it.heard + SUSPICION_DELAY <= now
+                        && members.lacks_probes(&it.node)
+                });
+                return suspect.is_some_and(|it| !std::mem::replace(&mut it.is_suspected, true));
             }
             ClaimKind::Reserve => {
                 let last = self.reserves.insert(from.to_owned(), now);
@@ -218,7 +235,9 @@ impl Seat {
         if claim.kind.is_active() {
             self.highest = newest([self.highest, Some(claim.epoch)]);
             // Without a link that decides, a successor needs the replies of a majority.
-            let awaits_reply = claim.kind == ClaimKind::Taking && !members.is_on(from, &self.links);
+            let awaits_reply = claim.kind == ClaimKind::Taking
+                && members.is_delegate()
+                && !members.is_on(from, &self.links);
             self.repeats = self.repeats.max((is_active || awaits_reply).into());
         }
         let is_stronger = |it: &Rival| wins((claim.epoch, from), (it.claim.epoch, &it.node));
@@ -234,11 +253,12 @@ impl Seat {
         match &mut self.rival {
             Some(rival) if rival.node == from && rival.claim == claim => {
                 let has_lapsed = std::mem::replace(&mut rival.heard, now) + CLAIM_LIFETIME <= now;
-                has_lapsed || self.own.is_some()
+                std::mem::take(&mut rival.is_suspected) || has_lapsed || self.own.is_some()
             }
             rival => {
                 self.was_contested |= is_owner && claim.kind != ClaimKind::Taking;
-                *rival = Some(Rival { node: from.to_owned(), claim, since: now, heard: now });
+                let node = from.to_owned();
+                *rival = Some(Rival { node, claim, since: now, heard: now, is_suspected: false });
                 true
             }
         }
@@ -247,7 +267,7 @@ impl Seat {
     /// Whether all agents that are heard, except the last holder, leave a free Lease to others.
     pub(crate) fn has_only_reserves(&self, now: Duration, members: &Members) -> bool {
         let holder = self.rival.as_ref().map(|it| &it.node);
-        let mut others = members.names().filter(|node| Some(*node) != holder);
+        let mut others = members.delegates().filter(|node| Some(*node) != holder);
         self.announces_reserve
             && !matches!(members.rule(now, &self.links), Rule::Strict(_))
             && others.all(|node| self.is_reserve(now, node) || !members.is_live(now, node))
@@ -255,7 +275,7 @@ impl Seat {
 
     /// Whether an agent that is heard has the API server, and would take a free Lease at once.
     pub(crate) fn has_better_owner(&self, now: Duration, members: &Members) -> bool {
-        let mut others = members.names().filter(|node| members.is_live(now, node));
+        let mut others = members.delegates().filter(|node| members.is_live(now, node));
         self.announces_reserve
             && others.any(|node| members.reaches_api(node) && !self.is_reserve(now, node))
     }

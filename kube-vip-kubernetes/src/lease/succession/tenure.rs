@@ -109,7 +109,7 @@ impl Succession {
             Some(Rival { node, claim, .. }) if !claim.kind.is_active() => {
                 format!("taking over from {node}, which has released the Lease")
             }
-            Some(Rival { node, .. }) if step.members.is_down(node) => {
+            Some(rival @ Rival { node, .. }) if rival.is_down(step.members) => {
                 format!("taking over from {node}, whose host has stopped answering")
             }
             Some(Rival { node, .. }) => format!("taking over from {node}, whose agent is silent"),

@@ -60,7 +60,8 @@ impl Succession {
     pub(super) fn follow(&mut self, step: &mut Step<'_>) -> Permission {
         let rival = self.rival(step);
         let rank = step.members.rank(step.now.boot, self.lease, rival.as_ref().map(|it| &*it.node));
-        step.seat.is_successor = rank < SUCCESSORS || self.candidate.fit && !self.candidate.waits;
+        step.seat.is_successor = rank < SUCCESSORS
+            || self.candidate.fit && !self.candidate.waits && step.members.is_delegate();
         step.seat.answers_intents = rank < SUCCESSORS;
         self.candidate.is_first = rank == 0 && rival.is_some();
         self.candidate
@@ -87,7 +88,16 @@ impl Succession {
                 Phase::Checking(_) => Some(ClaimKind::Intent),
                 _ => is_reserve.then_some(ClaimKind::Reserve),
             };
-            step.seat.announce(kind.map(|kind| Claim { kind, epoch: least.unwrap_or_default() }));
+            let claim = kind.map(|kind| Claim { kind, epoch: least.unwrap_or_default() });
+            let suspect = rival.filter(|it| {
+                !is_vacant
+                    && rank < SUCCESSORS
+                    && step.members.has_quiet_agents()
+                    && it.claim.kind.is_active()
+                    && step.members.is_down(&it.node)
+            });
+            let suspicion = suspect.map(|it| Claim { kind: ClaimKind::Suspicion, ..it.claim });
+            step.seat.announce(suspicion.or(claim));
         }
         let may_write = is_plain
             || matches!(phase, Phase::Acquiring(_))
@@ -155,11 +165,13 @@ impl Succession {
         let rival = rival.filter(|rival| own.is_none_or(|(_, at)| at <= rival.heard));
         match (rival, own) {
             (Some(rival), _) if !rival.claim.kind.is_active() => after(rival.claim, rival.since),
-            (Some(Rival { node, heard, .. }), _) if members.is_on(node, &seat.links) => {
-                match members.is_down(node) {
-                    true => Some(*heard),
-                    false if members.lacks_probes(node) => Some(*heard + CLAIM_LIFETIME),
-                    false => without_api(rival?.expiry(lease)),
+            (Some(rival), _) if members.is_on(&rival.node, &seat.links) => {
+                match rival.is_down(members) {
+                    true => Some(rival.heard),
+                    false if members.lacks_probes(&rival.node) => {
+                        Some(rival.heard + CLAIM_LIFETIME)
+                    }
+                    false => without_api(rival.expiry(lease)),
                 }
             }
             (Some(rival), _) => without_api(rival.expiry(lease)),
@@ -240,7 +252,7 @@ impl Succession {
         if self.candidate.holds() || step.seat.was_owner() {
             return Duration::ZERO;
         }
-        let last = turn(step.members.names().count().saturating_sub(1).max(SUCCESSORS - 1));
+        let last = turn(step.members.len().saturating_sub(1).max(SUCCESSORS - 1));
         let turn = turn(rank) + if self.candidate.defers() { last + 1 } else { 0 };
         let yields = rank >= SUCCESSORS && step.seat.intended.is_some_and(|at| since < at + GRACE);
         TURN * turn + if yields { GRACE } else { Duration::ZERO }

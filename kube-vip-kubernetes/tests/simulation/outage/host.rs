@@ -60,10 +60,11 @@ pub(super) struct Host {
     /// Unanswered liveness probes, for the hosts that have answered before.
     pub(super) misses: BTreeMap<usize, u32>,
     memory: Memory,
+    delegates: Option<usize>,
 }
 
 impl Host {
-    pub(super) fn new(index: usize, kind: Kind, rng: &mut Rng) -> Self {
+    pub(super) fn new(index: usize, kind: Kind, delegates: Option<usize>, rng: &mut Rng) -> Self {
         Self {
             name: format!("n{index}"),
             kind,
@@ -81,7 +82,19 @@ impl Host {
             watched: 0,
             misses: BTreeMap::new(),
             memory: Memory::default(),
+            delegates,
         }
+    }
+
+    pub(super) fn new_group(&self, all: &[(String, Kind)]) -> Group {
+        let mut group = match self.delegates {
+            Some(delegates) => Group::with_delegates(self.name.clone(), delegates),
+            None => Group::new(self.name.clone()),
+        };
+        let members =
+            all.iter().filter(|(name, kind)| *kind == Kind::Current && *name != self.name);
+        group.set_members(members.map(|(name, _)| (name.clone(), true)).collect());
+        group
     }
 
     /// Starts an agent that finds these others in the API.
@@ -93,10 +106,7 @@ impl Host {
             Kind::Go => Agent::Go(ClientGo::new(self.name.clone(), TIMING, now, rng).into()),
             Kind::Strict => Agent::Strict(candidate.into()),
             Kind::Current => {
-                let mut group = Group::new(self.name.clone());
-                let members =
-                    all.iter().filter(|(name, kind)| *kind == Kind::Current && *name != self.name);
-                group.set_members(members.map(|(name, _)| (name.clone(), true)).collect());
+                let mut group = self.new_group(all);
                 group.set_obstacle(
                     all.iter().find(|it| it.1 == Kind::Strict).map(|it| it.0.clone()),
                 );

@@ -3,11 +3,18 @@
 //! `KUBE_VIP_SIM_SCHEDULES` sets the number of schedules per scenario (40); `KUBE_VIP_SIM_SEED` traces one of them.
 
 mod clients;
+mod faults;
 mod host;
+mod large_group;
 mod network;
 mod world;
 
 use self::clients::Clients;
+use self::faults::Fault::{
+    ApiCut, ApiDown, ApiSlow, Deafness, Drain, Freeze, Kill, OneWay, Partition, PortFiltered,
+    PowerLoss,
+};
+use self::faults::{HOST_FAULTS, disturb, ensure, set};
 use self::host::Kind;
 use self::network::Network;
 use self::world::{Mutation, World};
@@ -15,80 +22,25 @@ use crate::clock::{MS, SECOND};
 use crate::number;
 use crate::rng::Rng;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    ApiDown,
-    ApiSlow,
-    ApiCut,
-    PortFiltered,
-    PowerLoss,
-    Kill,
-    Freeze,
-    Drain,
-    Partition,
-    Deafness,
-    /// Nothing passes from this host to the next, or in the other direction.
-    OneWay(bool),
-}
-
-use Fault::{
-    ApiCut, ApiDown, ApiSlow, Deafness, Drain, Freeze, Kill, OneWay, Partition, PortFiltered,
-    PowerLoss,
-};
-
-/// The faults that leave the link whole.
-const HOST_FAULTS: [Fault; 8] =
-    [ApiDown, ApiSlow, ApiCut, PortFiltered, PowerLoss, Kill, Freeze, Drain];
-
-/// Begins or ends a fault of one host.
-fn set(world: &mut World, fault: Fault, host: usize, is_on: bool) {
-    world.note(|| format!("{fault:?} n{host} {}", if is_on { "begins" } else { "ends" }));
-    let (network, next) = (&mut world.network, (host + 1) % world.hosts.len());
-    match fault {
-        ApiDown => network.is_api_down = is_on,
-        ApiSlow => world.latency = if is_on { 20 * SECOND } else { 0 },
-        ApiCut => toggle(&mut network.without_api, host, is_on),
-        PortFiltered => toggle(&mut network.without_port, host, is_on),
-        Partition => toggle(&mut network.apart, host, is_on),
-        Deafness => toggle(&mut network.deaf, host, is_on),
-        OneWay(is_outgoing) => {
-            toggle(&mut network.cuts, if is_outgoing { (host, next) } else { (next, host) }, is_on);
-        }
-        PowerLoss if is_on => world.hosts[host].lose_power(),
-        Kill if is_on => world.hosts[host].stop(),
-        PowerLoss | Kill if world.hosts[host].agent.is_none() => world.start_after(host, 0),
-        PowerLoss | Kill => {}
-        Freeze if is_on => {
-            let until = world.time + world.rng.between(100 * MS, 30 * SECOND);
-            let frozen = &mut world.hosts[host].frozen_until;
-            *frozen = if *frozen > world.time { *frozen } else { until };
-        }
-        Freeze => {}
-        Drain => world.set_eligible(host, !is_on),
-    }
-}
-
-fn toggle<T: Ord>(set: &mut std::collections::BTreeSet<T>, item: T, is_on: bool) {
-    if is_on {
-        set.insert(item)
-    } else {
-        set.remove(&item)
-    };
-}
-
 #[derive(Clone, Copy)]
 struct Run {
     seed: u64,
     mutation: Option<Mutation>,
     traces: bool,
+    /// Fewer than the hosts, for the rules of a large group.
+    delegates: Option<usize>,
 }
 
 type Scenario = fn(Run) -> Result<(), String>;
 
 impl Run {
+    fn new(seed: u64) -> Self {
+        Self { seed, mutation: None, traces: false, delegates: None }
+    }
+
     /// A cluster whose first owner is serving.
     fn start(self, kinds: &[Kind], network: Network) -> World {
-        let mut world = World::new(self.seed, kinds, network);
+        let mut world = World::new(self.seed, kinds, network, self.delegates);
         (world.mutation, world.traces) = (self.mutation, self.traces);
         world.run_for(10 * SECOND);
         let phase = world.rng.between(0, 2 * SECOND);
@@ -99,55 +51,10 @@ impl Run {
         world
     }
 
-    /// Two to five current agents.
+    /// Two to five current agents, beside a limited number of delegates.
     fn agents(self) -> Vec<Kind> {
-        vec![Kind::Current; 2 + self.seed as usize % 4]
+        vec![Kind::Current; self.delegates.unwrap_or(0) + 2 + self.seed as usize % 4]
     }
-}
-
-fn ensure(condition: bool, violation: impl FnOnce() -> String) -> Result<(), String> {
-    if condition { Ok(()) } else { Err(violation()) }
-}
-
-/// Injects overlapping faults, half of them at the owner, then ends them and expects one recorded owner.
-fn disturb(world: &mut World, faults: &[Fault]) -> Result<(), String> {
-    let mut active: Vec<(Fault, usize)> = Vec::new();
-    world.is_rough = true;
-    for _ in 0..20 {
-        if world.rng.between(0, 4) < active.len() as u64 {
-            let (fault, host) = active.remove(world.rng.between(0, active.len() as u64) as usize);
-            set(world, fault, host, false);
-        } else {
-            let any = world.rng.between(0, world.hosts.len() as u64) as usize;
-            let host = world.clients.owner.filter(|_| world.rng.permille(500)).unwrap_or(any);
-            let fault = faults[world.rng.between(0, faults.len() as u64) as usize];
-            // Beyond the guarantee: a paused Go agent's release, and a majority that is apart from the API server's
-            // side. A router sees both owners then, and the clients of an isolating link do when it heals.
-            let (network, hosts) = (&world.network, world.hosts.len());
-            let needs_majority = network.is_routed || network.is_isolating;
-            let is_excluded = fault == Freeze && world.hosts[host].kind == Kind::Go
-                || fault == Partition && needs_majority && 2 * (network.apart.len() + 1) > hosts;
-            if !is_excluded {
-                set(world, fault, host, true);
-                active.push((fault, host));
-            }
-        }
-        let longest = if world.rng.permille(300) { SECOND } else { 30 * SECOND };
-        let pause = world.rng.between(MS, longest);
-        world.run_for(pause);
-    }
-    active.into_iter().for_each(|(fault, host)| set(world, fault, host, false));
-    world.is_rough = false;
-    world.run_for(80 * SECOND);
-    let before = world.clients.clone();
-    world.run_for(20 * SECOND);
-    let (after, holder) = (&world.clients, world.lease.as_ref().map(|(_, record)| &record.holder));
-    let counts = |it: &Clients| (it.downtime, it.moves, it.total_overlap);
-    ensure(counts(after) == counts(&before), || {
-        format!("no stable owner: {before:?}, then {after:?}")
-    })?;
-    let owner = after.owner.map(|owner| &world.hosts[owner].name);
-    ensure(owner == holder, || format!("{owner:?} answers, but the Lease names {holder:?}"))
 }
 
 fn expect_overlap_within(world: &World, limit: u64) -> Result<(), String> {
@@ -396,12 +303,12 @@ fn never_less_available(run: Run) -> Result<(), String> {
 
 fn check(scenario: Scenario) {
     if let Some(seed) = number("KUBE_VIP_SIM_SEED") {
-        return scenario(Run { seed, mutation: None, traces: true }).unwrap();
+        return scenario(Run { traces: true, ..Run::new(seed) }).unwrap();
     }
     let seeds = 1..=crate::schedules(40);
     let failures: Vec<_> = seeds
         .filter_map(|seed| {
-            let violation = scenario(Run { seed, mutation: None, traces: false }).err()?;
+            let violation = scenario(Run::new(seed)).err()?;
             Some(format!("KUBE_VIP_SIM_SEED={seed}: {violation}"))
         })
         .take(5)
@@ -453,8 +360,7 @@ fn a_dead_owner_is_replaced_within_a_second() {
 #[test]
 fn few_agents_of_a_large_cluster_speak_during_a_failover() {
     for (seed, eligible) in (1..).zip([39, 39, 39, 10, 10, 1, 1, 1]) {
-        let run = Run { seed, mutation: None, traces: false };
-        assert_eq!(quiet_failover(run, eligible), Ok(()), "seed {seed}");
+        assert_eq!(quiet_failover(Run::new(seed), eligible), Ok(()), "seed {seed}");
     }
 }
 
@@ -493,7 +399,7 @@ fn rare_schedules_have_one_owner() {
         ("a Go agent that renews first after an outage", go_standby, 825),
     ];
     for (name, scenario, seed) in schedules {
-        assert_eq!(scenario(Run { seed, mutation: None, traces: false }), Ok(()), "{name}");
+        assert_eq!(scenario(Run::new(seed)), Ok(()), "{name}");
     }
 }
 
@@ -509,7 +415,7 @@ fn broken_variants_are_caught() {
         (Mutation::BacklogIgnored, starved_successors),
     ];
     for (mutation, scenario) in variants {
-        let run = |seed| scenario(Run { seed, mutation: Some(mutation), traces: false }).err();
+        let run = |seed| scenario(Run { mutation: Some(mutation), ..Run::new(seed) }).err();
         let violation = (1..=200).find_map(run);
         println!("{mutation:?}: {violation:?}");
         assert!(violation.is_some(), "{mutation:?} was not noticed");

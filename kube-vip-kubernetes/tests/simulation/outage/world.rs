@@ -1,6 +1,6 @@
 //! Runs agents against an API server, each other's messages and the link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kube_vip_kubernetes::lease::{
@@ -64,6 +64,7 @@ pub(super) struct World {
     pub(super) time: u64,
     pub(super) rng: Rng,
     pub(super) hosts: Vec<Host>,
+    pub(super) delegates: BTreeSet<usize>,
     pub(super) network: Network,
     pub(super) clients: Clients,
     /// Enables packet loss, and pauses between a decision and its execution.
@@ -84,14 +85,26 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, kinds: &[Kind], network: Network) -> Self {
+    pub(super) fn new(
+        seed: u64,
+        kinds: &[Kind],
+        network: Network,
+        delegates: Option<usize>,
+    ) -> Self {
         let mut rng = Rng(seed);
-        let hosts: Vec<_> =
-            kinds.iter().enumerate().map(|(at, kind)| Host::new(at, *kind, &mut rng)).collect();
+        let hosts: Vec<_> = kinds
+            .iter()
+            .enumerate()
+            .map(|(at, kind)| Host::new(at, *kind, delegates, &mut rng))
+            .collect();
+        let roster: Vec<_> = hosts.iter().map(|host| (host.name.clone(), host.kind)).collect();
         let mut world = Self {
             time: SECOND,
             rng,
-            roster: hosts.iter().map(|host| (host.name.clone(), host.kind)).collect(),
+            delegates: (0..hosts.len())
+                .filter(|it| hosts[*it].new_group(&roster).is_delegate())
+                .collect(),
+            roster,
             hosts,
             network,
             clients: Clients::default(),

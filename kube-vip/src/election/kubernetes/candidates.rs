@@ -292,7 +292,7 @@ impl Candidates {
         let situation = Situation {
             host: self.candidacy.by.node(),
             holder: holder.as_deref(),
-            is_absent: self.group().is_some_and(|group| !group.hears(&preferred.name)),
+            is_absent: self.group().is_some_and(|group| group.misses(&preferred.name)),
             can_succeed: *forwards && peers.contains(&preferred.name),
         };
         let part = self.preference.part(preferred, situation, Instant::now());

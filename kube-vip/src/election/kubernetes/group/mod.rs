@@ -245,8 +245,8 @@ impl AgentGroup {
         self.0.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
     }
 
-    pub(super) fn hears(&self, node: &str) -> bool {
-        self.0.group.with(|group| group.hears(now(), node))
+    pub(super) fn misses(&self, node: &str) -> bool {
+        self.0.group.with(|group| group.misses(now(), node))
     }
 
     /// Whether the API server is unreachable, and this node has an agent that is not heard.
