@@ -93,7 +93,9 @@ fn pages_name_files_and_directories_that_exist() {
     let is_path = |word: &&str| {
         (word.ends_with(".rs") || word.ends_with('/')) && !word.contains(char::is_whitespace)
     };
-    for page in ["docs/design.md", "docs/develop.md", "SECURITY.md", "tests/README.md"] {
+    for page in
+        ["docs/design.md", "docs/develop.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md"]
+    {
         let text = read(page);
         for name in text.split('`').filter(is_path) {
             let found = homes.iter().any(|home| root().join(home).join(name).exists());

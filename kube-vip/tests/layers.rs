@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 /// entry that matches a module counts, and `*` is any one feature.
 const LAYERS: &[&[&str]] = &[
     &["config", "file", "instance", "manifest", "plan", "settings", "testing", "text", "view"],
-    &["linux", "sources::peer_annotation", "status::columns", "status::finding"],
+    &["linux", "sources::peer_annotation", "status::columns"],
+    &["status::finding"],
     &["features::*::status", "sources::preflight"],
     &[
         "drivers::addresses",
@@ -24,7 +25,7 @@ const LAYERS: &[&[&str]] = &[
     &["features::*"],
     &["features"],
     &["status::diagnosis", "status::metrics", "status::table"],
-    &["election", "status::api", "tools"],
+    &["election", "status::api", "status::http", "tools"],
     &["agent", "compat", "fuzzing"],
     &["logging"],
     &["cli", "lib", "main"],
@@ -69,34 +70,61 @@ fn modules(root: &Path) -> Vec<(String, String)> {
     found
 }
 
-/// The paths that `code` references through `crate::`.
-fn references(code: &str) -> Vec<String> {
-    let paths = code.split("crate::").skip(1).flat_map(|rest| {
-        let end =
-            rest.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).unwrap_or(rest.len());
-        let (path, rest) = rest.split_at(end);
-        let Some(list) = rest.strip_prefix('{') else { return vec![path.to_owned()] };
-        let items = list
-            .split('}')
-            .next()
-            .unwrap()
-            .split(',')
-            .filter_map(|it| it.split_whitespace().next());
-        items.map(|item| format!("{path}{item}")).collect()
-    });
-    paths.collect()
+/// The paths in `code`, with each list of a `use` expanded.
+fn paths(code: &str) -> Vec<String> {
+    let (mut found, mut rest) = (Vec::new(), code);
+    while !rest.is_empty() {
+        let is_part = |c: char| c.is_alphanumeric() || "_:".contains(c);
+        let (path, after) = rest.split_at(rest.find(|c| !is_part(c)).unwrap_or(rest.len()));
+        match after.strip_prefix('{').filter(|_| path.ends_with("::")) {
+            Some(list) => {
+                let items = list.split('}').next().unwrap().split(',');
+                let items = items.filter_map(|it| it.split_whitespace().next());
+                found.extend(items.map(|item| format!("{path}{item}")));
+            }
+            None => found.extend(path.contains("::").then(|| path.to_owned())),
+        }
+        rest = after.trim_start_matches(|c| !is_part(c));
+    }
+    found
+}
+
+/// The paths from the crate's root that the code of `module` references. The registry is usually imported.
+fn references(module: &str, code: &str) -> Vec<String> {
+    let resolve = |path: &String| {
+        let (mut base, mut rest) = (Vec::from_iter(module.split("::")), path.as_str());
+        while let Some(below) = rest.strip_prefix("super::") {
+            base.pop();
+            rest = below;
+        }
+        match rest.strip_prefix("crate::") {
+            Some(path) => Some(path.to_owned()),
+            None if rest != path => Some([&base[..], &[rest]].concat().join("::")),
+            None if !path.starts_with("features::") => None,
+            None if code.contains("plan::features;") => Some(format!("plan::{path}")),
+            None => Some(path.clone()),
+        }
+    };
+    paths(code).iter().filter_map(resolve).collect()
 }
 
 #[test]
 fn modules_use_only_earlier_layers() {
     assert_eq!(
-        references("use crate::a::{b, c::D,};crate::e_f::g()"),
-        ["a::b", "a::c::D", "e_f::g"]
+        references(
+            "x::y::z",
+            "use crate::a::{b, c::D,};super::super::e_f::g(features::h::I, j::K)"
+        ),
+        ["a::b", "a::c::D", "x::e_f::g", "features::h::I"]
     );
     let mut wrong = Vec::new();
     for (module, code) in modules(&source()) {
+        // Its inline modules only repeat exports.
+        if module == "compat" {
+            continue;
+        }
         let (own, unit) = locate(&module);
-        for (layer, other) in references(&code).iter().map(|path| locate(path)) {
+        for (layer, other) in references(&module, &code).iter().map(|path| locate(path)) {
             if other != unit && layer >= own.max(1) {
                 wrong.push(format!("{module} uses {other}"));
             }
@@ -108,12 +136,31 @@ fn modules_use_only_earlier_layers() {
 #[test]
 fn features_are_used_only_through_their_registry() {
     for (module, code) in modules(&source()) {
-        let is_exempt = ["features", "compat", "fuzzing", "status::kubernetes", "status::model"]
-            .iter()
-            .any(|it| module.starts_with(it));
-        let named =
-            references(&code).into_iter().find(|path| locate(path).1.starts_with("features::"));
+        let is_exempt =
+            ["features", "compat", "fuzzing", "logging", "status::kubernetes", "status::model"]
+                .iter()
+                .any(|it| module.starts_with(it));
+        let named = references(&module, &code).into_iter().find(|path| {
+            locate(path).1.starts_with("features::") || planned_feature(path).is_some()
+        });
         assert!(is_exempt || named.is_none(), "{module} uses {named:?}");
+    }
+}
+
+/// The feature in whose pure part a path ends.
+fn planned_feature(path: &str) -> Option<&str> {
+    let name = path.strip_prefix("plan::features::")?.split("::").next()?;
+    source().join("features").join(name).is_dir().then_some(name)
+}
+
+/// Tunnels and sublinks are interfaces, on which the core places addresses and finds paths.
+#[test]
+fn the_plan_names_only_features_that_create_interfaces() {
+    for (module, code) in modules(&source().join("../../kube-vip-plan/src")) {
+        let references = references(&module, &code);
+        let mut named = references.iter().filter_map(|path| planned_feature(path));
+        let named = named.find(|name| !["wireguard", "sublinks"].contains(name));
+        assert!(module.starts_with("plan::features") || named.is_none(), "{module} uses {named:?}");
     }
 }
 

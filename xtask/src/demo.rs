@@ -28,7 +28,7 @@ pub(crate) struct Args {
     keep: bool,
     /// Show a Service of a Kubernetes cluster instead
     ///
-    /// Builds the Kubernetes binaries first, which takes about ten minutes the first time.
+    /// Needs the Kubernetes binaries, which take 10 to 25 minutes if they must be compiled.
     #[arg(long, conflicts_with = "keep")]
     kubernetes: bool,
     /// Use optimised programs, which take several times as long to build

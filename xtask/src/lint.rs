@@ -16,8 +16,8 @@ use crate::{build, build_ebpf, checkers, child, links, lint_tables, paths};
 /// Check formatting, lints and licences of both workspaces; warnings are errors
 ///
 /// Runs rustfmt and clippy on the user-space and eBPF workspaces, the latter with the eBPF toolchain. Also checks
-/// links, compares the two lint tables, and runs cargo-deny (licences, banned and duplicate crates, sources).
-/// Vulnerabilities are checked only with --advisories, which needs network access.
+/// links, compares the two lint tables, and runs eslint and tsc on the status page and cargo-deny (licences, banned
+/// and duplicate crates, sources). Vulnerabilities are checked only with --advisories, which needs network access.
 ///
 /// All checks run even if one fails; the exit code is 0 only if none did. Needs no root,
 /// except to install missing linters.

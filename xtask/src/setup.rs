@@ -92,8 +92,8 @@ const BUILD_PROGRAMS: &[Program] = &[
 
 /// Install the prerequisites of the other commands
 ///
-/// Looks for a compiler with core for the BPF target, bpf-linker, and the lab tools (ip, ethtool, tcpdump, nft, ping,
-/// sysctl, nsenter, unshare, bpftool). Installs missing packages with apt-get, which needs root, and bpf-linker with
+/// Looks for a compiler with core for the BPF target, bpf-linker, the lab's network tools, QEMU, Go, Chromium,
+/// Prometheus and eslint. Installs missing packages with apt-get, which needs root, and bpf-linker with
 /// `cargo install`. Then fetches the Kubernetes binaries with micromamba or builds them with Go, unless they are in
 /// `KUBEBUILDER_ASSETS` or PATH. The other commands install their own prerequisites, so running this is optional.
 ///

@@ -62,6 +62,8 @@ pub use self::peers::{peer_obstacles, targets};
 pub use self::previous::PreviousPlan;
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, routes_for, withheld};
 pub use self::seed::from as seed;
+#[doc(hidden)]
+pub use self::statuses::shared_address;
 pub use self::statuses::{Extras, Status};
 pub use desired::{
     AlternatePath, Backend, Clients, DataPlane, Desired, ForwardingPath, Frontend, Grant,

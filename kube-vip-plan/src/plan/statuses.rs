@@ -9,7 +9,7 @@ use kube_vip_kubernetes::services::{Ingress, IngressPort, Name, Wanted};
 use super::features;
 use super::reporter::{is_anycast_reporter, is_reporter};
 use super::vips::{Vips, is_owned};
-use crate::config::Service;
+use crate::config::{Config, Service};
 use crate::view::View;
 
 /// The desired status of a Service.
@@ -93,4 +93,16 @@ fn extras(view: &View, service: &Service) -> Option<Arc<Extras>> {
     let mut extras = Extras { annotations: Vec::new(), external: None };
     features::ALL.iter().for_each(|feature| feature.extend_status(view, service, &mut extras));
     (extras.external.is_some() || !extras.annotations.is_empty()).then(|| Arc::new(extras))
+}
+
+/// Why the address of a Service with policy Local does not follow its Pods, if another Service is the cause.
+pub fn shared_address(config: &Config, name: &Name) -> Option<String> {
+    let vips = &config.services.get(name)?.vips;
+    let mut others = config.services.values().filter(|service| service.name != *name);
+    let other = others.find(|service| service.vips.iter().any(|vip| vips.contains(vip)))?;
+    Some(format!(
+        "policy Local drops the traffic, because the address is shared with {} and its owner has no Pod of this \
+         Service; use policy Cluster, another address, or the same node for both",
+        other.name
+    ))
 }

@@ -28,7 +28,7 @@ use crate::{agent, logging, settings};
 #[command(after_help = "\
 Examples:
   kube-vip start -c /etc/kube-vip/config.yaml
-  kube-vip start -c config.yaml --log-level info,kube_vip::announce=debug
+  kube-vip start -c config.yaml --log-level info,kube_vip::election=debug
   kube-vip start --singleNode --interface eth0 --vip 192.168.0.100 --lbBindToVip --lbPort 6443 \\
     --lbBackends 192.168.0.1:6444,192.168.0.2:6444")]
 pub(super) struct Start {

@@ -10,11 +10,9 @@ use std::sync::Arc;
 use kube_vip_kubernetes::services::Name;
 
 use super::Feature;
-use crate::config::{
-    Config, LinkGroups, LoadBalancer, Protocol, TransportAddr, Tunnel, is_link_local,
-};
+use crate::config::{LinkGroups, LoadBalancer, Protocol, TransportAddr, Tunnel, is_link_local};
 use crate::plan::vips::Vips;
-use crate::plan::{Desired, ForwardingPath, nat};
+use crate::plan::{Desired, ForwardingPath, nat, shared_address};
 use crate::view::{Link, View, VipRole};
 
 /// The plan for the `wireguard` driver.
@@ -160,18 +158,6 @@ pub fn stranded_services(view: &View, plan: &WireGuardPlan) -> BTreeMap<Name, St
         }
     }
     errors
-}
-
-/// Why the address of a Service with policy Local does not follow its Pods, if another Service is the cause.
-pub fn shared_address(config: &Config, name: &Name) -> Option<String> {
-    let vips = &config.services.get(name)?.vips;
-    let mut others = config.services.values().filter(|service| service.name != *name);
-    let other = others.find(|service| service.vips.iter().any(|vip| vips.contains(vip)))?;
-    Some(format!(
-        "policy Local drops the traffic, because the address is shared with {} and its owner has no Pod of this \
-         Service; use policy Cluster, another address, or the same node for both",
-        other.name
-    ))
 }
 
 /// The device of a VIP that this host owns, once this agent has set it up.

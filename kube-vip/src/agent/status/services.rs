@@ -12,7 +12,7 @@ use crate::config::{
     self, Forwarding, LoadBalancer, Protocol, ServiceCondition, ServicePorts, TransportAddr,
 };
 use crate::connections::{Frontends, Port};
-use crate::plan::features::wireguard::shared_address;
+use crate::plan::shared_address;
 use crate::status::{ServiceProblem, ServiceStatus};
 
 pub(super) fn services<'a>(

@@ -7,7 +7,7 @@ use kube_vip_kubernetes::pools::policy::ObjectProblem;
 use kube_vip_kubernetes::services::Ingress;
 
 use self::status::PoolsStatus;
-use super::{Applied, Feature, PoolInputs, Startup};
+use super::interface::{Applied, Feature, PoolInputs, Startup};
 use crate::drivers::Driver;
 use crate::status::{Finding, Severity, Status, Style, Topic};
 
