@@ -64,6 +64,16 @@ pub fn milliseconds(text: &str) -> Option<u64> {
     (!text.trim().is_empty() && total < 3.2e12).then_some(total as u64)
 }
 
+/// Joins the first `limit` items with commas, and counts the others.
+#[doc(hidden)]
+pub fn abridge(items: &[impl ToString], limit: usize) -> String {
+    let shown = Vec::from_iter(items.iter().take(limit).map(ToString::to_string)).join(", ");
+    match items.len().saturating_sub(limit) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

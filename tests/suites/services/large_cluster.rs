@@ -22,6 +22,7 @@ fn three_hundred_further_nodes_disturb_no_service() -> Result<()> {
         cluster.expect_all_pods(addresses()[0])?;
         keeping_connections(cluster, |cluster| {
             add_nodes(cluster)?;
+            expect_dead_node_warning(cluster)?;
             add_silent_agents(cluster)
         })?;
         restart_with_far_indices(cluster)?;
@@ -60,6 +61,25 @@ fn add_nodes(cluster: &Services) -> Result<()> {
         ))?;
     }
     expect_peers(cluster, 0)
+}
+
+fn expect_dead_node_warning(cluster: &Services) -> Result<()> {
+    cluster.admin.apply(
+        "{apiVersion: v1, kind: Node, metadata: {name: dead}, \
+         status: {addresses: [{type: InternalIP, address: 10.99.9.9}]}}\n---\n\
+         {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
+         metadata: {name: dead, namespace: default, labels: {kubernetes.io/service-name: web}}, \
+         ports: [{name: web, port: 8080}], endpoints: [{addresses: [10.99.9.9], nodeName: dead}]}",
+    )?;
+    eventually(TIMEOUT, "a warning", || {
+        let status = cluster.status_of("n1")?;
+        let (warnings, notices) = (status["warnings"].to_string(), status["notices"].to_string());
+        ensure!(warnings.contains("down or unreachable: dead;"), "{warnings}");
+        ensure!(notices.contains(&format!("as peers: {}", MORE_NODES + 1)), "{notices}");
+        Ok(())
+    })?;
+    cluster.admin.delete("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/dead")?;
+    cluster.admin.delete("/api/v1/nodes/dead")
 }
 
 fn add_silent_agents(cluster: &Services) -> Result<()> {

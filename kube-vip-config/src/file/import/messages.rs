@@ -71,9 +71,5 @@ impl Messages {
 }
 
 fn list(items: &[impl ToString]) -> String {
-    let shown = Vec::from_iter(items.iter().take(MAX_ITEMS).map(ToString::to_string)).join(", ");
-    match items.len().saturating_sub(MAX_ITEMS) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
+    crate::text::words::abridge(items, MAX_ITEMS)
 }

@@ -88,7 +88,7 @@ fn without_features(state: &State) -> Status {
         peers: peers::peers(state),
         quorum: state.quorum.as_ref().map(quorum::status),
         vrrp: state.vrrp.clone(),
-        replication: state.drivers.peers.as_ref().map(|peers| replication(peers.report())),
+        replication: state.drivers.peers.as_ref().map(|peers| replication(state, peers.report())),
         kubernetes: state.api.as_ref().map(|it| api::status(it, state.cluster.as_ref())),
         process: Some(process(process::usage())),
         routing: routing::routing(state),
@@ -108,6 +108,7 @@ fn without_features(state: &State) -> Status {
             .cloned()
             .chain(state.drivers.dataplane.capacity_warning())
             .chain(no_service_proxy(state))
+            .chain(peers::agentless_warning(state))
             .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
             .collect(),
         notices: config
@@ -123,6 +124,7 @@ fn without_features(state: &State) -> Status {
             .chain(lease_error(state))
             .chain(forwarding_error(state))
             .chain(stale)
+            .chain(peers::agentless_notice(state))
             .chain(unfenced(state))
             .chain(unguarded(state))
             .chain(left_to_host(state))
@@ -307,7 +309,11 @@ fn clients(state: &State) -> ClientsStatus {
     }
 }
 
-fn replication(report: Report) -> ReplicationStatus {
+fn replication(state: &State, mut report: Report) -> ReplicationStatus {
+    if !plan::Pace::of(&state.view).is_attentive() {
+        // Without keepalives, the state of an idle connection is unknown.
+        report.sent.retain(|_, progress| progress.behind > 0);
+    }
     let host = |(id, progress): (String, Progress)| ReplicationHostStatus {
         id,
         reached: progress.reached,

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use crate::agent::state::State;
 use crate::plan::{self, HopKind};
 use crate::status::{Finding, PeerPath, PeerStatus, Topic};
+use crate::text::words::abridge;
 use crate::view::{Hop, PathState, Probe};
 
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
@@ -66,6 +67,27 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
         }
     };
     roles.into_iter().map(of).collect()
+}
+
+/// The nodes that are not listed as peers.
+pub(super) fn agentless_notice(state: &State) -> Option<String> {
+    let count = state.config.features.agentless_nodes.len();
+    (count > 0).then(|| format!("nodes without an agent, which are not listed as peers: {count}"))
+}
+
+/// Only hosts with backends have a next hop.
+pub(super) fn agentless_warning(state: &State) -> Option<String> {
+    const MAX_NAMES: usize = 5;
+    let is_down = |name: &&String| {
+        let addresses = state.config.remote_peer(name).into_iter().flat_map(|it| &it.addresses);
+        let mut hops = addresses.filter_map(|address| state.view.hops.get(address)).peekable();
+        hops.peek().is_some() && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
+    };
+    let down = Vec::from_iter(state.config.features.agentless_nodes.iter().filter(is_down));
+    (!down.is_empty()).then(|| {
+        let names = abridge(&down, MAX_NAMES);
+        format!("nodes with Pods but no agent are down or unreachable: {names}; check them with `kubectl get nodes`")
+    })
 }
 
 /// The addresses whose owner cannot send from a VIP. No other path helps their clients.

@@ -6,6 +6,10 @@ use std::net::IpAddr;
 use crate::cli::doctor::Report;
 use crate::status::columns::{Cell, Table, not_ready, ready};
 use crate::status::{DataPlaneKind, Finding, Status, Style, Topic};
+use crate::text::words::abridge;
+
+/// The agents that one finding names.
+const MAX_NAMES: usize = 5;
 
 type Statuses = BTreeMap<String, Status>;
 
@@ -35,7 +39,7 @@ pub(super) fn disagreements(statuses: &Statuses) -> Vec<Finding> {
     for (vip, owners) in views(statuses).into_iter().filter(|(_, owners)| owners.len() > 1) {
         let claims: Vec<_> = owners
             .iter()
-            .map(|(owner, hosts)| format!("{owner} according to {}", hosts.join(", ")))
+            .map(|(owner, hosts)| format!("{owner} according to {}", abridge(hosts, MAX_NAMES)))
             .collect();
         found.push(Topic::Owner.error(
             format!("nodes disagree about the owner of {vip}: {}", claims.join("; ")),
@@ -54,7 +58,7 @@ pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item 
         }
     }
     reporters.into_iter().map(|(it, agents)| Finding {
-        evidence: format!("{} (on {})", it.evidence, agents.join(", ")),
+        evidence: format!("{} (on {})", it.evidence, abridge(&agents, MAX_NAMES)),
         ..it
     })
 }
