@@ -25,6 +25,9 @@ const MAX_SHARING_FACTOR: usize = 16;
 /// a single server, and halves the memory that a flood can take.
 const CONTROL_PLANE_FLOWS: u32 = 32768;
 
+/// Every limit of an agent that balances nothing. `VIPS` has twice as many entries.
+const UNUSED_ENTRIES: u32 = 128;
+
 /// The remedy included in capacity errors.
 pub(super) const CAPACITY_HINT: &str =
     "restart the agent to size its maps for twice the current usage";
@@ -59,9 +62,13 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
 }
 
 /// The limits for an agent that serves no Services.
-pub(super) fn of_api_servers(limits: &Limits) -> Limits {
-    let total = CONTROL_PLANE_FLOWS;
-    Limits { flows: total, half_open: total, nat: total, grows: true, ..limits.clone() }
+pub(super) fn of_api_servers(limits: &Limits, balances: bool) -> Limits {
+    let flows = if balances { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
+    let limits = Limits { flows, half_open: flows, nat: flows, grows: balances, ..limits.clone() };
+    match balances {
+        true => limits,
+        false => Limits { frontends: UNUSED_ENTRIES, backends: UNUSED_ENTRIES, ..limits },
+    }
 }
 
 /// Like [`usual`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.

@@ -185,9 +185,10 @@ pub(crate) async fn follow_with_features(
 
 /// The minimum map sizes for these settings, regardless of the cluster's size.
 pub fn least_limits(manager: &Manager) -> Limits {
+    let balances = manager.control_plane.as_ref().is_some_and(|it| it.balancer.is_some());
     match manager.services {
         Some(_) => capacity::usual(&Limits::default()),
-        None => capacity::of_api_servers(&Limits::default()),
+        None => capacity::of_api_servers(&Limits::default(), balances),
     }
 }
 
@@ -482,7 +483,8 @@ impl Node {
                 (config, ports) = added.unwrap_or((config, ports));
             }
         } else {
-            config.limits = capacity::of_api_servers(&config.limits);
+            config.limits =
+                capacity::of_api_servers(&config.limits, !config.load_balancers.is_empty());
         }
         self.complete(&mut config, known, links, &published);
         Ok((config, ports))
