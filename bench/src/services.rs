@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{
     Admin, Agent, ApiServer, Host, Lab, Mac, Sweep, eventually, first_answers, managing, sweep,
 };
@@ -14,7 +14,7 @@ use lab::{
 use crate::container::Container;
 use crate::failover::milliseconds;
 use crate::report::Row;
-use crate::{background, churn, large_cluster, overflow, plan, progress};
+use crate::{background, churn, large_cluster, overflow, plan, progress, seed};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -35,9 +35,6 @@ const LEASE: u32 = 15;
 
 /// Endpoints per Service; no real Pods back them.
 const PODS: usize = 10;
-
-/// Threads that create objects concurrently.
-const WRITERS: usize = 8;
 
 /// In seconds.
 const DAY: f64 = 24.0 * 3600.0;
@@ -137,7 +134,7 @@ pub(crate) fn measure(only: Option<&str>, peer: Option<&Path>) -> Result<Vec<Row
         progress(plan::NAME);
         rows.push(Row::single(plan::NAME, "ms", plan::measure()?.quantile(0.99)).at_most(2.0));
     }
-    // Creating 10,000 Services takes minutes, so that round runs only when named.
+    // The round of 10,000 Services takes minutes, so it runs only when named.
     let is_wanted = |round: &&Round| match only {
         Some(only) => round.name.contains(only),
         None => round.services < 10_000,
@@ -175,16 +172,8 @@ impl Round {
         lab.nodes().try_for_each(|node| server.register(node, true))?;
         let admin = Admin::new(&server, lab.host("n1"))?;
         progress(&format!("{name}: making them"));
-        let objects: Vec<String> = (0..self.services).flat_map(object).collect();
-        // The API server cannot allocate cluster IPs right after startup.
-        eventually(TIMEOUT, "a first Service", || admin.apply(&objects[0]))?;
-        std::thread::scope(|scope| {
-            let some = objects.chunks(objects.len().div_ceil(WRITERS));
-            let write = |some: &[String]| admin.apply(&some.join("\n---\n"));
-            let writers: Vec<_> = some.map(|some| scope.spawn(move || write(some))).collect();
-            let written = writers.into_iter().map(|it| it.join().map_err(|_| anyhow!("a panic")));
-            written.collect::<Result<Result<Vec<()>>>>()?
-        })?;
+        let nodes = |_| (0..PODS).map(|pod| format!("n{}", pod % 3 + 1)).collect();
+        seed::services(lab.host("n1"), &admin, 0..self.services, &nodes)?;
         let settings = [
             ("cp_enable", "false"),
             ("svc_election", self.election),

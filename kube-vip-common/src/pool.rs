@@ -58,16 +58,23 @@ impl PooledTable {
     pub fn new(slots: &[Slot], locals: &[Slot], pasts: &[Past], changed: u32) -> Option<Self> {
         let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
         table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
-        let mut used = 0;
+        // The last position of an entry by its hash, which saves most searches.
+        let (mut used, mut hints) = (0, [0_u8; 256]);
         for (number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
             let entry = Entry {
                 slot: slots[number],
                 past: pasts.get(number).copied().unwrap_or(Past::NONE),
             };
-            let position = table.entries[..used].iter().position(|it| *it == entry).unwrap_or(used);
-            *table.entries.get_mut(position)? = entry;
-            used = used.max(position + 1);
-            *index = position as u8;
+            let hash = entry.slot.backend() as usize + 37 * usize::from(entry.past.nodes[0]);
+            let hint = &mut hints[hash % 256];
+            if table.entries[..used].get(usize::from(*hint)) != Some(&entry) {
+                let position =
+                    table.entries[..used].iter().position(|it| *it == entry).unwrap_or(used);
+                *table.entries.get_mut(position)? = entry;
+                used = used.max(position + 1);
+                *hint = position as u8;
+            }
+            *index = *hint;
         }
         Some(table)
     }

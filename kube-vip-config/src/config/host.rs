@@ -211,7 +211,11 @@ impl Config {
     /// The other hosts that may run an agent.
     #[doc(hidden)]
     pub fn probed_peers(&self) -> impl Iterator<Item = &Peer> + Clone {
-        self.remote_peers.iter().filter(|peer| self.may_have_agent(&peer.id))
+        // Nodes are in the order of their names, so one pass replaces thousands of lookups.
+        let mut agentless = self.features.agentless_nodes.iter().peekable();
+        self.remote_peers.iter().filter(move |peer| {
+            agentless.next_if_eq(&&peer.id).is_none() && self.may_have_agent(&peer.id)
+        })
     }
 }
 

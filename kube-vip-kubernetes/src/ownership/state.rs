@@ -231,8 +231,16 @@ impl<K: Kernel> Ownership<K> {
         if state.is_recorded() {
             state.recorded.clone_from(&state.tenure);
             let granted = state.granted.clone();
-            let terms = granted.iter().filter_map(|it| Some((*it, self.granted_term(it, term)?)));
-            let terms: Vec<_> = terms.collect();
+            let terms: Vec<_> = match granted.len() == self.grants.len() {
+                // One Lease for all addresses, which need no lookups then.
+                true => {
+                    self.grants.iter().map(|(it, &epoch)| (*it, Term { epoch, ..term })).collect()
+                }
+                false => granted
+                    .iter()
+                    .filter_map(|it| Some((*it, self.granted_term(it, term)?)))
+                    .collect(),
+            };
             log_failure(self.kernel.offer_all(&terms));
         }
         false

@@ -217,8 +217,8 @@ pub fn watched_peers(view: &View) -> impl Iterator<Item = &Peer> {
 }
 
 fn is_watched(view: &View, peer: &Peer) -> bool {
-    view.config.may_have_agent(&peer.id)
-        || peer.addresses.iter().any(|address| view.hops.contains_key(address))
+    peer.addresses.iter().any(|address| view.hops.contains_key(address))
+        || view.config.may_have_agent(&peer.id)
 }
 
 /// The addresses of the probed peers.

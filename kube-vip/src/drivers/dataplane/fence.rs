@@ -34,6 +34,8 @@ struct Inner {
     leases: Leases,
     /// The lease state of each VIP.
     known: BTreeMap<IpAddr, LeaseState>,
+    /// The map's content, once it is written in batches. Reading it would cost more than a renewal.
+    copy: Vec<Lease>,
     /// The lease indices known to have ended, which need no further map lookup.
     ended: BTreeSet<u32>,
     /// The VIPs whose active grant has been withdrawn.
@@ -110,6 +112,7 @@ impl Fence {
             inner: Arc::new(Mutex::new(Inner {
                 leases,
                 known: BTreeMap::new(),
+                copy: Vec::new(),
                 ended: BTreeSet::new(),
                 lapsed: BTreeSet::new(),
                 tunnels: None,
@@ -129,13 +132,13 @@ impl Fence {
         inner.write(vip)
     }
 
-    /// Like [`offer`](Self::offer) for each VIP. Returns the first error after trying all.
+    /// Like [`offer`](Self::offer) for each VIP, and fastest in ascending order. Returns the first error after trying all.
     pub(crate) fn offer_all(
         &self,
         terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
     ) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let Inner { leases, known, ended, tunnels, backstop, .. } = &mut *inner;
+        let Inner { leases, known, copy, ended, tunnels, backstop, .. } = &mut *inner;
         let map = match leases {
             Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
                 (*map).as_fd()
@@ -145,19 +148,32 @@ impl Fence {
                 return terms.map(|(vip, term)| self.offer(&vip, term)).fold(Ok(()), Result::and);
             }
         };
-        let old = read_all(map).map_err(|error| failed(0, error))?;
+        if copy.is_empty() {
+            *copy = read_all(map).map_err(|error| failed(0, error))?;
+        }
         let (now, mut indices, mut values) = (boot_time(), Vec::new(), Vec::new());
+        let (mut states, mut others) = (known.iter_mut().peekable(), Vec::new());
         for (vip, term) in terms {
-            let state = known.entry(vip).or_default();
+            while states.next_if(|(it, _)| **it < vip).is_some() {}
+            let Some((_, state)) = states.next_if(|(it, _)| **it == vip) else {
+                others.push((vip, term));
+                continue;
+            };
             state.offered = Some(term);
             let Some((index, _)) = state.active() else { continue };
-            let lease = renewed(old.get(index as usize).copied().unwrap_or_default(), term, now);
+            let Some(lease) = copy.get_mut(index as usize) else { continue };
+            *lease = renewed(*lease, term, now);
             ended.remove(&index);
-            backstop.iter().for_each(|rules| rules.queue(index, lease));
+            backstop.iter().for_each(|rules| rules.queue(index, *lease));
             indices.push(index);
-            values.push(lease);
+            values.push(*lease);
         }
-        update_batch(map, "LEASES", &indices, &values).map_err(|error| failed(0, error.source))
+        let written = update_batch(map, "LEASES", &indices, &values).map_err(|error| {
+            copy.clear();
+            failed(indices.first().copied().unwrap_or_default(), error.source)
+        });
+        drop(inner);
+        others.into_iter().map(|(vip, term)| self.offer(&vip, term)).fold(written, Result::and)
     }
 
     /// Ends ownership immediately, and discards the offered term.
@@ -342,7 +358,9 @@ impl Inner {
 
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         self.backstop.iter().for_each(|rules| rules.queue(index, lease));
-        self.leases.set(index, lease)
+        self.leases.set(index, lease)?;
+        self.copy.get_mut(index as usize).into_iter().for_each(|copy| *copy = lease);
+        Ok(())
     }
 
     /// Gives a VIP's tunnel the term that is in force, if any.

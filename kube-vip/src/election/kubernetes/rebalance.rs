@@ -111,10 +111,10 @@ impl Rebalancer {
         let Some(nodes) = nodes.as_ref().filter(|nodes| nodes.contains_key(host)) else {
             return [host.clone()].into();
         };
-        let able = nodes.iter().filter(|(name, node)| {
-            !node.spared && (*name == host || peers.contains(*name) && is_there(node))
+        let able = peers.iter().chain([host]).filter(|name| {
+            nodes.get(*name).is_some_and(|node| !node.spared && (*name == host || is_there(node)))
         });
-        able.map(|(name, _)| name.clone()).collect()
+        able.cloned().collect()
     }
 }
 

@@ -48,7 +48,8 @@ pub(crate) fn follow(
     let (all, down) = (watch::Sender::default(), watch::Sender::default());
     let results = Results { all: all.subscribe(), down: down.subscribe() };
     let (targets, schedule) = (BTreeMap::new(), Schedule::default());
-    let prober = Prober { all, down, targets, schedule, sockets: [None, None] };
+    let prober =
+        Prober { all, down, targets, queue: BTreeSet::new(), schedule, sockets: [None, None] };
     tokio::spawn(prober.run(wanted, background, pace));
     results
 }
@@ -57,6 +58,8 @@ struct Prober {
     all: watch::Sender<BTreeMap<IpAddr, Liveness>>,
     down: watch::Sender<BTreeMap<IpAddr, Instant>>,
     targets: BTreeMap<IpAddr, Target>,
+    /// Each target's [`Target::due`].
+    queue: BTreeSet<(Instant, IpAddr)>,
     schedule: Schedule,
     /// For IPv6 and IPv4, opened on first use.
     sockets: [Option<EchoSocket>; 2],
@@ -92,7 +95,7 @@ impl Prober {
         mut pace: watch::Receiver<Pace>,
     ) {
         loop {
-            let due = self.targets.values().map(|target| target.due).min();
+            let due = self.queue.first().map(|(due, _)| *due);
             let [v6, v4] = self
                 .sockets
                 .each_ref()
@@ -149,6 +152,7 @@ impl Prober {
             let target = self.targets.entry(host).or_insert_with(|| Target::new(due));
             target.due = target.due.min(due);
         }
+        self.queue = self.targets.iter().map(|(host, target)| (target.due, *host)).collect();
     }
 
     /// Reads the replies first, so that a pause of this process makes none of them late.
@@ -158,25 +162,30 @@ impl Prober {
             while let Some((from, round_trip)) = socket.receive() {
                 if let Some(target) = self.targets.get_mut(&from) {
                     has_changed |= target.liveness != Liveness::Up;
+                    self.queue.remove(&(target.due, from));
                     target.answered(now, round_trip, self.schedule.interval(&from));
+                    self.queue.insert((target.due, from));
                 }
             }
         }
         let silent_interval = TIME_PER_PROBE * self.down.borrow().len() as u32;
-        for (address, target) in self.targets.iter_mut().filter(|(_, it)| it.due <= now) {
+        while let Some((due, address)) = self.queue.first().copied().filter(|it| it.0 <= now) {
+            self.queue.remove(&(due, address));
+            let Some(target) = self.targets.get_mut(&address) else { continue };
             let before = target.liveness;
             if target.poll(now)
                 && let Some(socket) = &self.sockets[usize::from(address.is_ipv4())]
             {
-                socket.send(*address);
+                socket.send(address);
             }
             match target.liveness {
                 Liveness::Down => target.back_off(now + silent_interval),
-                _ => target.back_off(now + self.schedule.interval(address)),
+                _ => target.back_off(now + self.schedule.interval(&address)),
             }
+            self.queue.insert((target.due, address));
             has_changed |= target.liveness != before;
             has_lost_owner |= (before, target.liveness) == (Liveness::Late, Liveness::Down)
-                && self.schedule.pace.is_owner(address);
+                && self.schedule.pace.is_owner(&address);
         }
         if has_lost_owner {
             // This host may be the one that is cut off. If its tables show that, it resets no connection on its return.

@@ -144,7 +144,10 @@ impl Tracker {
                 _ = resolve.tick(), if self.table.has_unresolved() => self.resolve().await,
                 _ = confirm.tick() => self.confirm(in_turn(&pace, &mut confirmations)).await,
                 _ = everything.tick() => self.table.all_dirty(),
-                _ = behind.tick() => self.table.dirty_routed(in_turn(&pace, &mut polls)),
+                _ = behind.tick() => {
+                    self.table.dirty_routed(in_turn(&pace, &mut polls));
+                    continue;
+                }
             }
             self.publish();
             if !pace.pause().is_zero() {

@@ -63,11 +63,9 @@ impl EventState {
         }
         let changed = services.changes(news).map(|it| it.key.clone());
         let mut names: BTreeSet<Name> = changed.chain(self.conditions.keys().cloned()).collect();
-        // A new VIP belongs to a changed Service. Any other acquired VIP requires checking all Services.
-        let of_changed = names.iter().filter_map(|name| news.get(name)).flat_map(|it| &it.vips);
-        let of_changed: BTreeSet<&IpAddr> = of_changed.collect();
-        if taken.iter().any(|vip| before.contains_key(vip) || !of_changed.contains(vip)) {
-            names.extend(news.keys().cloned());
+        if !taken.is_empty() {
+            let served = news.values().filter(|it| it.vips.iter().any(|vip| taken.contains(vip)));
+            names.extend(served.map(|it| it.name.clone()));
         }
         for name in &names {
             let (last, conditions) = (services.get(name), self.conditions.remove(name));

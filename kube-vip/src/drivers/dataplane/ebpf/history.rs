@@ -59,9 +59,23 @@ impl PreviousTable {
         kept: impl Fn(u16) -> bool,
         is_hop: impl Fn(u16) -> bool,
     ) -> Vec<Past> {
-        let all = self.0.iter().zip(slots).zip(nodes);
-        let pasts: Vec<_> =
-            all.map(|((old, slot), node)| old.follow(slot, *node, &kept, &is_hop)).collect();
+        // A table has few distinct pairs of an old and a new slot, so their results are cached.
+        let mut cache = [None; 256];
+        let follow = |((old, slot), node): ((&PreviousSlot, &mut Slot), &mut u16)| {
+            let key = (*old, *slot, *node);
+            let hosts = u32::from(old.node) * 37 + u32::from(old.history.0[0]) * 101;
+            let entry = &mut cache[(slot.backend() + hosts) as usize % 256];
+            if let Some((known, new, past)) = entry
+                && *known == key
+            {
+                *slot = *new;
+                return *past;
+            }
+            let past = old.follow(slot, *node, &kept, &is_hop);
+            *entry = Some((key, *slot, past));
+            past
+        };
+        let pasts: Vec<_> = self.0.iter().zip(slots).zip(nodes).map(follow).collect();
         if pasts.iter().any(|past| past.is_some()) { pasts } else { Vec::new() }
     }
 }
