@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_far_apart_are_found_without_comparing_what_lies_between() {
+    fn diff_skips_shared_pages() {
         thread_local!(static COMPARED: Cell<usize> = const { Cell::new(0) });
         #[derive(Clone)]
         struct Counted;

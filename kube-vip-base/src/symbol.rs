@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_in_the_order_of_their_texts() {
+    fn symbols_sort_by_their_text() {
         let [last, first] = ["ordered: z", "ordered: a"].map(Symbol::from);
         assert!(first < last);
         assert_eq!(format!("{first} {first:?}"), "ordered: a \"ordered: a\"");

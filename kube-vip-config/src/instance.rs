@@ -26,7 +26,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_files_hold_no_dots() {
+    fn file_names_contain_no_dots() {
         assert_eq!(file_name("Rack.1_a"), "rack-1-a");
     }
 }

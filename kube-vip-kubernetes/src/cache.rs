@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_is_something_to_know() {
+    fn an_empty_list_initialises_the_cache() {
         let (mut known, mut listed): (Option<Texts>, _) = (None, None);
         apply::<Text, _>(&mut known, &mut listed, Event::Init);
         assert!(apply::<Text, _>(&mut known, &mut listed, Event::InitDone));

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_of_either_family_is_a_legal_value() {
+    fn ipv4_and_ipv6_addresses_become_valid_label_values() {
         let cases = [
             ("192.168.0.40", "192.168.0.40"),
             ("fd77::100", "fd770000000000000000000000000100"),

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_its_internal_addresses_and_whether_it_is_ready() {
+    fn internal_addresses_and_readiness_are_parsed() {
         let addresses = ["10.0.0.1", "fd00::1"].map(|it| it.parse().unwrap()).to_vec();
         let expected = |ready| Node { addresses: addresses.clone(), ready, ..Node::default() };
         assert_eq!(node(object("True")), expected(true));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_no_other_host_can_reach_is_none() {
+    fn unroutable_node_addresses_are_ignored() {
         let of = |text: &str| {
             let address = json!({ "type": "InternalIP", "address": text });
             node(json!({ "status": { "addresses": [address] } })).addresses
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_spared_that_is_excluded_cordoned_emptied_or_without_network() {
+    fn excluded_cordoned_drained_or_networkless_nodes_avoid_ownership() {
         let taint =
             |key: &str, effect: &str| json!({ "taints": [{ "key": key, "effect": effect }] });
         let spared = |labels: Value, spec: Value| {

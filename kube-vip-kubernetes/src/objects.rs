@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_that_the_api_lets_through_ends_a_list() {
+    fn any_value_that_the_api_accepts_deserialises() {
         let port = json!({ "name": "a", "protocol": "TCP", "port": 80, "appProtocol": "a" });
         survives::<Service>(&json!({
             "metadata": metadata(),
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_written_back_with_all_that_is_in_it() {
+    fn a_lease_round_trips_without_its_managed_fields() {
         let mut lease = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata(),
             "spec": { "holderIdentity": "a", "renewTime": "2026-01-02T03:04:05.000006Z" } });
         let read: Lease = serde_json::from_value(lease.clone()).unwrap();

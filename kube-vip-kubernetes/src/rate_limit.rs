@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_has_some_at_once_and_then_one_after_the_other() {
+    fn each_key_gets_a_burst_and_then_the_refill_rate() {
         let second = Duration::from_secs(1);
         let mut limiter = RateLimiter::new(Rate { burst: 3, refill: 10 * second });
         let start = Instant::now();

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_shares() {
+    fn vips_are_distributed_in_proportion_to_weight() {
         let placed = fresh(&vips(200), &hosts(&[1, 2, 1]));
         let of = |node| placed.values().filter(|it| **it == node).count();
         assert_eq!([of(1), of(2), of(3)], [50, 100, 50]);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn preference_counts_when_a_vip_has_to_go_somewhere() {
+    fn preferred_hosts_apply_when_a_vip_needs_a_new_owner() {
         let mut vips = vips(1);
         let vip = IpAddr::from([10, 0, 0, 0]);
         vips.get_mut(&vip).unwrap().prefer = vec!["n9".to_owned(), "n3".to_owned()];

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hosts_that_know_each_others_keys_talk_until_one_is_taken_off_the_list() {
+    async fn peers_with_known_keys_communicate_until_one_is_removed() {
         let ((n1, heard), (n2, _)) = (mesh("n1").await, mesh("n2").await);
         assert!(n1.post().hosts().is_empty());
         n1.know(vec![host(&n2)]);

@@ -142,7 +142,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn drift_is_taken_off_and_added() {
+    fn durations_are_adjusted_for_clock_drift() {
         assert_eq!(shortened(MS * 100), MS * 99);
         assert_eq!(lengthened(MS * 99), MS * 101);
         assert_eq!(lengthened(Duration::from_nanos(1)), Duration::from_nanos(2), "rounded up");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_do_not_overflow() {
+    fn boot_time_arithmetic_saturates() {
         assert_eq!(Boot(u64::MAX).plus(MS), Boot(u64::MAX));
         assert_eq!(Boot(3).since(Boot(5)), Duration::ZERO);
         assert_eq!(Boot(5).since(Boot(3)), Duration::from_nanos(2));

@@ -52,7 +52,7 @@ fn metrics() -> String {
 
 /// With `KUBE_VIP_WRITE_DOCS=1` the tables are written instead. One test, since they share a file.
 #[test]
-fn counters_and_metrics_are_documented_as_the_source_has_them() {
+fn documented_counters_and_metrics_match_the_source() {
     let name = "docs/metrics.md";
     let page = with_table(&read(name), "counters", &counters());
     let page = with_table(&page, "metrics", &metrics());
@@ -104,7 +104,7 @@ fn pages_name_files_and_directories_that_exist() {
 
 /// With `KUBE_VIP_WRITE_DOCS=1` the page is written instead.
 #[test]
-fn settings_are_documented_as_their_table_has_them() {
+fn documented_settings_match_the_settings_table() {
     let page = kube_vip::settings::page();
     if std::env::var_os("KUBE_VIP_WRITE_DOCS").is_some() {
         fs::write(root().join("docs/settings.md"), &page).expect("docs/settings.md");
@@ -116,7 +116,7 @@ fn settings_are_documented_as_their_table_has_them() {
 }
 
 #[test]
-fn examples_are_configurations() {
+fn documented_examples_are_valid_configurations() {
     Config::parse(SAMPLE, "the sample", "host").expect("the sample");
     for name in ["README.md", "docs/hosts.md", "docs/guides/three-hosts.md"] {
         let text = read(name);

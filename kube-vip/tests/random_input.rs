@@ -43,7 +43,7 @@ fn near(seeds: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn no_bytes_make_anything_panic() {
+fn fuzz_entry_points_never_panic_on_random_input() {
     for (name, entry) in ENTRIES {
         let any = proptest::collection::vec(any::<u8>(), 0..300);
         let seeds = seeds(name);

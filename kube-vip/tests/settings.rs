@@ -72,7 +72,7 @@ fn standard_output_has_only_the_manifest() {
 }
 
 #[test]
-fn nothing_is_dropped_without_a_word() {
+fn ignored_settings_are_reported() {
     let (arp, address) = (VALID[0], VALID[2]);
     let old = [arp, ("vip_address", "192.168.0.40"), ("vip_leaderelection", "true")];
     let unknown = [&VALID[..], &[("vip_leaderelectaliveduration", "30")]].concat();
@@ -89,7 +89,7 @@ fn nothing_is_dropped_without_a_word() {
 }
 
 #[test]
-fn a_file_may_have_the_names_of_variables_as_keys() {
+fn a_config_file_accepts_variable_names_as_keys() {
     let file = std::env::temp_dir().join(format!("kube-vip-keys-{}.yaml", std::process::id()));
     std::fs::write(&file, "vip_arp: true\ncp_enable: true\naddress: 192.168.0.40\n")
         .expect("a file");

@@ -80,12 +80,12 @@ fn run_with_lsm(module: &str, policy: &[u8]) -> Result<()> {
 }
 
 #[test]
-fn under_apparmor_an_agent_does_without_pins() -> Result<()> {
+fn under_apparmor_an_agent_runs_without_bpf_pins() -> Result<()> {
     run_with_lsm("apparmor", APPARMOR.as_bytes())
 }
 
 #[test]
-fn under_selinux_an_agent_balances_by_rules_or_as_the_manifest_has_it() -> Result<()> {
+fn under_selinux_container_t_uses_nftables_and_spc_t_uses_ebpf() -> Result<()> {
     let directory = env::temp_dir().join(format!("selinux-{}", std::process::id()));
     fs::create_dir_all(&directory)?;
     let [source, policy] = ["source", "policy"].map(|name| directory.join(name));

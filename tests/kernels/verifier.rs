@@ -65,27 +65,27 @@ fn expect_room_on(kernel: &str) -> Result<()> {
 }
 
 #[test]
-fn linux_5_10_takes_every_program_and_has_room_for_more() -> Result<()> {
+fn linux_5_10_verifies_every_program_with_headroom() -> Result<()> {
     expect_room_on("5.10")
 }
 
 #[test]
-fn linux_6_1_takes_every_program_and_has_room_for_more() -> Result<()> {
+fn linux_6_1_verifies_every_program_with_headroom() -> Result<()> {
     expect_room_on("6.1")
 }
 
 #[test]
-fn linux_6_12_takes_every_program_and_has_room_for_more() -> Result<()> {
+fn linux_6_12_verifies_every_program_with_headroom() -> Result<()> {
     expect_room_on("6.12")
 }
 
 #[test]
-fn linux_6_18_takes_every_program_and_has_room_for_more() -> Result<()> {
+fn linux_6_18_verifies_every_program_with_headroom() -> Result<()> {
     expect_room_on("6.18")
 }
 
 #[test]
-fn this_machines_linux_takes_every_program_and_has_room_for_more() -> Result<()> {
+fn the_host_kernel_verifies_every_program_with_headroom() -> Result<()> {
     let (object, mut all) = (object()?, Vec::new());
     look(&object, &mut |figures| all.push(figures))?;
     expect_room(&object, &all)

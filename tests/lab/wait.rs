@@ -73,7 +73,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn only_a_costly_probe_in_a_long_wait_is_tried_less_often() {
+    fn polling_backs_off_only_for_costly_probes_in_long_waits() {
         let pause = |waited, cost| {
             super::pause(Duration::from_millis(waited), Duration::from_millis(cost)).as_millis()
         };

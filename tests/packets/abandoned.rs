@@ -55,7 +55,7 @@ fn everything_passes_after_a_long_time_without_an_agent() {
 }
 
 #[test]
-fn neighbour_discovery_notices_too() {
+fn neighbour_discovery_passes_after_the_agent_timeout() {
     let mut kernel = Kernel::owning(&desired());
     kernel.set_clock(now() - LIMIT - 1);
     let asked = super::nd::solicitation(&[]).frame();
@@ -164,7 +164,7 @@ fn programs_yield_to_another_local_program_that_announces_the_vip() {
 }
 
 #[test]
-fn an_agent_that_stood_still_is_not_taken_for_its_successor() {
+fn a_stalled_agent_is_not_mistaken_for_its_successor() {
     let syn = Packet::tcp(false, (41_000, PORT), SYN, b"").frame();
     let announcement = Arp::request((HOST, VIP4), VIP4).frame();
     for desired in [elsewhere, held] {

@@ -44,7 +44,7 @@ fn both(v6: bool, source: u16) -> [Packet; 2] {
 const WORD: &[Reason] = &[Reason::DeliveredForPeer];
 
 #[test]
-fn delivered_with_no_more_ttl_than_a_client_had() {
+fn forwarded_packets_are_delivered_without_gaining_ttl() {
     for desired in [held, elsewhere, nowhere] {
         let mut kernel = Kernel::new(&desired(everywhere(&[At::Pod(1)])));
         for v6 in FAMILIES {
@@ -61,7 +61,7 @@ fn delivered_with_no_more_ttl_than_a_client_had() {
 }
 
 #[test]
-fn an_agent_may_send_through_another_interface_than_it_is_reached_at() {
+fn a_peer_may_send_from_a_second_mac_address() {
     const OTHER: Mac = Mac([2, 0, 0, 0, 1, 2]);
     let mut desired = held(everywhere(&[At::Pod(1)]));
     for (mac, expected) in [(None, false), (Some(OTHER), true), (None, false)] {
@@ -75,7 +75,7 @@ fn an_agent_may_send_through_another_interface_than_it_is_reached_at() {
 }
 
 #[test]
-fn tables_choice_counts_if_it_is_here() {
+fn forwarded_packets_use_the_tables_backend_if_it_is_local() {
     let here = [At::Pod(1), At::Pod(2), At::Pod(3)];
     let mut kernel = Kernel::new(&elsewhere(everywhere(&here)));
     for v6 in FAMILIES {
@@ -95,7 +95,7 @@ fn tables_choice_counts_if_it_is_here() {
 }
 
 #[test]
-fn another_here_serves_if_the_tables_choice_is_elsewhere() {
+fn forwarded_packets_use_a_local_backend_if_the_tables_is_remote() {
     let here = [At::Pod(1), At::Pod(2)];
     let mixed = [At::Peer, At::On("third", 8), At::On("third", 9), here[0], here[1]];
     let mut desired = elsewhere(everywhere(&mixed));
@@ -124,7 +124,7 @@ fn another_here_serves_if_the_tables_choice_is_elsewhere() {
 }
 
 #[test]
-fn backends_without_a_share_do_not_serve() {
+fn zero_weight_backends_get_no_forwarded_flows() {
     let mut frontends = everywhere(&[At::Peer, At::Pod(1), At::Pod(2)]);
     for (port, frontend) in &mut frontends {
         let none = At::Pod(1).address(port.0.is_ipv6());
@@ -228,7 +228,7 @@ fn client_on_an_agents_host_keeps_its_ttl() {
 }
 
 #[test]
-fn agents_are_known_by_the_address_they_have_now() {
+fn peers_are_recognised_by_their_current_mac_address() {
     const NEW: Mac = Mac([2, 0, 0, 0, 0, 0x77]);
     let backends = everywhere(&[At::Pod(1)]);
     let mut kernel = Kernel::new(&elsewhere(backends.clone()));
@@ -288,7 +288,7 @@ fn an_unknown_connection_is_refused_by_the_kernel() {
 }
 
 #[test]
-fn without_a_port_that_refuses_the_segment_is_dropped() {
+fn unknown_segments_are_dropped_without_a_closed_port_for_resets() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
     let desired = elsewhere(everywhere(&[At::Pod(1)]));
     kernel.apply_closed(&desired, 0);

@@ -55,7 +55,7 @@ fn only_the_owner_answers() {
 }
 
 #[test]
-fn owner_falls_silent_when_its_lease_ends() {
+fn the_owner_stops_answering_when_its_lease_expires() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let answer = Arp::reply((HOST, VIP4), (CLIENT, CLIENT4)).frame();
     kernel.xdp(&request().frame()).transmitted(&answer, &[Reason::ArpAnswered]);
@@ -128,7 +128,7 @@ fn foreign_claim_is_dropped_and_reported() {
 }
 
 #[test]
-fn claims_in_a_row_make_one_event() {
+fn repeated_claims_cause_one_event() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let claim = announcement(STRANGER).frame();
     kernel.xdp(&claim).dropped(&[Reason::AddressConflict]);
@@ -185,7 +185,7 @@ fn other_messages_pass_untouched() {
 }
 
 #[test]
-fn own_addresses_with_balanced_ports_are_the_kernels() {
+fn host_addresses_with_balanced_ports_are_left_to_the_kernel() {
     let mut kernel = Kernel::owning(&own_addresses(Frontends::new()));
     for message in [request(), announcement(STRANGER), Arp::reply((STRANGER, VIP4), (HOST, HOST4))]
     {

@@ -98,7 +98,7 @@ fn pods(number: u16) -> Vec<At> {
 }
 
 #[test]
-fn every_size_affinity_protocol_and_family() {
+fn balancing_works_for_every_table_size_affinity_protocol_and_family() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     for (round, size) in TableSize::ALL.into_iter().enumerate() {
         for affinity in [Affinity::None, Affinity::ClientIp] {
@@ -217,7 +217,7 @@ fn frontends_are_added_and_removed() {
 }
 
 #[test]
-fn configuration_that_does_not_fit_spoils_nothing() {
+fn an_oversized_configuration_leaves_the_maps_usable() {
     // 300 backends fit; what was tried in between must not count as written.
     let fitting = Frontends::from([(tcp(false), frontend(false, &pods(200)))]);
     let mut kernel = Kernel::owning(&held(Frontends::new()));

@@ -49,7 +49,7 @@ fn limit(v6: bool) -> u16 {
 }
 
 #[test]
-fn a_larger_mss_is_brought_down() {
+fn a_larger_mss_is_clamped() {
     let mut kernel = limited();
     for v6 in FAMILIES {
         for mss_value in [1460, 1341, 8960, 65495, u16::MAX] {
@@ -60,7 +60,7 @@ fn a_larger_mss_is_brought_down() {
 }
 
 #[test]
-fn wherever_it_stands_among_the_options() {
+fn the_mss_is_clamped_at_any_option_offset() {
     let mut kernel = limited();
     for v6 in FAMILIES {
         let rest = [1, 3, 3, 7, 4, 2, 1, 1];

@@ -198,7 +198,7 @@ fn other_tunnels_are_left_alone() {
 }
 
 #[test]
-fn a_tunnel_ends_at_no_vip() {
+fn tunnel_packets_to_a_vip_are_not_decapsulated() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let frame = from_peer(&both(v6)[0]).between(peer(v6), vip(v6)).frame();

@@ -50,7 +50,7 @@ fn both_protocols_reach_the_backend() {
 }
 
 #[test]
-fn every_host_delivers_owner_or_not() {
+fn owners_and_non_owners_deliver_to_local_backends() {
     for desired in [held, elsewhere, nowhere, own_addresses] {
         let mut kernel = Kernel::new(&desired(everywhere(&[At::Pod(1)])));
         for v6 in FAMILIES {
@@ -99,7 +99,7 @@ fn ip_options_are_kept() {
 }
 
 #[test]
-fn udp_without_checksum_stays_without() {
+fn an_absent_udp_checksum_stays_absent() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     let packet = Packet::new(false, Segment::Udp { checked: false }, (SOURCE, PORT), b"hello");
     let out = delivered(&packet, At::Pod(1));

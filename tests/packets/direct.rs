@@ -56,7 +56,7 @@ fn connection_beside_a_balanced_one_stays_untouched() {
 }
 
 #[test]
-fn datagram_from_the_same_port_ends_the_record() {
+fn a_direct_datagram_from_the_same_port_removes_the_flow() {
     for at in BACKENDS {
         let mut kernel = Kernel::owning(&held(everywhere(&[at])));
         for v6 in FAMILIES {
@@ -72,7 +72,7 @@ fn datagram_from_the_same_port_ends_the_record() {
 }
 
 #[test]
-fn handshake_from_the_same_port_ends_the_record() {
+fn a_direct_handshake_from_the_same_port_removes_the_flow() {
     for at in BACKENDS {
         let mut kernel = Kernel::owning(&held(everywhere(&[at])));
         for v6 in FAMILIES {
@@ -100,7 +100,7 @@ fn handshake_from_the_same_port_ends_the_record() {
 }
 
 #[test]
-fn balanced_handshake_after_a_direct_one_is_the_balanced_ones() {
+fn a_balanced_handshake_supersedes_a_direct_one() {
     let at = At::Pod(1);
     let mut kernel = Kernel::owning(&held(everywhere(&[at])));
     for v6 in FAMILIES {
@@ -115,7 +115,7 @@ fn balanced_handshake_after_a_direct_one_is_the_balanced_ones() {
 }
 
 #[test]
-fn segment_inside_a_connection_ends_no_record() {
+fn a_direct_mid_stream_segment_removes_no_flow() {
     // The segment may be a late one of an earlier connection; only a SYN opens a new one.
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
@@ -135,7 +135,7 @@ fn segment_inside_a_connection_ends_no_record() {
 }
 
 #[test]
-fn frames_with_the_mark_are_not_judged() {
+fn the_ttl_mark_is_ignored_on_direct_traffic() {
     // A TTL can look like a mark (8 to 15 hops from 255, or from a peer's Pod); it matters only for VIPs.
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {

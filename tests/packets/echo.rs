@@ -77,7 +77,7 @@ fn only_the_owner_answers() {
 }
 
 #[test]
-fn frames_to_many_are_not_answered() {
+fn broadcast_and_multicast_frames_are_not_answered() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     for v6 in FAMILIES {
         for to in [BROADCAST, kube_vip::view::Mac([0x33, 0x33, 0, 0, 0, 1])] {
@@ -107,7 +107,7 @@ fn other_icmp_types_get_no_echo_reply() {
 }
 
 #[test]
-fn own_addresses_are_the_kernels() {
+fn host_addresses_are_left_to_the_kernel() {
     let mut kernel = Kernel::owning(&own_addresses(Frontends::new()));
     for v6 in FAMILIES {
         let frame = request(v6, 56).frame();

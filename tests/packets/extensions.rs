@@ -56,7 +56,7 @@ fn packets() -> [Packet; 3] {
 }
 
 #[test]
-fn delivered_with_their_headers() {
+fn extension_headers_are_kept_on_delivery() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     let target = At::Pod(1).address(true);
     for chain in CHAINS {
@@ -68,7 +68,7 @@ fn delivered_with_their_headers() {
 }
 
 #[test]
-fn forwarded_with_their_headers() {
+fn extension_headers_are_kept_on_forwarding() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for chain in CHAINS {
         for packet in packets() {

@@ -62,7 +62,7 @@ fn a_non_owner_is_fenced() {
 }
 
 #[test]
-fn nor_does_the_owner_when_its_lease_has_ended() {
+fn an_owner_with_an_expired_lease_is_fenced() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     kernel.let_lease_expire();
     for (frame, reason) in in_the_vips_name() {

@@ -69,7 +69,7 @@ fn only_link_addresses_and_ttl_change() {
 }
 
 #[test]
-fn flooded_frames_are_for_their_receiver_to_forward() {
+fn flooded_frames_are_not_forwarded() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for packet in FAMILIES.into_iter().flat_map(packets) {
         let frame = packet.link(CLIENT, STRANGER).frame();
@@ -78,7 +78,7 @@ fn flooded_frames_are_for_their_receiver_to_forward() {
 }
 
 #[test]
-fn nothing_is_remembered() {
+fn forwarding_creates_no_flow_entry() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for v6 in FAMILIES {
         let syn = Packet::tcp(v6, (SOURCE, PORT), SYN, b"");
@@ -113,7 +113,7 @@ fn peer_behind(hop: Option<(Mac, u32)>) -> DataPlane {
 }
 
 #[test]
-fn peer_without_a_next_hop() {
+fn packets_for_a_peer_without_a_next_hop_are_dropped() {
     let mut kernel = Kernel::new(&peer_behind(None));
     for packet in FAMILIES.into_iter().flat_map(packets) {
         kernel.xdp(&packet.frame()).dropped(&[Reason::NoNextHop]);
@@ -185,7 +185,7 @@ fn next_hop_of_a_peer_changes() {
 }
 
 #[test]
-fn each_node_gets_its_own() {
+fn each_node_gets_the_packets_for_its_backends() {
     let third = Mac([2, 0, 0, 0, 0, 3]);
     let addresses = [std::net::Ipv4Addr::new(10, 0, 0, 3).into(), HOST6.into()];
     let mut desired = elsewhere(everywhere(&[At::Peer, At::On("third", 9), At::Pod(1)]));

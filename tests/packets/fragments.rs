@@ -71,7 +71,7 @@ fn all(
 }
 
 #[test]
-fn delivered_to_the_backend_of_the_first() {
+fn fragments_are_delivered_to_the_first_fragments_backend() {
     for at in [At::Host, At::Pod(1)] {
         let mut kernel = Kernel::owning(&held(everywhere(&[at])));
         for (packet, size) in FAMILIES.into_iter().flat_map(packets) {
@@ -84,7 +84,7 @@ fn delivered_to_the_backend_of_the_first() {
 }
 
 #[test]
-fn the_choice_is_the_firsts_alone() {
+fn the_first_fragment_selects_the_backend() {
     // Across many flows, all fragments of a packet reach the same backend.
     let backends = [At::Pod(1), At::Pod(2), At::Pod(3), At::Peer];
     let mut kernel = Kernel::owning(&held(everywhere(&backends)));
@@ -109,7 +109,7 @@ fn the_choice_is_the_firsts_alone() {
 }
 
 #[test]
-fn forwarded_where_the_first_went() {
+fn fragments_are_forwarded_like_the_first_fragment() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for (packet, size) in FAMILIES.into_iter().flat_map(packets) {
         let out = packet.clone().ttl(240).link(HOST, PEER);
@@ -137,7 +137,7 @@ fn forwarded_where_the_first_went() {
 }
 
 #[test]
-fn delivered_for_another_agent() {
+fn fragments_from_a_peer_are_delivered() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
     for (packet, size) in FAMILIES.into_iter().flat_map(packets) {
         let packet = packet.link(PEER, HOST).ttl(240);
@@ -149,7 +149,7 @@ fn delivered_for_another_agent() {
 }
 
 #[test]
-fn overtaking_ones_are_dropped() {
+fn fragments_that_precede_the_first_are_dropped() {
     for desired in [held, elsewhere] {
         let mut kernel = Kernel::owning(&desired(everywhere(&[At::Pod(1)])));
         for (packet, size) in FAMILIES.into_iter().flat_map(packets) {
@@ -234,7 +234,7 @@ fn no_fragment_returns_to_its_sender() {
 }
 
 #[test]
-fn tags_stay_on_all_of_them() {
+fn vlan_tags_are_kept_on_all_fragments() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     let tag = |frame: &[u8]| [&frame[..12], &[0x81, 0, 0, 9], &frame[12..]].concat();
     for v6 in FAMILIES {

@@ -84,7 +84,7 @@ fn the_acknowledgement_number_confirms_a_tcp_client() {
 }
 
 #[test]
-fn syn_out_of_the_blue_leaves_a_connection_as_it_is() {
+fn a_spurious_syn_does_not_disturb_an_established_connection() {
     let at = At::Pod(1);
     let mut kernel = Kernel::owning(&held(everywhere(&[at])));
     for v6 in FAMILIES {
@@ -176,7 +176,7 @@ fn udp(v6: bool) -> Packet {
 }
 
 #[test]
-fn udp_flow_is_known_after_an_answer_and_ends_when_idle() {
+fn a_udp_flow_is_confirmed_by_a_reply_and_expires_when_idle() {
     let (first, second) = (At::Pod(1), At::Pod(2));
     let mut kernel = Kernel::owning(&held(everywhere(&[first])));
     for v6 in FAMILIES {
@@ -211,7 +211,7 @@ fn udp_flow_is_known_after_an_answer_and_ends_when_idle() {
 }
 
 #[test]
-fn two_vips_one_backend_and_the_same_client_port() {
+fn one_client_port_reaches_one_backend_through_two_frontends() {
     let at = At::Pod(1);
     let ports = everywhere(&[at]).into_iter().flat_map(|((ip, port, protocol), frontend)| {
         [port, 81].map(|port| ((ip, port, protocol), frontend.clone()))

@@ -117,7 +117,7 @@ fn a_silent_frontend_with_a_backend_serves() {
 }
 
 #[test]
-fn an_agents_own_look_at_a_backend_is_not_balanced() {
+fn health_probes_are_not_balanced() {
     let mut frontends = everywhere(&[At::Pod(1)]);
     frontends.values_mut().for_each(|frontend| frontend.host_address = true);
     let mut kernel = Kernel::new(&own_addresses(frontends));
@@ -133,7 +133,7 @@ fn an_agents_own_look_at_a_backend_is_not_balanced() {
 }
 
 #[test]
-fn a_client_opens_as_many_connections_as_it_may() {
+fn new_connections_are_rate_limited_per_client() {
     const RATE: u32 = 5;
     let limited = |mut frontends: Frontends| {
         frontends.values_mut().for_each(|frontend| frontend.rate_limit = Some(RATE));

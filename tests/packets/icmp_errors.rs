@@ -168,7 +168,7 @@ fn errors_about_unknown_flows_are_dropped() {
 }
 
 #[test]
-fn errors_about_other_things_are_the_kernels() {
+fn unrelated_icmp_errors_are_left_to_the_kernel() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         open(&mut kernel, v6);

@@ -28,7 +28,7 @@ fn packets(v6: bool) -> Vec<Packet> {
 }
 
 #[test]
-fn delivered_and_forwarded_whole() {
+fn jumbo_frames_are_delivered_and_forwarded_intact() {
     let mut here = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     let mut there = Kernel::owning(&held(everywhere(&[At::Peer])));
     for packet in FAMILIES.into_iter().flat_map(packets) {
@@ -41,7 +41,7 @@ fn delivered_and_forwarded_whole() {
 }
 
 #[test]
-fn all_of_their_bytes_are_counted() {
+fn all_bytes_of_jumbo_frames_are_counted() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let packet = Packet::udp(v6, (SOURCE, PORT), &[7; 8900]);
@@ -54,7 +54,7 @@ fn all_of_their_bytes_are_counted() {
 }
 
 #[test]
-fn refused_in_one_small_frame() {
+fn jumbo_frames_are_refused_with_one_small_frame() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for packet in FAMILIES.into_iter().flat_map(packets) {
         // A reset depends on the payload length only if the segment has no ACK.
@@ -86,7 +86,7 @@ fn tags_are_removed_and_restored() {
 }
 
 #[test]
-fn older_kernels_get_the_program_without_them() {
+fn the_program_loads_without_xdp_frags_support() {
     let loaded = kube_vip::dataplane::Object::load_without_frags(&LIMITS, None);
     let mut loaded = loaded.expect("programs load (root needed)");
     let program = loaded.xdp().expect("program");

@@ -270,7 +270,7 @@ fn an_idle_udp_flow_is_balanced_again() {
 }
 
 #[test]
-fn other_hosts_hand_their_packets_to_the_owner() {
+fn non_owners_forward_nat_packets_to_the_owner() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[SERVER])));
     for v6 in FAMILIES {
         for packet in [tcp_from(v6, SOURCE, SYN, b""), Packet::udp(v6, (SOURCE, PORT), b"x")] {
@@ -315,7 +315,7 @@ fn the_owner_translates_forwarded_packets() {
 }
 
 #[test]
-fn a_server_that_moves_on_the_link_is_followed_and_a_client_only_by_the_agents_word() {
+fn a_servers_new_mac_is_learnt_but_a_clients_needs_the_agent() {
     const NEW: Mac = Mac([2, 0, 0, 0, 0, 0x77]);
     let mut kernel = kernel();
     let records = kernel.records();
@@ -428,7 +428,7 @@ fn replies_are_matched_by_the_whole_tuple() {
 }
 
 #[test]
-fn a_flow_that_began_translated_stays_so() {
+fn a_nat_flow_stays_nat_when_tables_change() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         kernel.apply(&owner(&[SERVER]));

@@ -95,7 +95,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[test]
-fn owner_translates_for_clients_of_the_backends_host_that_others_hand_over() {
+fn the_owner_translates_forwarded_packets_from_the_backends_host() {
     let mut kernel = Kernel::owning(&owner(&[At::On("third", 9), At::Pod(1)]));
     let third = Mac([2, 0, 0, 0, 0, 3]);
     let mut desired = owner(&[At::On("third", 9)]);

@@ -118,7 +118,7 @@ fn only_the_owner_answers() {
 }
 
 #[test]
-fn invalid_solicitations_are_swallowed() {
+fn invalid_solicitations_are_dropped() {
     // RFC 4861 §7.1.1, RFC 4862 §5.4.3.
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let good = solicitation(&link_layer(1, CLIENT));
@@ -218,7 +218,7 @@ fn foreign_claim_is_dropped_and_reported() {
 }
 
 #[test]
-fn claims_in_a_row_make_one_event() {
+fn repeated_claims_cause_one_event() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     let claim = unsolicited(STRANGER).frame();
     kernel.xdp(&claim).dropped(&[Reason::AddressConflict]);
@@ -249,7 +249,7 @@ fn other_messages_pass_untouched() {
 }
 
 #[test]
-fn own_addresses_with_balanced_ports_are_the_kernels() {
+fn host_addresses_with_balanced_ports_are_left_to_the_kernel() {
     let mut kernel = Kernel::owning(&own_addresses(Frontends::new()));
     for message in [solicitation(&[]), probe(&[]), unsolicited(STRANGER)] {
         kernel.xdp(&message.frame()).untouched(&message.frame());

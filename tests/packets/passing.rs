@@ -134,22 +134,22 @@ fn pass_untouched(
 }
 
 #[test]
-fn packets_of_others_pass_up() {
+fn unrelated_packets_pass_ingress_unchanged() {
     pass_untouched(spoiled(), Kernel::run_xdp);
 }
 
 #[test]
-fn garbage_passes_up() {
+fn garbage_passes_ingress_unchanged() {
     pass_untouched(garbage(), Kernel::run_xdp);
 }
 
 #[test]
-fn packets_of_others_pass_out() {
+fn unrelated_packets_pass_egress_unchanged() {
     pass_untouched(spoiled().prop_filter("too short", |f| leaves(f)), Kernel::run_egress);
 }
 
 #[test]
-fn garbage_passes_out() {
+fn garbage_passes_egress_unchanged() {
     pass_untouched(garbage().prop_filter("too short", |f| leaves(f)), Kernel::run_egress);
 }
 

@@ -115,7 +115,7 @@ fn the_reply_has_the_time_without_an_agent() {
 }
 
 #[test]
-fn everything_else_at_that_port_is_the_kernels() {
+fn other_traffic_to_the_probe_port_is_left_to_the_kernel() {
     let mut kernel = Kernel::new(&held(everywhere(&[])));
     for v6 in FAMILIES {
         let asked = asking(v6, &question(), 0);

@@ -130,7 +130,7 @@ fn ranges_apply_to_nat_flows() {
 }
 
 #[test]
-fn others_frames_are_left_to_them() {
+fn flooded_frames_are_dropped_before_the_range_check() {
     let mut kernel = Kernel::new(&held(only(OUTSIDE[0], everywhere(&[At::Pod(1)]))));
     for packet in FAMILIES.into_iter().flat_map(|v6| first(v6, SOURCE)) {
         let flooded = packet.link(CLIENT, STRANGER).frame();

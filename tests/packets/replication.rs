@@ -75,7 +75,7 @@ fn a_stray_is_forwarded_to_its_host() {
 }
 
 #[test]
-fn a_stray_of_a_host_that_is_gone_is_none() {
+fn a_stray_record_for_an_unknown_host_is_ignored() {
     let mut kernel = Kernel::new(&here());
     let records = kernel.records();
     for v6 in FAMILIES {
@@ -109,7 +109,7 @@ fn replicated_records_precede_slot_history() {
 }
 
 #[test]
-fn of_two_connections_with_the_same_ports_the_newer_is_the_clients() {
+fn the_newer_of_two_records_with_the_same_tuple_wins() {
     let desired = here();
     let mut kernel = Kernel::new(&desired);
     let (records, third) = (kernel.records(), kernel.node(&desired, "third"));
@@ -202,7 +202,7 @@ fn a_silent_client_is_located_again_when_it_sends() {
 }
 
 #[test]
-fn a_port_that_another_hosts_connection_has_is_taken() {
+fn a_replicated_nat_port_is_not_allocated_again() {
     let mut kernel = owning(&owner(&[SERVER]));
     let records = kernel.records();
     for v6 in FAMILIES {
@@ -214,7 +214,7 @@ fn a_port_that_another_hosts_connection_has_is_taken() {
 }
 
 #[test]
-fn an_owners_own_connections_are_not_written_over() {
+fn replication_does_not_overwrite_the_owners_flows() {
     let mut kernel = owning(&owner(&[SERVER]));
     let records = kernel.records();
     for v6 in FAMILIES {

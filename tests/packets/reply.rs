@@ -138,7 +138,7 @@ fn other_packets_leave_unchanged() {
 }
 
 #[test]
-fn reply_cut_short_is_not_sent_half_rewritten() {
+fn a_truncated_reply_is_dropped() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let request = Packet::tcp(v6, (SOURCE, PORT), SYN, b"");

@@ -74,7 +74,7 @@ fn ip_options_are_left_out_of_the_answer() {
 }
 
 #[test]
-fn every_reason_to_reset_is_counted_as_such() {
+fn each_reset_reason_has_its_own_counter() {
     // Connections this host does not know, to a backend here; a frontend without a backend.
     let (here, empty) = (everywhere(&[At::Pod(1)]), everywhere(&[]));
     for desired in [held, elsewhere] {

@@ -31,7 +31,7 @@ fn frontends(backends: &[At]) -> Frontends {
 }
 
 #[test]
-fn an_init_opens_and_the_rest_follows() {
+fn an_init_chunk_creates_the_flow_for_later_chunks() {
     let mut kernel = Kernel::owning(&held(frontends(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let at = At::Pod(1).address(v6);
@@ -68,7 +68,7 @@ fn associations_stay_where_they_began() {
 }
 
 #[test]
-fn forwarded_to_a_peer_and_delivered_there() {
+fn sctp_is_forwarded_to_a_peer_and_delivered_there() {
     let mut owner = Kernel::new(&held(frontends(&[At::Peer])));
     let mut other = Kernel::new(&elsewhere(frontends(&[At::Pod(1)])));
     for v6 in FAMILIES {
@@ -84,7 +84,7 @@ fn forwarded_to_a_peer_and_delivered_there() {
 }
 
 #[test]
-fn without_a_backend_unreachable() {
+fn sctp_without_a_backend_gets_icmp_unreachable() {
     let mut kernel = Kernel::new(&elsewhere(frontends(&[])));
     for v6 in FAMILIES {
         let outcome = kernel.xdp(&sctp(v6, (SOURCE, TARGET), INIT).frame());

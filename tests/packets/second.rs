@@ -42,7 +42,7 @@ fn sent(packet: Packet, to: Mac, position: u8) -> Vec<u8> {
 const SECOND_CHANCE: &[Reason] = &[Reason::SecondChance];
 
 #[test]
-fn hosts_before_are_tried_in_turn_and_then_it_is_refused() {
+fn previous_hosts_are_tried_in_order_before_a_reset() {
     let mut kernel = Kernel::new(&all_at(At::Peer));
     kernel.apply(&all_at(THERE));
     kernel.apply(&all_at(HERE));
@@ -67,7 +67,7 @@ fn hosts_before_are_tried_in_turn_and_then_it_is_refused() {
 }
 
 #[test]
-fn known_flows_stay() {
+fn known_flows_are_delivered_locally() {
     let mut kernel = Kernel::new(&all_at(At::Peer));
     kernel.apply(&all_at(HERE));
     for v6 in FAMILIES {
@@ -136,7 +136,7 @@ fn an_isolated_host_sends_no_reset() {
 }
 
 #[test]
-fn hosts_that_are_gone_are_forgotten() {
+fn removed_hosts_are_dropped_from_slot_history() {
     let mut kernel = Kernel::new(&all_at(THERE));
     kernel.apply(&all_at(At::Peer));
     kernel.apply(&all_at(HERE));
@@ -204,7 +204,7 @@ fn a_new_flow_is_forwarded_to_a_host_with_a_backend() {
 }
 
 #[test]
-fn a_backend_that_ends_serves_whom_a_host_sends_that_does_not_know_it_yet() {
+fn a_draining_backend_accepts_flows_from_a_peer_with_stale_tables() {
     let mut frontends = everywhere(&[THERE, HERE]);
     for ((vip, ..), frontend) in &mut frontends {
         let here = frontend.backends.get_mut(&HERE.address(vip.is_ipv6()));

@@ -25,7 +25,7 @@ fn translated(name: &str, has_set_retval: u8) -> String {
 }
 
 #[test]
-fn kernels_without_set_retval_never_see_a_call_of_it() {
+fn set_retval_is_not_called_on_kernels_that_lack_it() {
     for name in ["connect4", "connect6", "sendmsg4", "sendmsg6"] {
         let [without, with] = [0, 1].map(|has| translated(name, has));
         assert!(with.contains("bpf_set_retval"), "{with}");

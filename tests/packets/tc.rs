@@ -31,7 +31,7 @@ const SKIPPED: [&str; 8] = [
     "changes::",
     "jumbo::",
     "vlan::",
-    "fragments::tags_",
+    "fragments::vlan_tags_",
 ];
 
 #[test]
@@ -213,7 +213,7 @@ fn a_tunnel_takes_a_gso_packet_if_its_segments_fit() {
 
 /// Cards such as the Raspberry Pi's report a sum of the whole packet, and the kernel logs "hw csum failure" if it is stale.
 #[test]
-fn the_sum_of_the_whole_packet_follows_each_rewrite() {
+fn checksum_complete_stays_valid_after_each_rewrite() {
     for backend in [At::Pod(1), At::Peer, At::Plain(1)] {
         let mut kernel = Kernel::owning(&held(everywhere(&[backend])));
         for v6 in [false, true] {

@@ -75,7 +75,7 @@ fn packets(v6: bool) -> Vec<Packet> {
 }
 
 #[test]
-fn packet_travels_unchanged_but_for_the_mark() {
+fn the_inner_packet_is_unchanged_except_for_the_ttl_mark() {
     for desired in [held, elsewhere, nowhere, own_addresses] {
         let desired = routed(desired(everywhere(&[At::Peer])), IFINDEX, MTU);
         let mut kernel = Kernel::new(&desired);

@@ -57,7 +57,7 @@ fn the_owner_passes_packets_without_a_frontend() {
 }
 
 #[test]
-fn fragments_end_where_the_vip_is_not_held() {
+fn fragments_are_not_passed_up_where_the_vip_is_not_held() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         for (n, frame) in fragments(v6, SSH).iter().enumerate() {
@@ -73,7 +73,7 @@ fn fragments_end_where_the_vip_is_not_held() {
 }
 
 #[test]
-fn flooded_frames_are_for_their_receiver_to_answer() {
+fn flooded_frames_are_not_answered() {
     // Else a bystander would reset a connection between others.
     for desired in [held, elsewhere, nowhere, own_addresses] {
         for backends in [vec![], vec![At::Pod(1)]] {
@@ -109,7 +109,7 @@ fn flooded_frames_are_for_their_receiver_to_answer() {
 }
 
 #[test]
-fn malformed_ends_where_the_vip_is_not_held() {
+fn malformed_packets_are_dropped_where_the_vip_is_not_held() {
     let mut kernel = Kernel::new(&elsewhere(Frontends::new()));
     let mut header_of_four_words = Packet::tcp(false, (40000, SSH), SYN, b"").frame();
     header_of_four_words[14] = 0x44;
@@ -120,7 +120,7 @@ fn malformed_ends_where_the_vip_is_not_held() {
 }
 
 #[test]
-fn control_messages_end_where_the_vip_is_not_held() {
+fn icmp_messages_are_dropped_where_the_vip_is_not_held() {
     // RFC 1122 §3.2.2, RFC 4443 §2.4(e): no error answers an error, nor what might be one.
     let mut kernel = Kernel::new(&elsewhere(Frontends::new()));
     for v6 in FAMILIES {

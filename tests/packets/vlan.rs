@@ -38,7 +38,7 @@ fn packets(v6: bool) -> Vec<Packet> {
 }
 
 #[test]
-fn delivered_with_their_tags() {
+fn vlan_tags_are_kept_on_delivery() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for (v6, tags) in FAMILIES.into_iter().flat_map(|v6| TAGS.map(|tags| (v6, tags))) {
         for packet in packets(v6) {
@@ -51,7 +51,7 @@ fn delivered_with_their_tags() {
 }
 
 #[test]
-fn forwarded_with_their_tags() {
+fn vlan_tags_are_kept_on_forwarding() {
     for desired in [held, elsewhere] {
         let mut kernel = Kernel::new(&desired(everywhere(&[At::Peer])));
         for (v6, tags) in FAMILIES.into_iter().flat_map(|v6| TAGS.map(|tags| (v6, tags))) {
@@ -65,7 +65,7 @@ fn forwarded_with_their_tags() {
 }
 
 #[test]
-fn refused_with_their_tags() {
+fn vlan_tags_are_kept_on_refusals() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for (v6, tags) in FAMILIES.into_iter().flat_map(|v6| TAGS.map(|tags| (v6, tags))) {
         for packet in packets(v6) {
@@ -79,7 +79,7 @@ fn refused_with_their_tags() {
 }
 
 #[test]
-fn questions_are_answered_with_their_tags() {
+fn arp_nd_and_echo_replies_keep_vlan_tags() {
     let desired = held(everywhere(&[At::Pod(1)]));
     let mut kernel = Kernel::owning(&desired);
     let arp = Arp::request((CLIENT, CLIENT4), VIP4).frame();
@@ -121,7 +121,7 @@ fn solicitation() -> Vec<u8> {
 }
 
 #[test]
-fn others_and_more_tags_pass_untouched() {
+fn unrelated_frames_and_excess_tags_pass_untouched() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         for packet in packets(v6) {
@@ -165,7 +165,7 @@ fn replies_leave_with_their_tags() {
 }
 
 #[test]
-fn fence_looks_behind_tags() {
+fn the_fence_applies_to_tagged_frames() {
     let desired = held(everywhere(&[At::Pod(1)]));
     let arp = Arp::request((HOST, VIP4), CLIENT4).frame();
     let advertisement = {

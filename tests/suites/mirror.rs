@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 110);
 
 #[test]
-fn the_copy_equals_the_wire() -> Result<()> {
+fn mirrored_traffic_matches_the_wire() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(2, 1)?.and("x1")?)?;
     lab.pod_network()?;
     let node = lab.host("n1").clone();
@@ -59,8 +59,8 @@ fn the_copy_equals_the_wire() -> Result<()> {
 }
 
 #[test]
-fn the_copy_equals_the_wire_with_gos_manifest() -> Result<()> {
-    without_bpf(the_copy_equals_the_wire)
+fn mirroring_works_with_the_go_manifest() -> Result<()> {
+    without_bpf(mirrored_traffic_matches_the_wire)
 }
 
 /// The far end takes no part in ARP or IPv6, like a monitoring port.

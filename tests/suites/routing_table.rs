@@ -54,7 +54,7 @@ fn monitor(node: &Host) -> Result<Process> {
 }
 
 #[test]
-fn bird_announces_the_control_plane_while_its_api_server_is_well() -> Result<()> {
+fn bird_announces_the_control_plane_while_its_api_server_is_healthy() -> Result<()> {
     let lab = Routed::lab(2)?;
     let (router, [n1, n2]) = (frr_for_nodes(&lab, "")?, ["n1", "n2"].map(|it| lab.host(it)));
     let _birds = [bird(n1)?, bird(n2)?];

@@ -191,7 +191,7 @@ mod tests {
     use std::path::PathBuf;
 
     #[test]
-    fn the_outer_cargo_does_not_reach_the_inner_one() {
+    fn outer_cargo_variables_are_not_inherited() {
         for name in [
             "CARGO",
             "CARGO_ENCODED_RUSTFLAGS",
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_is_the_end() {
+    fn tail_returns_the_last_lines() {
         assert_eq!(tail("a\nb\nc\n", 2), "b\nc");
         assert_eq!(tail("a", 2), "a");
     }

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn survives_being_written() {
+    fn a_fingerprint_round_trips_through_text() {
         let mut print = Fingerprint::default();
         print.value("flags", "-C linker=bpf-linker");
         print.value("rustc", "rustc 1.96.0\nrelease: 1.96.0\n");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_its_content_not_its_times() {
+    fn a_tree_fingerprint_depends_on_content_not_timestamps() {
         let dir = std::env::temp_dir().join(format!("xtask-fingerprint-{}", std::process::id()));
         fs::create_dir_all(dir.join("src")).unwrap();
         fs::create_dir_all(dir.join("target")).unwrap();

@@ -75,7 +75,7 @@ mod tests {
     use super::{Times, niceness};
 
     #[test]
-    fn waiting_for_a_disk_is_idle_and_a_guest_counts_once() {
+    fn iowait_is_idle_and_guest_time_counts_once() {
         let text = "cpu  10 20 30 400 50 6 7 8 9 9\ncpu0 1 2 3 4 5 6 7 8 9 9\n";
         assert_eq!(Times::parse(text, true), Some(Times { idle: 450, all: 531 }));
         assert_eq!(Times::parse(text, false), Some(Times { idle: 470, all: 531 }));

@@ -15,7 +15,7 @@ mod tests {
     use crate::paths;
 
     #[test]
-    fn each_is_a_test() {
+    fn every_listed_long_test_exists() {
         for test in super::tests() {
             let (module, function) = test.rsplit_once("::").unwrap();
             let module = module.replace("::", "/");

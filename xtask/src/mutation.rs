@@ -282,7 +282,7 @@ mod tests {
     use crate::{chaos, mutants, paths, test};
 
     #[test]
-    fn lines_are_exchanged_where_they_are() {
+    fn a_mutation_replaces_its_unique_match() {
         let text = "# Why.\nfile a/b.rs\n- let a = 1;\n+ let a = 2;\n";
         let mutation = Mutation::parse("m", text).unwrap();
         assert_eq!(mutation.what, "Why.");

@@ -166,7 +166,7 @@ mod tests {
     use super::{Program, is_heading};
 
     #[test]
-    fn a_note_is_read_as_it_was_written() {
+    fn a_program_record_round_trips() {
         let program = Program {
             path: "/t/debug/deps/kube_vip-0123".into(),
             directory: "/repo/kube-vip".into(),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn only_cargos_words_are_headings() {
+    fn only_cargo_running_lines_are_headings() {
         assert!(is_heading("     Running unittests src/lib.rs (target/debug/deps/lab-0123)"));
         assert!(is_heading("\x1b[1m\x1b[92m     Running\x1b[0m suites/main.rs (deps/suites-0123)"));
         assert!(!is_heading("running 3 tests"));

@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_of_libtest_are_known_or_left_to_it() {
+    fn libtest_arguments_are_parsed_or_passed_through() {
         let parse = |words: &str| {
             LibtestArgs::parse(&words.split_whitespace().map(OsString::from).collect::<Vec<_>>())
         };

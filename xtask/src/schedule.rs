@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_has_each_kernel_test_once_and_one_cluster() {
+    fn a_full_run_has_each_kernel_test_once_and_one_cluster_test() {
         let all = schedule(true, false);
         let cluster = format!("cluster --exact {ALWAYS}");
         assert_eq!(lines(&all.lab), ["suites", "kernels --skip kernels::verifier::", &cluster]);

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_reaches_to_its_lowest_byte() {
+    fn frame_size_is_the_lowest_stack_offset_used() {
         let stored = (0x7b, 0x1a, -24, 0);
         assert_eq!(frame(&code(&[stored])), 24);
         // A pointer for a helper: r2 = r10; r2 += -40.
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_chain_counts_with_whole_frames() {
+    fn the_deepest_call_chain_sums_rounded_frames() {
         let function = |name: &str, frame, calls: &[u64]| Function {
             name: name.to_owned(),
             frame,

@@ -320,7 +320,7 @@ mod tests {
     use crate::toolchain::ToolchainArgs;
 
     #[test]
-    fn another_layout_is_built_where_its_test_may_run() {
+    fn the_second_layout_is_built_only_for_the_upgrade_test() {
         assert!(crate::long::tests().any(|test| test == super::UPGRADES));
         let needs = |words: &str| {
             let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_faster_interval_is_polled_for_and_the_slower_request_wins() {
+    fn intervals_are_negotiated_by_poll_and_the_slower_one_wins() {
         let receive = Duration::from_millis(400);
         let mut pair = Pair::up(Timers { receive, ..Timers::default() });
         let of = |from| pair.sent.iter().filter(move |it| it.0 == from).map(|it| it.2);

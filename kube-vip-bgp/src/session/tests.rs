@@ -222,7 +222,7 @@ fn the_open_message_matches_the_settings() {
 }
 
 #[test]
-fn a_plain_route_is_as_the_go_program_announces_it() {
+fn default_route_attributes_match_go_kube_vip() {
     let mut link = Link::usual();
     link.offer(&plain(&["10.0.0.9"]));
     let [BgpAttrItem::Origin(origin), BgpAttrItem::ASPath(path), BgpAttrItem::NextHop(hop)] =
@@ -257,7 +257,7 @@ fn an_internal_router_gets_a_local_preference_and_no_path() {
 }
 
 #[test]
-fn a_router_without_long_as_numbers_gets_both_paths() {
+fn a_two_octet_as_router_gets_as_path_and_as4_path() {
     let mut link = Link::established(settings(), HOPS, &Open { four_octet_as: false, ..open() });
     link.offer(&plain(&["10.0.0.9"]));
     let has = |part: &[u8]| link.log[0].1.windows(part.len()).any(|it| it == part);
@@ -355,7 +355,7 @@ fn silence_ends_a_session_unless_the_hold_time_is_zero() {
 }
 
 #[test]
-fn a_router_that_reads_nothing_costs_no_memory_and_is_given_up() {
+fn a_stalled_router_has_bounded_output_until_the_send_hold_timer_expires() {
     let Link { mut session, mut now, .. } = Link::usual();
     for second in 0..=120 {
         assert_eq!(session.end(), None);

@@ -92,7 +92,7 @@ mod tests {
     use super::fits;
 
     #[test]
-    fn a_star_stands_for_any_characters() {
+    fn a_wildcard_matches_any_characters() {
         for (pattern, name, expected) in [
             ("flannel.1", "flannel.1", true),
             ("flannel.1", "flannel.10", false),

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_by_name_that_this_host_cannot_hold_stops_nothing_else() {
+    fn an_unusable_dns_vip_is_dropped_with_a_warning() {
         let text =
             "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.8,10.0.0.9\n";
         let mut config = Config::parse(text, "test", "a").unwrap();

@@ -324,7 +324,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn differences_are_the_addresses_whose_records_differ(
+        fn diff_lists_the_addresses_with_changed_records(
             count in 0..500_u16,
             edits in vec((0..600_u16, any::<Option<bool>>()), 0..8),
         ) {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_record_is_changed_for_one_address_alone() {
+    fn updating_a_shared_record_affects_only_one_address() {
         let shared = Arc::new(Vip { interface: Some(VipInterface::Auto), ..Vip::default() });
         let mut vips: Vips = (0..3).map(|it| (address(it), Arc::clone(&shared))).collect();
         vips.update(&address(0), |vip| vip.guarded = true);

@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_off_unless_an_address_and_a_port_are_set() {
+    fn http_endpoints_are_disabled_unless_configured() {
         assert_eq!(read(""), Ok((None, None)));
         assert_eq!(read("healthCheckPort: 0"), Ok((None, None)));
         assert_eq!(read("healthCheckPort: 1024"), Ok((None, Some(1024))));

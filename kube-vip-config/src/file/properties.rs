@@ -395,23 +395,23 @@ fn render_check(lb: &LoadBalancer) -> String {
 
 proptest! {
     #[test]
-    fn any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_parse_or_give_an_error(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         says_something(&Config::parse_bytes(&bytes, "f", "host"));
     }
 
     #[test]
-    fn any_text(text in any::<String>()) {
+    fn arbitrary_text_parses_or_gives_an_error(text in any::<String>()) {
         says_something(&parse(&text));
     }
 
     #[test]
-    fn any_pieces(text in fragments()) {
+    fn arbitrary_yaml_fragments_parse_or_give_an_error(text in fragments()) {
         says_something(&parse(&text));
         says_something(&parse(&format!("{SAMPLE}{text}")));
     }
 
     #[test]
-    fn a_damaged_sample(
+    fn a_corrupted_sample_parses_or_gives_an_error(
         damage in prop::collection::vec((any::<Index>(), 0..4usize, any::<u8>(), fragments()), 1..4),
     ) {
         let mut bytes = SAMPLE.as_bytes().to_vec();

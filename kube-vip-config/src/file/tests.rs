@@ -83,7 +83,7 @@ fn the_sample_parses_as_documented() {
 
 /// Parses the output of `kube-vip sample config` from Go kube-vip v0.1.8.
 #[test]
-fn the_old_programs_own_sample_is_understood() {
+fn the_go_kube_vip_sample_config_parses() {
     let text = "\
 localPeer:
   id: server1
@@ -169,7 +169,7 @@ fn dual_stack_has_several_notations() {
 }
 
 #[test]
-fn address_stands_in_for_vip() {
+fn address_is_an_alias_for_vip() {
     let config = good(&head("vip: 10.0.0.100", "address: 10.0.0.100"));
     assert_eq!(config.vips.len(), 1);
     assert_eq!(config.notices, Vec::<String>::new());
@@ -221,7 +221,7 @@ fn limits_grow_with_the_file() {
 }
 
 #[test]
-fn keys_without_effect_are_named_once_and_their_values_never() {
+fn ignored_keys_are_reported_once_without_their_values() {
     let config = good(&with(
         "enableBGP: true\nbgpConfig: {as: 65000, secret: hunter2}\npacketAPIKey: hunter2\n\
          leaseDuration: 5\naddPeersAsBackends: true\naddress: kube.example\n\
@@ -447,7 +447,7 @@ fn every_error_names_its_value_and_remedy() {
 }
 
 #[test]
-fn keys_are_read_in_any_case_as_the_old_program_wrote_them() {
+fn keys_are_case_insensitive() {
     let dumped = "\
 LocalPeer: {ID: a, Address: 10.0.0.1, Port: 10000}
 RemotePeers: [{ID: b, Address: 10.0.0.2, Port: 10000}]
@@ -478,7 +478,7 @@ LoadBalancers:
 }
 
 #[test]
-fn a_balancers_name_fits_a_line() {
+fn balancer_names_are_sanitised_and_truncated() {
     let text = balancer("backends: []")
         .replace("name: web", &format!("name: \"a\\nb{}\"", "c".repeat(1 << 20)));
     let config = good(&text);
@@ -504,7 +504,7 @@ fn more_frontends_than_the_largest_map_has_are_refused() {
 }
 
 #[test]
-fn uplinks_stand_beside_the_interface_or_behind_it() {
+fn uplinks_are_read_from_interface_or_uplinks() {
     for text in [
         head("eth0", "eth0, eth1,eth2"),
         head("eth0", "[eth0, eth1, eth2]"),
@@ -700,7 +700,7 @@ fn local_clients_and_cgroup_root_are_parsed() {
 }
 
 #[test]
-fn segments_are_limited_in_words_or_bytes() {
+fn mss_clamp_accepts_a_keyword_or_a_size() {
     let clamp = |text: &str| parse(&with(&format!("mssClamp: {text}"))).map(|c| c.mss_clamp);
     assert_eq!(good(HEAD).mss_clamp, MssClamp::Off);
     for (text, expected) in [
@@ -719,7 +719,7 @@ fn segments_are_limited_in_words_or_bytes() {
 }
 
 #[test]
-fn flows_end_after_the_times_that_are_set() {
+fn udp_idle_and_drain_timeouts_are_parsed() {
     let seconds = Duration::from_secs;
     let default = good(HEAD);
     assert_eq!((default.udp_idle, default.drain_timeout), (seconds(120), None));
@@ -732,7 +732,7 @@ fn flows_end_after_the_times_that_are_set() {
 }
 
 #[test]
-fn a_backend_that_drains_has_no_share() {
+fn a_draining_backend_has_weight_zero() {
     let text = "backends: [{address: 10.0.0.1}, {address: 10.0.0.2, weight: 5, drain: true}, \
                 {address: 10.0.0.3, weight: 5, drain: false}]";
     let config = good(&balancer(text));

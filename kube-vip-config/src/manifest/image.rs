@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_completed() {
+    fn image_names_get_a_default_tag() {
         const VERSION: &str = env!("CARGO_PKG_VERSION");
         for (name, expected) in [
             (DEFAULT_IMAGE, DEFAULT_IMAGE.to_owned()),

@@ -142,7 +142,7 @@ spec:
     }
 
     #[test]
-    fn quotes_stand_only_where_they_are_needed() {
+    fn strings_are_quoted_only_when_necessary() {
         for text in [
             "eth0",
             ":2112",

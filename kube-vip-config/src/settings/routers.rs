@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_the_go_program_is_read() {
+    fn every_go_kube_vip_peer_format_is_parsed() {
         let (v4, v6) = (at("10.0.0.1"), at("fd00::1"));
         let password = Password::new(b"a/b=c;d").unwrap();
         let fixed = Router { next_hop6: "fd00::".parse().ok(), ..v4.clone() };
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_as_saved_in_a_file_is_the_same_list() {
+    fn peer_lists_tolerate_a_bom_comments_and_any_line_ending() {
         let saved = "\u{feff}# rack a\r\n 10.0.0.1:65000 \r\n\r\n[fd00::1]:65000,\r\n";
         for line_end in ["\r\n", "\n", "\r"] {
             let read = routers(&saved.replace("\r\n", line_end), OtherFamily::default());

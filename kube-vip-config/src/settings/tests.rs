@@ -88,7 +88,7 @@ fn each_setting_is_read_from_every_source_by_precedence() {
 }
 
 #[test]
-fn each_name_stands_for_one_thing() {
+fn setting_names_are_unique() {
     let old = |place| OLD.iter().filter(move |old| old.place == place).map(|old| old.name);
     let mut names: Vec<String> = all().map(|it| it.name.to_owned()).collect();
     names.extend(all().filter_map(|it| it.flag).map(|it| format!("--{it}")));
@@ -115,7 +115,7 @@ fn each_name_stands_for_one_thing() {
 }
 
 #[test]
-fn words_that_fit_no_setting_are_named_all_at_once() {
+fn all_invalid_values_are_reported_together() {
     let flags = words(&[("port", "0"), ("dnsMode", "both"), ("arp", "maybe")]);
     let given = words(&[("vip_leaseduration", "15s"), ("vip_leaseannotations", "{")]);
     let file = File::parse("f.yaml", "enableBGP: perhaps\nhealthCheckPort: 1e9\nport: [1]\n");
@@ -137,7 +137,7 @@ fn words_that_fit_no_setting_are_named_all_at_once() {
 }
 
 #[test]
-fn a_repeated_flag_counts_by_its_last_and_a_list_by_all() {
+fn a_repeated_flag_overrides_a_scalar_and_extends_a_list() {
     let flags = words(&[("port", "1"), ("bgppeers", "a"), ("port", "2"), ("bgppeers", "b,c")]);
     let settings = resolve(&flags, &Words::new(), None);
     assert_eq!((settings.text("port"), settings.text("bgp_peers")), ("2", "a,b,c"));
@@ -145,7 +145,7 @@ fn a_repeated_flag_counts_by_its_last_and_a_list_by_all() {
 }
 
 #[test]
-fn a_switch_that_is_there_twice_says_its_seconds_by_the_second() {
+fn a_duplicate_vip_loseleadership_sets_the_timeout() {
     // Container runtimes pass on either both of Go kube-vip's duplicate variables or the last.
     for given in [
         &[("vip_loseleadership", "true"), ("vip_loseleadership", "45")][..],
@@ -163,7 +163,7 @@ fn a_switch_that_is_there_twice_says_its_seconds_by_the_second() {
 }
 
 #[test]
-fn variables_of_services_need_the_switch_beside_them() {
+fn service_variables_are_ignored_without_svc_enable() {
     let alone = variables(&[("svc_election", "true")]);
     assert!(!alone.is_on("svc_election"));
     assert_eq!(alone.notices, ["svc_election: ignored unless svc_enable is also set"]);
@@ -172,7 +172,7 @@ fn variables_of_services_need_the_switch_beside_them() {
 }
 
 #[test]
-fn pools_are_in_the_config_map_that_the_go_program_reads_unless_another_is_named() {
+fn the_pool_config_map_defaults_to_that_of_go_kube_vip() {
     let pools = |more: &[(&str, &str)]| {
         let usual = [("vip_arp", "true"), ("svc_enable", "true")];
         let pools = variables(&[&usual, more].concat()).manager().unwrap().services.unwrap().pools;
@@ -186,7 +186,7 @@ fn pools_are_in_the_config_map_that_the_go_program_reads_unless_another_is_named
 }
 
 #[test]
-fn names_of_the_past_are_accepted_with_a_line_each() {
+fn obsolete_names_are_accepted_with_one_notice_each() {
     for old in OLD {
         let given = words(&[(old.name, "1")]);
         let none = Words::new();
@@ -205,7 +205,7 @@ fn names_of_the_past_are_accepted_with_a_line_each() {
 }
 
 #[test]
-fn slips_of_the_pen_are_pointed_out() {
+fn misspelt_names_get_a_suggestion() {
     let given = [("vip_adress", "10.0.0.1"), ("vip_secret", "x"), ("lb_custom_thing", "x")];
     assert_eq!(
         variables(&given).notices,
@@ -249,7 +249,7 @@ address: 10.0.0.1
 }
 
 #[test]
-fn a_variable_names_the_file_too() {
+fn the_config_file_variable_selects_the_file() {
     let path = std::env::temp_dir().join(format!("kube-vip-{}.yaml", std::process::id()));
     std::fs::write(&path, "port: 7443\naddress: 10.0.0.1\n").unwrap();
     let given = [("config_file", path.to_str().unwrap()), ("address", "10.0.0.2")];
@@ -276,7 +276,7 @@ fn a_file_that_cannot_be_read_is_named() {
 }
 
 #[test]
-fn the_agent_gets_types() {
+fn settings_convert_to_a_typed_manager_config() {
     let settings = variables(&[
         ("vip_arp", "true"),
         ("cp_enable", "true"),
@@ -325,7 +325,7 @@ const VALID: [(&str, &str); 3] =
     [("vip_arp", "true"), ("cp_enable", "true"), ("address", "10.0.0.1")];
 
 #[test]
-fn nodes_may_agree_among_themselves() {
+fn raft_election_settings_are_parsed_and_validated() {
     let mut given = VALID.to_vec();
     given.extend([("vip_leaderelectiontype", "raft"), ("vip_peers", "n2:10.0.0.2,n2:[fd00::2]")]);
     let plane = variables(&given).manager().unwrap().control_plane.unwrap();
@@ -351,7 +351,7 @@ fn nodes_may_agree_among_themselves() {
 }
 
 #[test]
-fn etcd_knows_no_nodes() {
+fn etcd_election_settings_are_parsed_and_validated() {
     let by_etcd = |more: &[(&str, &str)]| {
         let flags = [&[("leaderElectionType", "etcd")], more].concat();
         let given = [&VALID[..], &[("lb_enable", "true")]].concat();
@@ -374,7 +374,7 @@ fn etcd_knows_no_nodes() {
 }
 
 #[test]
-fn a_name_may_stand_for_the_virtual_ip() {
+fn the_vip_may_be_a_dns_name() {
     let manager = variables(&[
         ("vip_arp", "true"),
         ("cp_enable", "true"),
@@ -462,7 +462,7 @@ fn retired_settings_are_reported_unless_off() {
 }
 
 #[test]
-fn manifests_of_the_old_program_start_with_only_the_image_changed() {
+fn go_kube_vip_manifests_are_accepted_unchanged() {
     for name in [
         "pod-arp.yaml",
         "daemonset-arp.yaml",
@@ -489,7 +489,7 @@ fn manifests_of_the_old_program_start_with_only_the_image_changed() {
 }
 
 #[test]
-fn words_that_mean_something_else_here_are_pointed_out() {
+fn ineffective_values_are_reported() {
     let given = [("vip_subnet", "24,128"), ("lb_enable", "true"), ("lb_fwdmethod", "teleport")];
     assert_eq!(
         variables(&given).without_effect(),
@@ -501,7 +501,7 @@ fn words_that_mean_something_else_here_are_pointed_out() {
 }
 
 #[test]
-fn numbers_of_log_levels_never_silence_more_than_was_meant() {
+fn numeric_log_levels_map_to_the_more_verbose_meaning() {
     for (text, level) in
         [("-4", "debug"), ("0", "info"), ("4", "info"), ("5", "info"), ("8", "error")]
     {

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_as_it_was_saved() {
+    fn utf_8_and_utf_16_files_are_decoded() {
         let wanted = "vip: 10.0.0.100 # über\n";
         let with = |mark: u16, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
             [mark].into_iter().chain(wanted.encode_utf16()).flat_map(write).collect()

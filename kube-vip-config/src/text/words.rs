@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_in_go() {
+    fn durations_use_go_syntax() {
         for (text, expected) in [
             ("0", Some(0)),
             ("0s", Some(0)),

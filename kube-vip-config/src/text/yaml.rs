@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_of_form_are_named_with_their_line() {
+    fn syntax_errors_report_their_line() {
         for (text, line, part) in [
             ("a: 1\na: 2\n", 2, "the key \"a\" appears twice"),
             ("a:\n\tb: 1\n", 2, "indent with spaces"),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_and_aliases_that_multiply_are_refused_early() {
+    fn deep_nesting_and_alias_bombs_are_rejected() {
         assert!(refusal(&"[".repeat(100_000)).1.contains("nested too deep"));
         let steps: String = (0..5000).map(|depth| " ".repeat(depth) + "a:\n").collect();
         assert!(refusal(&steps).1.contains("nested too deep"));

@@ -58,7 +58,7 @@ fn a_new_client_pauses_after_its_attempts() {
 }
 
 #[test]
-fn declines_slow_down() {
+fn repeated_declines_back_off() {
     let (mut client, offer) = (client(None), offer(7, 1));
     for now in [0, 10, 30, 70] {
         assert_eq!(run(&mut client, now), [(now, Discover)]);

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_is_that_of_the_go_program() {
+    fn kubeconfig_search_order_matches_go_kube_vip() {
         let options = ClientOptions { port: 6443, ..ClientOptions::default() };
         let named = ClientOptions { kubeconfig: Some("/k".into()), ..options.clone() };
         let all = there(&["/k", ADMIN, "/root/.kube/config"], true);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_all_that_was_looked_for() {
+    fn the_error_lists_every_searched_location() {
         let options = ClientOptions { kubeconfig: Some("/k".into()), ..ClientOptions::default() };
         let error = options.context(&there(&[], false)).unwrap_err().to_string();
         for part in ["/k", ADMIN, "/root/.kube/config", "a service account", "k8s_config_file"] {

@@ -136,7 +136,7 @@ fn a_deleted_key_is_recreated_and_grants_nothing_meanwhile() {
 }
 
 #[test]
-fn etcds_own_words_are_understood() {
+fn etcd_requests_and_responses_match_its_json_api() {
     let prefix = KeyPrefix::new("kube-system-plndr-cp-lock".to_owned(), "n1".to_owned());
     let (path, body) = prefix.encode(Request::Look, TTL);
     assert_eq!(path, "/v3/kv/range");

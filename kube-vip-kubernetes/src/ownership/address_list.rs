@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_addresses_fit_when_spread_over_an_ipv6_subnet() {
+    fn the_largest_sparse_ipv6_list_fits_the_size_limit() {
         let host = |index: u64| u128::from(index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let addresses =
             (0..16_384).map(|index| Ipv6Addr::from_bits(0xfd77 << 112 | host(index)).into());

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_cannot_be_read_is_its_own_namespaces_problem() {
+    fn an_invalid_pool_affects_only_its_namespace() {
         let pools = pools(&[("cidr-shop", "10.0.1/24"), ("cidr-global", "10.0.2.0/24")]);
         assert!(
             matches!(pools.of("shop"), Err(Problem::Unreadable { key, .. }) if key == "cidr-shop")

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn services_own_addresses_are_in_a_service_cidr_or_their_own() {
+    fn service_cidrs_and_cluster_ips_are_parsed() {
         let shown = |Networks(all): Networks| {
             all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };

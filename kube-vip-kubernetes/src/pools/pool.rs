@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_networks_ranges_and_addresses() {
+    fn pools_accept_cidrs_ranges_and_addresses() {
         for (text, skips_ends, expected) in [
             ("10.0.0.8/30", false, "10.0.0.8 10.0.0.9 10.0.0.10 10.0.0.11"),
             ("10.0.0.9/30", true, "10.0.0.9 10.0.0.10"),

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn each_port_has_its_servers_once_and_in_order() {
+    fn endpoints_are_sorted_and_deduplicated_per_port() {
         let ports = json!([{ "name": "b", "port": 443 }, { "name": "a", "port": 80 }]);
         let ends = conditions(false, true, true);
         let pods = [("10.1.1.9", json!({})), ("10.1.1.2", ends), ("10.1.1.2", json!({}))];

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_slices_have_changed_is_known_for_a_while() {
+    fn a_bounded_log_records_which_services_changed() {
         let mut slices = Slices::default();
         let mut set = |(name, cached)| {
             let before = slices.changes();

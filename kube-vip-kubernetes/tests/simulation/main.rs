@@ -82,7 +82,7 @@ fn check_recovery(world: &mut World, end: u64) -> Result<(), String> {
 }
 
 #[test]
-fn one_owner_at_every_instant_and_one_again_after_the_faults() {
+fn random_faults_never_cause_two_owners_and_ownership_recovers() {
     if let Some(seed) = number("KUBE_VIP_SIM_SEED") {
         let (world, result) = schedule(seed, None, true);
         for line in world.trace.into_iter().flatten() {
@@ -107,7 +107,7 @@ fn one_owner_at_every_instant_and_one_again_after_the_faults() {
 
 /// Candidates that saw the deleted record wait for it to expire.
 #[test]
-fn a_lease_that_is_deleted_while_its_owner_is_cut_off_has_no_second_one() {
+fn deleting_the_lease_of_a_partitioned_owner_causes_no_second_owner() {
     for seed in 1..=schedules(1000) {
         let mut rng = Rng(seed);
         let mut world = World::new(rng.next(), 3, 0, None);

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_narrowest_tunnel_limits() {
+    fn the_smallest_tunnel_mtu_sets_the_mss() {
         let none = BTreeMap::new();
         let nodes =
             peers(&[(HopKind::Tunnel, 1500), (HopKind::Tunnel, 1400), (HopKind::Link, 1300)]);

@@ -23,7 +23,7 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn assignment_follows_the_one_it_names() {
+fn an_assignment_requires_the_current_epoch() {
     let mut cluster = cluster();
     let assign = |vip, after, to| Command::Assign { vip, after, to };
     cluster.apply(&assign(vip(1), 0, 1)).unwrap();
@@ -96,7 +96,7 @@ fn command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn epochs_only_rise_and_commands_survive_being_written(
+    fn epochs_are_monotonic_and_commands_round_trip(
         commands in prop::collection::vec(command(), 0..40),
     ) {
         let mut cluster = cluster();

@@ -65,7 +65,7 @@ fn beat(tenure: &mut LeaderState, ms: u64) {
 const ELECTED: LeadershipOrigin = LeadershipOrigin::Elected { after: None };
 
 #[test]
-fn majority_of_every_set_counts() {
+fn agreement_needs_a_majority_of_every_voter_set() {
     let newest = |voters: &Voters, reached: &[(NodeId, u64)]| {
         let reached: BTreeMap<_, _> = reached.iter().copied().collect();
         voters.agreed(|node| reached.get(&node).copied())
@@ -119,7 +119,7 @@ fn the_ledger_rejects_unsolicited_acknowledgements() {
 }
 
 #[test]
-fn voter_withholds_after_its_start_and_after_each_acknowledgement() {
+fn a_voter_withholds_its_vote_after_startup_and_each_heartbeat() {
     let timing = Timing::default();
     let withheld = timing.withheld();
     let leader = Some(tenure_id(1));
@@ -143,7 +143,7 @@ fn a_restarted_voter_waits_for_its_earlier_longer_lease() {
 }
 
 #[test]
-fn voter_exempts_whom_the_leader_it_follows_has_named() {
+fn a_voter_may_vote_at_once_for_the_leaders_named_successor() {
     let mut voter = Voter::new(&Timing::default(), Duration::ZERO, at(0));
     assert!(voter.heartbeat(tenure_id(1), Some(tenure_id(1)), at(500)));
     let may = |claim, follows| voter.may_vote(claim, follows, at(501)).is_ok();
@@ -154,7 +154,7 @@ fn voter_exempts_whom_the_leader_it_follows_has_named() {
 }
 
 #[test]
-fn candidate_acknowledges_nothing_more() {
+fn a_candidate_stops_acknowledging_the_old_leader() {
     let mut voter = Voter::new(&Timing::default(), Duration::ZERO, at(0));
     assert!(voter.stands(9, Some(tenure_id(1))));
     assert!(!voter.heartbeat(tenure_id(1), Some(tenure_id(1)), at(500)));
@@ -170,7 +170,7 @@ fn a_leader_awaiting_reelection_keeps_acknowledging_itself() {
 }
 
 #[test]
-fn grant_ends_a_lease_after_the_sending() {
+fn a_grant_expires_one_lease_after_the_heartbeat_was_sent() {
     let mut tenure = tenure(ELECTED);
     let cluster = cluster();
     let answer = tenure.answer(&ask(2), &cluster, at(1050));
@@ -226,7 +226,7 @@ fn a_refused_proposal_is_replanned() {
 }
 
 #[test]
-fn leader_that_was_replaced_is_dead_until_it_asks() {
+fn the_previous_leader_counts_as_dead_until_it_requests_a_grant() {
     let cluster = cluster();
     let mut tenure = tenure(LeadershipOrigin::Elected { after: Some(2) });
     assert_eq!(tenure.plan(&cluster, at(1000)).len(), 1, "nothing of its grants is left");
@@ -236,7 +236,7 @@ fn leader_that_was_replaced_is_dead_until_it_asks() {
 }
 
 #[test]
-fn owner_that_gives_back_is_replaced_at_once() {
+fn an_owner_that_releases_its_grant_is_replaced_at_once() {
     let cluster = cluster();
     for claim in [ELECTED, LeadershipOrigin::Named] {
         let mut tenure = tenure(claim);
@@ -270,7 +270,7 @@ fn named_successor_moves_nothing_before_the_old_grants_have_ended() {
 }
 
 #[test]
-fn move_that_cannot_be_is_refused() {
+fn an_impossible_move_is_refused() {
     let mut cluster = cluster();
     let mut tenure = tenure(ELECTED);
     let nowhere = IpAddr::from([10, 0, 0, 9]);
@@ -300,7 +300,7 @@ fn move_that_cannot_be_is_refused() {
 }
 
 #[test]
-fn only_host_keeps_its_vip_even_if_it_is_unfit() {
+fn an_ineligible_owner_keeps_its_vip_until_another_host_is_eligible() {
     let cluster = cluster();
     let mut tenure = tenure(ELECTED);
     let unfit = |node| GrantRequest { fit: false, ..ask(node) };
@@ -381,7 +381,7 @@ fn a_reassigned_grant_ends() {
 }
 
 #[test]
-fn election_asks_first_and_steps_back_for_the_one_it_has_voted_for() {
+fn an_election_starts_with_a_pre_vote_and_backs_off_after_voting() {
     let mut election = Election::new(&Timing::default());
     let voters = voters(&[&[1, 2, 3]]);
     assert_eq!(election.canvass(1, at(200), 7, at(199)), None, "the vote is withheld");
@@ -407,7 +407,7 @@ fn election_asks_first_and_steps_back_for_the_one_it_has_voted_for() {
 }
 
 #[test]
-fn only_voter_elects_itself() {
+fn a_sole_voter_elects_itself() {
     let mut election = Election::new(&Timing::default());
     let alone = voters(&[&[1]]);
     let rounds = (0..100).find_map(|ms| election.canvass(1, at(0), 0, at(ms)));
@@ -415,7 +415,7 @@ fn only_voter_elects_itself() {
 }
 
 #[test]
-fn a_stall_of_the_leader_is_not_silence_of_the_others() {
+fn a_leader_stall_does_not_mark_followers_as_dead() {
     let (mut leader, cluster) = (tenure(ELECTED), cluster());
     leader.answer(&ask(2), &cluster, at(1000));
     let mut plan_at = |ms| {

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn even_numbers_are_warned_of() {
+    fn an_even_host_count_causes_a_warning() {
         assert_eq!((even_number(1), even_number(3)), (None, None));
         assert!(even_number(2).unwrap().starts_with("two hosts: "));
         let four = even_number(4).unwrap();

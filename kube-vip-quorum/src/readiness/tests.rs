@@ -10,7 +10,7 @@ use crate::cluster::{LeaderTerm, NodeId};
 const LEADER: LeaderTerm = LeaderTerm { term: 1, leader: 1 };
 
 #[test]
-fn more_than_half_have_to_see_it_down() {
+fn a_backend_is_unready_only_if_a_majority_reports_it_down() {
     // (up, down, unsure), (result if previously ready, result if previously unready).
     let table = [
         ((3, 0, 0), (true, true)),
@@ -86,7 +86,7 @@ impl Hosts {
 }
 
 #[test]
-fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
+fn a_majority_down_verdict_survives_a_leader_change() {
     let mut hosts = Hosts::new(3);
     for node in 1..=3 {
         hosts.see(node, &[("a", CheckResult::Up), ("b", CheckResult::Up)]);
@@ -129,7 +129,7 @@ fn a_restarted_host_reports_undecided_results() {
 }
 
 #[test]
-fn late_questions_of_before_and_after_a_restart_bring_nothing_back() {
+fn delayed_reports_around_a_restart_restore_no_stale_verdict() {
     let mut hosts = Hosts::new(1);
     let ask = |hosts: &mut Hosts| hosts.reporters.get_mut(&1).unwrap().news(LEADER);
     hosts.see(1, &[("a", CheckResult::Down)]);

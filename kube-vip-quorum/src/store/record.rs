@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_record() {
+    fn a_record_has_the_expected_encoding() {
         let bytes = encode(1, b"{}");
         assert_eq!(bytes[..8], [2, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(bytes[16..], *b"{}");
@@ -106,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn torn_tail_is_left_out(
+        fn a_torn_tail_is_ignored(
             payloads in payloads(),
             cut in any::<prop::sample::Index>(),
             zeros in any::<bool>(),
@@ -146,7 +146,7 @@ mod tests {
         }
 
         #[test]
-        fn no_file_makes_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = decode(&bytes);
         }
     }

@@ -49,7 +49,7 @@ impl StoreBuilder<Types, LogStore, Machine, Temporary> for Builder {
 }
 
 #[test]
-fn openraft_is_content() {
+fn the_openraft_storage_suite_passes() {
     Suite::test_all(Builder).unwrap();
 }
 
@@ -109,7 +109,7 @@ async fn a_restarted_leader_must_be_reelected() {
 }
 
 #[tokio::test]
-async fn torn_end_of_the_log_is_cut_off_and_written_over() {
+async fn a_torn_log_tail_is_truncated_and_overwritten() {
     let directory = Temporary::new();
     let store = directory.open().unwrap();
     store.log().save_vote(&Vote::new(1, 5)).await.unwrap();
@@ -156,7 +156,7 @@ async fn damaged_and_missing_files_are_refused() {
 }
 
 #[test]
-fn start_that_did_not_get_far_is_repeated() {
+fn an_interrupted_initialisation_is_repeated() {
     let directory = Temporary::new();
     drop(directory.open().unwrap());
     fs::remove_file(directory.file("identity")).unwrap();
@@ -164,7 +164,7 @@ fn start_that_did_not_get_far_is_repeated() {
 }
 
 #[test]
-fn lost_directory_means_a_new_number() {
+fn a_lost_directory_gives_a_new_node_id() {
     let directory = Temporary::new();
     let node = directory.open().unwrap().node();
     assert_eq!(directory.open().unwrap().node(), node);
@@ -219,7 +219,7 @@ async fn nothing_is_written_after_a_failure() {
 }
 
 #[tokio::test]
-async fn closed_directory_is_free_and_no_longer_written() {
+async fn a_closed_store_releases_its_lock_and_rejects_writes() {
     let directory = Temporary::new();
     let store = directory.open().unwrap();
     let (mut log, mut machine) = (store.log(), store.machine());

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_and_messages() {
+    fn messages_have_the_expected_encoding() {
         let cases: [(&[u8], Kind, u64, &[u8]); 4] = [
             (b"\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00", Kind::Request, 1, b""),
             (b"\x01\x01\x00\x01\x00\x00\x00\x00\x00\x00ab", Kind::Answer, 256, b"ab"),
@@ -146,7 +146,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_survive_being_cut_into_chunks(
+        fn chunked_messages_round_trip(
             number in any::<u64>(),
             answer in any::<bool>(),
             length in prop_oneof![0usize..100, MAX_PART - 12..MAX_PART + 12, 0usize..300_000],
@@ -166,7 +166,7 @@ mod tests {
         }
 
         #[test]
-        fn no_chunk_makes_it_panic(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..8)) {
+        fn arbitrary_chunks_never_panic(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..8)) {
             let mut assembler = Assembler::default();
             for chunk in chunks {
                 let _ = assembler.push(&chunk);

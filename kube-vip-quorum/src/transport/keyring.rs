@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_secret_or_two_are_read_and_no_more() {
+    fn one_or_two_secrets_are_accepted() {
         let [a, b, c] = [(); 3].map(|()| Secret::random().unwrap());
         let read = |text: String| text.parse::<Secrets>();
         let one = read(format!("{}\n", a.text())).unwrap();

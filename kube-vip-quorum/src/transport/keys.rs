@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_public_key_survives_being_written_and_the_private_one_is_not_shown() {
+    fn a_public_key_round_trips_and_the_private_key_is_redacted() {
         let keys = Keys::random().unwrap();
         let key = keys.public();
         assert_eq!(key.to_string().parse(), Ok(key));

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_survives_being_written() {
+    fn a_secret_round_trips_through_text() {
         let secret = Secret::random().unwrap();
         assert_eq!(secret.text().parse(), Ok(secret.clone()));
         assert_eq!(

@@ -120,7 +120,7 @@ async fn application_messages_do_not_block_the_connection() {
 }
 
 #[tokio::test]
-async fn answers_find_their_requests() {
+async fn concurrent_responses_match_their_requests() {
     let protection = secret();
     let (server, _) = server(&protection, Limits::default(), hello(1)).await;
     let client = Arc::new(client(server.address(), &protection, hello(2)));
@@ -138,7 +138,7 @@ async fn answers_find_their_requests() {
 }
 
 #[tokio::test]
-async fn wrong_secret_is_named_and_reaches_no_handler() {
+async fn a_wrong_secret_is_reported_and_reaches_no_handler() {
     let (server, handler) = server(&secret(), Limits::default(), hello(1)).await;
     for protection in [secret(), Protection::Insecure] {
         let client = client(server.address(), &protection, hello(2));
@@ -255,7 +255,7 @@ async fn a_replayed_handshake_times_out() {
 }
 
 #[tokio::test]
-async fn secret_is_exchanged_host_by_host_and_the_old_one_opens_nothing_afterwards() {
+async fn a_secret_is_rotated_host_by_host_and_the_old_one_is_then_rejected() {
     let [old, new] = [(); 2].map(|()| Secret::random().unwrap());
     let both: Secrets = format!("{} {}", new.text(), old.text()).parse().unwrap();
     let [ours, theirs] = [(); 2].map(|()| Keyring::from(old.clone()));
@@ -322,7 +322,7 @@ async fn stranger(to: SocketAddr, from: [u8; 4]) -> TcpStream {
 }
 
 #[tokio::test]
-async fn flood_of_half_open_connections_keeps_no_peer_out() {
+async fn a_flood_of_half_open_connections_blocks_no_peer() {
     let protection = secret();
     let limits = Limits { half_open_strangers: 16, handshake: TEST_TIMEOUT, ..Limits::default() };
     let (server, _) = server(&protection, limits, hello(1)).await;
@@ -359,7 +359,7 @@ async fn flood_of_half_open_connections_keeps_no_peer_out() {
 }
 
 #[tokio::test]
-async fn slow_handshake_is_ended() {
+async fn a_slow_handshake_times_out() {
     let limits = Limits { handshake: Duration::from_millis(50), ..Limits::default() };
     let (server, _) = server(&secret(), limits, hello(1)).await;
     let mut stream = TcpStream::connect(server.address()).await.unwrap();
@@ -370,7 +370,7 @@ async fn slow_handshake_is_ended() {
 }
 
 #[tokio::test]
-async fn silent_request_runs_into_its_timeout_and_the_next_is_answered() {
+async fn an_unanswered_request_times_out_and_the_next_succeeds() {
     let protection = secret();
     let (server, _) = server(&protection, Limits::default(), hello(1)).await;
     let client = client(server.address(), &protection, hello(2));
@@ -399,7 +399,7 @@ async fn a_client_reconnects_to_a_restarted_peer() {
 }
 
 #[tokio::test]
-async fn peer_that_falls_silent_is_given_up() {
+async fn an_unresponsive_peer_is_disconnected() {
     let listener = TcpListener::bind((HOME, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     // The server completes the handshake but never responds to a request.

@@ -27,7 +27,7 @@ fn number(variable: &str, default: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_owner_under_random_faults_and_one_again_after_them() {
+async fn random_faults_never_cause_two_owners_and_ownership_recovers() {
     let seed = number("KUBE_VIP_LOOPBACK_SEED", 1);
     let length = Duration::from_secs(number("KUBE_VIP_LOOPBACK_SECONDS", 12));
     let mut rng = Rng(seed);

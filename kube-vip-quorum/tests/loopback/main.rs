@@ -61,7 +61,7 @@ impl Receiver for Parrot {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hosts_carry_messages_of_others() {
+async fn application_messages_are_delivered_between_hosts() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -83,7 +83,7 @@ async fn hosts_carry_messages_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_leader_and_owner_is_replaced_when_its_grant_has_ended() {
+async fn a_failed_leader_that_owns_a_vip_is_replaced_after_its_grant_expires() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -159,7 +159,7 @@ async fn planned_stop_hands_over_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn orders_are_carried_out_wherever_they_are_given() {
+async fn admin_commands_work_on_any_host() {
     let mut hosts = Hosts::new(3, 2);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -185,7 +185,7 @@ async fn orders_are_carried_out_wherever_they_are_given() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_that_the_list_of_hosts_lacks_is_in_it_again() {
+async fn a_voter_missing_from_the_host_list_is_added_again() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -209,7 +209,7 @@ async fn voter_that_the_list_of_hosts_lacks_is_in_it_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backend_is_left_out_by_all_hosts_when_most_see_it_down_and_under_any_leader() {
+async fn all_hosts_exclude_a_backend_by_majority_under_any_leader() {
     const BACKEND: &str = "tcp://10.1.0.1:80";
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
@@ -254,7 +254,7 @@ async fn backend_is_left_out_by_all_hosts_when_most_see_it_down_and_under_any_le
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_without_carrier_gives_its_vip_away() {
+async fn an_ineligible_host_releases_its_vip() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -353,7 +353,7 @@ async fn minority_owns_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_host_stays_outside_until_it_is_let_in() {
+async fn a_removed_host_rejoins_only_when_admitted() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
@@ -426,7 +426,7 @@ async fn secret_rotation_causes_no_interruption() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_that_no_file_named_at_first_joins_when_it_is_named() {
+async fn a_new_host_joins_once_it_is_configured_as_a_peer() {
     let mut hosts = Hosts::new(4, 1);
     let fourth = hosts.settings("n4").peers.clone();
     let known = |peers: &[node::Peer]| -> Vec<_> {
@@ -458,7 +458,7 @@ async fn host_that_no_file_named_at_first_joins_when_it_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn address_that_is_taken_stops_the_start() {
+async fn startup_fails_if_the_listen_address_is_in_use() {
     let mut hosts = Hosts::new(2, 1);
     hosts.start("n1").await;
     hosts.settings("n2").listen = hosts.node("n1").address();
@@ -508,7 +508,7 @@ async fn no_cluster_is_bootstrapped_while_a_vip_has_an_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn host_that_needs_all_to_agree_waits_for_all() {
+async fn unanimous_bootstrap_waits_for_all_hosts() {
     let mut hosts = Hosts::new(3, 1);
     hosts.settings("n1").bootstrap = Bootstrap::AllAgree;
     hosts.start("n1").await;

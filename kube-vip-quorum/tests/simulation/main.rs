@@ -64,7 +64,7 @@ fn check_recovery(world: &mut World, end: u64) -> Result<(), String> {
 }
 
 #[test]
-fn one_owner_at_every_instant_and_one_again_after_the_faults() {
+fn random_faults_never_cause_two_owners_and_ownership_recovers() {
     if let Some(seed) = number("KUBE_VIP_SIM_SEED") {
         let (world, result) = schedule(seed, None, true);
         for line in world.trace.into_iter().flatten() {

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_wait_for_a_complete_view_but_not_for_ever_and_only_at_their_beginning() {
+    fn initial_routes_wait_for_a_complete_view_until_a_timeout() {
         let (mut convergence, start) = (Convergence::default(), Instant::now());
         for (second, is_complete, had_routes, expected) in [
             (0, false, false, false),

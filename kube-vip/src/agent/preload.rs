@@ -102,7 +102,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[tokio::test(start_paused = true)]
-    async fn a_name_is_waited_for() {
+    async fn startup_waits_for_the_instance_lock() {
         let dir = TempDir::new();
         let other = InstanceLock::acquire(dir.path(), "a").unwrap();
         let (dir, mut free) = (dir.path(), Box::pin(wait_for_lock(dir.path(), "a")));

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_may_stand_before_the_command() {
+    fn flags_may_precede_the_subcommand() {
         for (line, expected) in [
             ("x manager --arp", "x manager --arp"),
             (

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_named_where_one_is_cleared_away() {
+    fn skipped_instances_are_listed() {
         let nothing = [Cleaned { instance: "default".to_owned(), ..Cleaned::default() }];
         assert_eq!(text(&nothing, [].iter()), "nothing to clean up\n");
         let others = ["control-plane".to_owned()];

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ip_versions_are_packets() {
+    fn ipv4_and_ipv6_packets_are_accepted() {
         for (protocol, client, vip) in [
             (Protocol::Tcp, "10.0.0.7:40000", "10.0.0.100:80"),
             (Protocol::Sctp, "[fd00::7]:40000", "[fd00::100]:80"),

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_teaches_by_example() {
+    fn every_command_has_an_example_in_its_help() {
         for command in Cli::command().get_subcommands_mut() {
             let help = command.render_long_help().to_string();
             assert!(help.contains("Example"), "{}", command.get_name());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_understood() {
+    fn valid_arguments_parse_and_invalid_ones_fail() {
         for line in [
             "start -c f",
             "start --config f --log-format json --log-level debug",

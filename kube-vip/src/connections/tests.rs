@@ -81,7 +81,7 @@ fn a_possible_policy_is_a_fault_if_it_stops_the_clients_of_only_one_backend() {
 }
 
 #[test]
-fn the_same_half_is_excluded_in_any_order() {
+fn at_most_half_are_excluded_regardless_of_report_order() {
     let mut reports = [(0, 0, Verdict::Works), (1, 1, REFUSED), (2, 2, REFUSED), (3, 3, REFUSED)];
     for _ in 0..reports.len() {
         reports.rotate_left(1);

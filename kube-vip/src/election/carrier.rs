@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_change_is_known() {
+    fn changes_in_returns_the_time_to_the_next_transition() {
         let unlinked = LinkDownPolicy { patience: Duration::from_secs(30), alone: true };
         let (mut carrier, now) = (Carrier::new(unlinked), Instant::now());
         carrier.lets_own(true, false, now);

@@ -172,7 +172,7 @@ mod tests {
     use crate::testing::TempDir;
 
     #[tokio::test(start_paused = true)]
-    async fn another_secret_counts_without_a_restart_and_no_secret_changes_nothing() {
+    async fn a_changed_secret_is_reloaded_and_a_missing_one_is_ignored() {
         let dir = TempDir::new();
         let path = dir.path().join("secret");
         let [old, new] = [(); 2].map(|()| Secret::random().unwrap().text());

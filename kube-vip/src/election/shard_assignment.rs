@@ -162,7 +162,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_turn_spreads_all_evenly_and_then_none_moves(mut holders in holders(), able in able()) {
+        fn one_round_balances_the_shards_and_the_next_moves_none(mut holders in holders(), able in able()) {
             turn(&able, &mut holders);
             prop_assert!(holders.iter().all(|it| it.is_some_and(|host| able.contains(host))));
             let (least, most) = shares(&able, &holders);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spared_host_releases_the_shards_that_others_can_take() {
+    fn a_host_that_avoids_ownership_releases_shards_that_others_can_take() {
         let leases = [("a", Some("n1")), ("b", None)];
         let others = BTreeSet::from(["n2"]);
         assert_eq!(
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_takes_the_lease_of_a_service_and_each_has_its_share() {
+    fn service_leases_have_one_candidate_each_and_spread_evenly() {
         let able = BTreeSet::from(["n1", "n2", "n3"]);
         for (holder, takers) in [(None, &["n1", "n2", "n3"][..]), (Some("n1"), &["n2", "n3"])] {
             let mut taken: BTreeMap<_, usize> = BTreeMap::new();

@@ -280,7 +280,7 @@ mod tests {
 
     /// The expected bytes follow RFC 826, RFC 5227 and RFC 5944.
     #[test]
-    fn arp_frames_have_these_bytes() {
+    fn arp_frames_have_the_expected_encoding() {
         let vip = Ipv4Addr::new(192, 0, 2, 10);
         #[rustfmt::skip]
         let table: [(&str, [u8; 60], &[u8]); 2] = [
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_has_these_bytes() {
+    fn a_neighbour_advertisement_has_the_expected_encoding() {
         let frame = neighbour_advertisement(MAC, "2001:db8::10".parse().unwrap());
         #[rustfmt::skip]
         let expected: [u8; 86] = [
@@ -355,7 +355,7 @@ mod tests {
     proptest::proptest! {
         /// The pseudo-header and message must sum to all ones (RFC 1071).
         #[test]
-        fn a_receiver_finds_the_checksum_right(mac: [u8; 6], vip: u128) {
+        fn the_icmpv6_checksum_is_valid(mac: [u8; 6], vip: u128) {
             let frame = neighbour_advertisement(Mac(mac), Ipv6Addr::from(vip));
             let mut covered = frame[22..54].to_vec();
             covered.extend([0, 0, 0, 32, 0, 0, 0, 58]);

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_words_are_read() {
+    fn usage_is_parsed_from_proc_files() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 0 0 120 34 0 0 20 0 5 0 6000 1 2 3";
         let status = "Name:\tx\nVmSize:\t  2048 kB\nVmRSS:\t    12 kB\n";
         let limits = "Limit  Soft Limit  Hard Limit  Units\nMax open files  1024  4096  files\n";
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_small_and_young() {
+    fn usage_of_the_current_process_is_plausible() {
         let usage = usage();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
         assert!((1 << 20..1 << 34).contains(&usage.resident), "{usage:?}");

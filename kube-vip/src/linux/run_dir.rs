@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_not_followed() {
+    fn a_symlink_is_not_followed() {
         let dir = TempDir::new();
         let (target, link) = (dir.path().join("target"), dir.path().join("link"));
         fs::write(&target, "theirs").unwrap();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_are_read_from_the_kernels_list() {
+    fn lock_holders_are_parsed_from_proc_locks() {
         let device = libc::makedev(0, 0x1b);
         let line = "1: FLOCK  ADVISORY  WRITE 1234 00:1b:5678 0 EOF";
         assert_eq!(holder(line, device, 5678), Some(1234));

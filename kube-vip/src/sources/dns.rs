@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_stays_for_a_while_after_the_name_has_left_it() {
+    fn an_address_is_retained_for_a_while_after_it_leaves_dns() {
         let (mut history, start) = (AddressHistory::default(), Instant::now());
         let mut at = |seconds, now: &[&str]| {
             history.note(&addresses(now), start + Duration::from_secs(seconds));
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_namespace_with_many_names_keeps_no_other_waiting() {
+    async fn a_namespace_with_many_names_does_not_starve_others() {
         let (names, _receiver) = watch::channel(Names::new());
         let mut resolvers = Resolvers {
             mode: DnsMode::First,

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_earns_a_pause_and_waiting_for_a_lock_does_not() {
+    fn the_pause_scales_with_work_and_excludes_lock_waits() {
         let ms = Duration::from_millis;
         assert_eq!(after(ms(0), 8), ms(10));
         assert_eq!(after(ms(250), 8), ms(40));

@@ -161,7 +161,7 @@ mod tests {
     use crate::settings::resolve;
 
     #[test]
-    fn it_has_the_headings_that_people_look_for_in_their_order() {
+    fn the_dump_has_the_expected_headings_in_order() {
         let words = [
             ("vip_arp", "true"),
             ("cp_enable", "true"),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_kubernetes_has_one_too() {
+    fn the_dump_works_without_kubernetes() {
         let mut status = example();
         status.kubernetes = None;
         let text = dump(&status, None);

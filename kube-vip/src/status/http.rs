@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn metrics_are_not_at_the_port_for_health() {
+    async fn the_health_port_serves_no_metrics() {
         let asked =
             |endpoints, path| ask(Some(AgentHealth::default()), Duration::ZERO, endpoints, path);
         let (status, page) = asked(Endpoints::All, "/metrics").await;

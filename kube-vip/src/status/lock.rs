@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_taken_once() {
+    fn an_instance_name_is_locked_exclusively() {
         let dir = TempDir::new();
         let first = InstanceLock::acquire(dir.path(), "a").unwrap();
         let _other = InstanceLock::acquire(dir.path(), "b").unwrap();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_taken_too_where_its_file_is_another_one() {
+    fn an_instance_name_stays_locked_with_a_different_lock_file() {
         let dir = TempDir::new();
         let _first = InstanceLock::acquire(dir.path(), "a").unwrap();
         // Simulate a container, where the same path is a different file.

@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_of_another_time_is_refused() {
+    async fn an_unknown_request_is_refused() {
         let dir = TempDir::new();
         let socket = AgentSocket::bind(dir.path(), "a").await.unwrap();
         let client = async {

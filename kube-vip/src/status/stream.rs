@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_status_in_parts_reads_as_a_whole_one() {
+    async fn a_streamed_status_equals_the_whole_status() {
         let mut whole = example();
         whole.notices.push(LISTS.to_owned());
         whole.host = LISTS.to_owned();

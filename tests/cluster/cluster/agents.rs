@@ -47,7 +47,7 @@ fn a_new_image_rolls_out_node_by_node() -> Result<()> {
 }
 
 #[test]
-fn a_frozen_one_is_replaced() -> Result<()> {
+fn a_frozen_agent_is_replaced() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let owner = site.holder("n1")?;

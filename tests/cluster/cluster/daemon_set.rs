@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_mins(3);
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 
 #[test]
-fn its_pods_take_over_node_by_node_and_may_be_deleted() -> Result<()> {
+fn daemon_set_pods_take_over_node_by_node_and_survive_deletion() -> Result<()> {
     on_cluster(|shared| {
         let site = &shared.site;
         let clients = site.watch()?;

@@ -75,7 +75,7 @@ fn merge_answers(site: &Site) -> Result<()> {
 }
 
 #[test]
-fn grows_by_election_among_the_nodes_as_documented() -> Result<()> {
+fn a_raft_cluster_grows_as_documented() -> Result<()> {
     alone(|| {
         let mut site = Site::new()?;
         site.init(ElectionMethod::Raft)?;

@@ -10,7 +10,7 @@ use super::shared::{NODES, on_cluster};
 const MAX_OUTAGE: Duration = Duration::from_secs(12);
 
 #[test]
-fn another_one_takes_over_when_the_owner_is_switched_off_and_on() -> Result<()> {
+fn another_node_takes_over_when_the_owner_is_power_cycled() -> Result<()> {
     on_cluster(|shared| {
         let owner = shared.site.holder("n1")?;
         let clients = shared.site.watch()?;

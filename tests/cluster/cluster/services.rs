@@ -61,7 +61,7 @@ fn expect_default_link(site: &Site, node: &str, agents: &str) -> Result<()> {
 }
 
 #[test]
-fn a_daemon_set_serves_them_beside_the_static_pods() -> Result<()> {
+fn a_daemon_set_serves_services_beside_the_static_pods() -> Result<()> {
     serves("kube-vip-ds", Site::serve_services)
 }
 

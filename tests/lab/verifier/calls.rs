@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_chain_is_not_the_longest_frame() {
+    fn the_deepest_call_chain_sums_its_stack_frames() {
         let calls = Calls::of(&program());
         assert_eq!(calls.deepest(&[32, 64, 96]), Chain { bytes: 192, functions: vec![0, 2, 1] });
         assert_eq!(calls.deepest(&[32, 64, 0]), Chain { bytes: 96, functions: vec![0, 1] });
     }
 
     #[test]
-    fn a_function_that_ends_elsewhere_has_the_frames_before_it() {
+    fn stack_depth_before_a_tail_call_sums_the_callers_frames() {
         assert_eq!(Calls::of(&program()).before_tail_call(&[32, 64, 96]), 128);
         assert_eq!(Calls::of(&program()[3..5]).before_tail_call(&[32]), 0);
     }

@@ -89,7 +89,7 @@ fn fragments_arrive_on_hosts_that_track_connections() -> Result<()> {
 }
 
 #[test]
-fn datagrams_without_content_are_datagrams() -> Result<()> {
+fn empty_datagrams_are_balanced() -> Result<()> {
     Cluster::run(3, dns, |cluster| {
         for vip in VIPS {
             for _ in 0..20 {

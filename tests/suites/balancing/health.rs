@@ -73,7 +73,7 @@ fn served_by(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn a_server_that_stops_is_left_out_until_it_is_back() -> Result<()> {
+fn a_stopped_server_is_excluded_until_it_recovers() -> Result<()> {
     Cluster::run(
         3,
         |lab| vec![balancer(lab, "type: tcp")],
@@ -179,7 +179,7 @@ fn a_server_that_hangs_is_found_by_an_http_check_and_not_by_connecting() -> Resu
 }
 
 #[test]
-fn a_server_behind_a_wall_is_left_out() -> Result<()> {
+fn a_firewalled_server_is_excluded() -> Result<()> {
     Cluster::run(
         3,
         |lab| vec![balancer(lab, "type: tcp")],
@@ -248,7 +248,7 @@ fn https_requires_a_trusted_certificate_and_a_good_status() -> Result<()> {
 }
 
 #[test]
-fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
+fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
     let set = |lab: &Lab, settings: &[&str]| {
         let balancer = balancer(lab, "type: tcp");
         vec![settings.iter().fold(balancer, |balancer, setting| balancer.with(setting))]
@@ -314,7 +314,7 @@ fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
 
 /// UDP backends have no health check by default, so this relies on detecting the failed host.
 #[test]
-fn a_host_that_is_gone_is_out_soon() -> Result<()> {
+fn a_failed_host_is_excluded_quickly() -> Result<()> {
     let balancers = |lab: &Lab| {
         let all = || backends(lab.nodes(), BACKEND_PORT);
         vec![
@@ -351,7 +351,7 @@ fn a_host_that_is_gone_is_out_soon() -> Result<()> {
 
 /// A health check reaches its own backend even if a frontend has the same address and port.
 #[test]
-fn looks_at_backends_are_not_balanced_themselves() -> Result<()> {
+fn health_checks_bypass_the_balancer() -> Result<()> {
     let own = |lab: &Lab| {
         let mut balancer = balancer(lab, "type: tcp").on_own_addresses();
         balancer.port = BACKEND_PORT;

@@ -364,7 +364,7 @@ fn early_hints_and_the_answer_reach_a_client_that_has_half_closed() -> Result<()
 }
 
 #[test]
-fn a_backend_at_https_has_to_show_the_right_certificate() -> Result<()> {
+fn an_https_backend_needs_a_trusted_certificate() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let (right, wrong) = (Authority::new()?, Authority::new()?);

@@ -124,7 +124,7 @@ fn every_host_reaches_every_backend_and_sees_the_virtual_address() -> Result<()>
 }
 
 #[test]
-fn a_host_with_client_affinity_stays_with_the_backend_that_the_owner_chooses_too() -> Result<()> {
+fn local_clients_with_affinity_get_the_same_backend_as_via_the_owner() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let balancers = both(&lab);
     let adapt = |config: &mut Config| {
@@ -271,7 +271,7 @@ const PROGRAMS: [&str; 8] = [
 ];
 
 #[test]
-fn hooks_outlive_a_killed_agent_are_taken_over_and_go_with_sigterm() -> Result<()> {
+fn hooks_survive_sigkill_are_adopted_and_are_removed_on_sigterm() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let before = NODES.map(|node| lab.host(node).snapshot());
     let balancers = both(&lab);
@@ -340,7 +340,7 @@ fn without_a_ready_backend_a_process_is_refused_at_once() -> Result<()> {
 }
 
 #[test]
-fn an_obstacle_is_reported_and_packets_use_the_owner() -> Result<()> {
+fn a_socket_hook_failure_is_reported_and_packets_use_the_owner() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         let host = cluster.host("n2").clone();
         let config = Config::of(&cluster.lab, &host, &web(&cluster.lab)).to_string();

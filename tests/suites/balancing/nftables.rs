@@ -264,7 +264,7 @@ fn old_and_new_connections_work_while_backends_change() -> Result<()> {
 }
 
 #[test]
-fn a_backend_that_dies_gets_nothing_new_and_without_any_clients_are_refused() -> Result<()> {
+fn dead_backends_get_no_new_connections_and_all_down_refuses_clients() -> Result<()> {
     let check = "healthCheck: {type: tcp, period: 300ms, timeout: 300ms, fall: 2, rise: 2}";
     let mut all = usual()?;
     all.truncate(2);

@@ -92,7 +92,7 @@ fn broken(held: &mut [(BackendReply, Connection)], gone: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_backend_that_dies_leaves_the_tables_of_all_hosts_and_no_leader_brings_it_back() -> Result<()> {
+fn a_dead_backend_stays_excluded_on_all_hosts_across_leader_changes() -> Result<()> {
     electing_over(3, checked)?.explain(|cluster| {
         all_have(cluster, "n2", true)?;
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), 300).hold())?;

@@ -260,7 +260,7 @@ fn counter(cluster: &mut Cluster, name: &str) -> Result<u64> {
 }
 
 #[test]
-fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Result<()> {
+fn only_the_host_that_loses_its_maps_breaks_connections_during_table_changes() -> Result<()> {
     Worker::allow_descriptors()?;
     let lab = Lab::bridge(HOSTS, 1)?;
     let _workers =
@@ -320,7 +320,7 @@ fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Resu
 }
 
 #[test]
-fn connections_from_a_hosts_absence_end_at_once_when_it_becomes_the_owner() -> Result<()> {
+fn unreplicated_nat_connections_are_reset_promptly_by_a_new_owner() -> Result<()> {
     lab::electing(3)?.explain(|cluster| {
         let vip = VIPS[0];
         let keeper = cluster.lab.owner_of(vip)?;
@@ -359,7 +359,7 @@ fn connections_from_a_hosts_absence_end_at_once_when_it_becomes_the_owner() -> R
 }
 
 #[test]
-fn a_port_that_is_used_again_is_not_the_connection_that_its_client_had_lost() -> Result<()> {
+fn a_reused_client_port_is_not_mistaken_for_its_old_connection() -> Result<()> {
     const COUNT: usize = 200;
     lab::electing(3)?.explain(|cluster| {
         let vip = VIPS[0];

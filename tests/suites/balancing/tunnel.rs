@@ -83,7 +83,7 @@ fn backends_behind_a_router_serve_clients_on_both_sides() -> Result<()> {
 }
 
 #[test]
-fn a_hundred_megabytes_need_no_mtu_set_by_hand() -> Result<()> {
+fn large_transfers_need_no_manual_mtu() -> Result<()> {
     cluster(&["n2"])?.explain(|cluster| {
         for vip in VIPS {
             let mut connection = Connection::open(cluster.host("c1"), (vip, 80).into())?;
@@ -258,7 +258,7 @@ fn a_stopped_agent_does_not_blackhole_traffic() -> Result<()> {
 }
 
 #[test]
-fn an_agent_that_was_killed_is_none_either_after_half_a_minute() -> Result<()> {
+fn a_killed_agents_host_stops_being_a_peer_after_thirty_seconds() -> Result<()> {
     cluster(&BEHIND)?.explain(|cluster| {
         cluster.agents.on("n2").process().kill()?;
         let killed = Instant::now();

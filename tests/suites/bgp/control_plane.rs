@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use super::{Node, TIMEOUT, explain, launch, says};
 
 #[test]
-fn both_families_go_over_one_session_of_either_and_follow_the_health_check() -> Result<()> {
+fn one_session_carries_both_families_and_follows_the_health_check() -> Result<()> {
     let lab = Routed::lab(2)?;
     let (router, [n1, n2, client]) =
         (frr_for_nodes(&lab, "")?, ["n1", "n2", "c1"].map(|it| lab.host(it)));
@@ -75,7 +75,7 @@ fn both_families_go_over_one_session_of_either_and_follow_the_health_check() -> 
 }
 
 #[test]
-fn the_route_follows_a_real_api_server_and_a_node_without_programs_balances() -> Result<()> {
+fn the_route_follows_a_real_api_server_and_balancing_works_without_ebpf() -> Result<()> {
     let lab = Routed::lab(1)?;
     let (router, [node, client]) = (frr_for_nodes(&lab, "")?, ["n1", "c1"].map(|it| lab.host(it)));
     let mut server = ApiServer::start(node)?;

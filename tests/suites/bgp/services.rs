@@ -23,7 +23,7 @@ fn annotate(routed: &Routed, node: &str, metadata: &Value) -> Result<()> {
 }
 
 #[test]
-fn a_router_that_reshuffles_breaks_no_connection() -> Result<()> {
+fn ecmp_rehashing_breaks_no_connection() -> Result<()> {
     Routed::start(4, &[])?.explain(|routed| {
         let survival = routed.reshuffle(600, 5)?;
         println!("{survival:?}");
@@ -130,7 +130,7 @@ fn a_local_service_keeps_a_path_through_a_rolling_update() -> Result<()> {
 }
 
 #[test]
-fn a_service_with_an_election_is_announced_by_its_holder_beside_one_without() -> Result<()> {
+fn only_the_holder_announces_a_service_with_its_own_election() -> Result<()> {
     let more = [
         ("per_service_election_on_demand", "true"),
         ("bgp_attach_ip_to_interface", "true"),
@@ -184,7 +184,7 @@ fn a_service_with_an_election_is_announced_by_its_holder_beside_one_without() ->
 
 #[test]
 fn the_holder_announces_without_bpf() -> Result<()> {
-    lab::without_bpf(a_service_with_an_election_is_announced_by_its_holder_beside_one_without)
+    lab::without_bpf(only_the_holder_announces_a_service_with_its_own_election)
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn serve(lab: &Lab, bytes: &[u8]) -> Result<Agent> {
 }
 
 #[test]
-fn a_dump_of_the_old_program_is_served() -> Result<()> {
+fn a_go_kube_vip_config_dump_is_served() -> Result<()> {
     let dump = "LocalPeer: {ID: n1, Address: 10.77.0.11, Port: 10000}\nRemotePeers: []\nVIP: 10.77.0.100\n\
                 GratuitousARP: true\nSingleNode: true\nStartAsLeader: true\nInterface: eth0\nLoadBalancers:\n\
                 - {Name: web, Type: tcp, Port: 80, BindToVip: true, \
@@ -41,7 +41,7 @@ fn a_file_in_utf_16_is_served() -> Result<()> {
 }
 
 #[test]
-fn a_name_forges_no_line_and_fills_no_status() -> Result<()> {
+fn a_hostile_name_cannot_forge_log_lines_or_bloat_the_status() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let mut balancers = web(&lab);
     balancers[0].name = format!(r#""a\e[31m\nforged{}""#, "x".repeat(500_000));

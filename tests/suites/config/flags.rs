@@ -7,7 +7,7 @@ use lab::{
 };
 
 #[test]
-fn flags_and_variables_do_without_a_file() -> Result<()> {
+fn flags_and_variables_work_without_a_config_file() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let before = node.snapshot()?;

@@ -158,7 +158,7 @@ fn refuse(lab: &Lab, content: &str, named: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn a_wrong_file_is_refused_in_one_line_that_names_the_thing() -> Result<()> {
+fn an_invalid_file_is_refused_with_a_one_line_cause() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
     // Wait for IPv6 duplicate address detection to finish.
     eventually(TIMEOUT, "n1 to be at rest", || {
@@ -232,7 +232,7 @@ fn a_path_that_is_not_a_file_is_refused() -> Result<()> {
 }
 
 #[test]
-fn a_file_that_would_never_end_or_fit_is_refused() -> Result<()> {
+fn a_recursive_or_oversized_file_is_refused() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     refuse(&lab, "vip: &a [*a]\n", &["line 1", "alias", "is recursive"])?;
     let node = lab.host("n1");
@@ -334,7 +334,7 @@ fn electing(lab: &Lab, name: &str, more: &str) -> String {
 
 /// Creates valid Raft state, then starts the agent with mismatched or corrupt variants of it.
 #[test]
-fn state_that_is_not_this_hosts_or_damaged_is_refused() -> Result<()> {
+fn foreign_or_corrupt_raft_state_is_refused() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
     let node = lab.host("n1");
     let good = electing(&lab, "n1", "");

@@ -65,7 +65,7 @@ fn a_mismatched_secret_or_lease_is_reported_and_affects_no_other_host() -> Resul
 }
 
 #[test]
-fn the_leaders_list_of_vips_counts_and_a_host_holds_none_that_it_does_not_know() -> Result<()> {
+fn the_leaders_vip_list_wins_and_hosts_hold_only_configured_vips() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let mut short = config(&cluster.lab, "n3");
         short.vips = vec![VIPS[0]];

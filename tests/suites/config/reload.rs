@@ -88,7 +88,7 @@ fn a_broken_file_is_refused_whole_and_the_old_one_stays() -> Result<()> {
 }
 
 #[test]
-fn a_connection_that_moves_no_slot_survives_changes_beside_it() -> Result<()> {
+fn a_connection_survives_changes_to_other_frontends() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         let mut held = Connection::open(cluster.host("c1"), (VIPS[0], 80).into())?;
         let who = held.who()?;
@@ -105,7 +105,7 @@ fn a_connection_that_moves_no_slot_survives_changes_beside_it() -> Result<()> {
 }
 
 #[test]
-fn a_file_that_names_an_interface_too_early_is_taken_up_once_that_has_an_address() -> Result<()> {
+fn a_refused_file_is_applied_once_its_interface_has_an_address() -> Result<()> {
     Cluster::run(1, web, |cluster| {
         let node = cluster.host("n1").clone();
         let link =

@@ -144,7 +144,7 @@ fn an_owner_without_reports_avoids_its_own_backend() -> Result<()> {
 }
 
 #[test]
-fn a_firewall_before_an_unbalanced_vip_is_named() -> Result<()> {
+fn a_firewall_that_blocks_an_unbalanced_vip_is_reported() -> Result<()> {
     Cluster::run_native(
         1,
         |_| Vec::new(),

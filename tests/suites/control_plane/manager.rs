@@ -87,7 +87,7 @@ fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
 }
 
 #[test]
-fn with_the_rights_of_old_manifests_the_api_server_is_reached_through_any_node() -> Result<()> {
+fn the_api_server_is_balanced_with_only_net_admin_and_net_raw() -> Result<()> {
     let two = "-all,+net_admin,+net_raw";
     let through = ["setpriv", "--inh-caps", two, "--bounding-set", two];
     start_through(&through, &[("lb_enable", "true")])?.explain(|cluster| {

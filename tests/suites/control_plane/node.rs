@@ -161,7 +161,7 @@ fn the_owner_is_labelled_and_changes_become_events() -> Result<()> {
 }
 
 #[test]
-fn a_link_that_stays_down_costs_ownership_at_once_or_after_a_time() -> Result<()> {
+fn link_loss_ends_ownership_at_once_or_after_the_timeout() -> Result<()> {
     let lease = [("vip_leaseduration", "30"), ("vip_renewdeadline", "20")];
     let patient = [("vip_loseleadership", "true"), ("vip_loseleadership_timeout_seconds", "4")];
     for (more, least, most) in [(&[][..], 0, 4), (&patient[..], 4, 10)] {
@@ -199,7 +199,7 @@ fn a_link_that_stays_down_costs_ownership_at_once_or_after_a_time() -> Result<()
 }
 
 #[test]
-fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
+fn a_single_node_reaches_its_vip_without_carrier() -> Result<()> {
     let allowed = [("vip_allow_interface_not_up", "true")];
     Kubernetes::start(Lab::bridge(1, 1)?, &allowed)?.explain(|cluster| {
         cluster.owner()?;
@@ -220,7 +220,7 @@ fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
 }
 
 #[test]
-fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
+fn a_vip_preserved_after_leadership_loss_is_not_announced() -> Result<()> {
     let keeps = [("vip_preserve_on_leadership_loss", "true"), ("vip_strictlease", "true")];
     Kubernetes::start(Lab::bridge(2, 1)?, &keeps)?.explain(|cluster| {
         let owner = cluster.owner()?;
@@ -251,7 +251,7 @@ fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
 }
 
 #[test]
-fn sigusr1_has_everything_printed_and_ends_nothing() -> Result<()> {
+fn sigusr1_dumps_the_state_and_the_agent_keeps_running() -> Result<()> {
     Kubernetes::start(Lab::bridge(1, 1)?, &[])?.explain(|cluster| {
         cluster.owner()?;
         for number in 1..=2 {

@@ -108,7 +108,7 @@ fn an_address_that_another_program_has_left_is_taken_over() -> Result<()> {
 }
 
 #[test]
-fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
+fn an_interface_may_use_an_altname_and_get_its_address_late() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1").clone();
     let server = ApiServer::start(lab.host("c1"))?;
@@ -147,7 +147,7 @@ fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
 
 /// Peers are configured with IPv4 addresses only, while the backends include their IPv6 addresses.
 #[test]
-fn hosts_that_are_known_by_ipv4_serve_over_ipv6_too() -> Result<()> {
+fn peers_configured_by_ipv4_also_serve_ipv6() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let balancers = web(&lab);
     let adapt = |config: &mut lab::Config| {
@@ -249,7 +249,7 @@ fn forbidden_endpoint_slices_are_reported() -> Result<()> {
 }
 
 #[test]
-fn lo_as_the_interface_for_arp_stands_for_the_link_with_the_address() -> Result<()> {
+fn arp_on_lo_uses_the_interface_with_the_node_address() -> Result<()> {
     let settings =
         [("vip_interface", "lo"), ("vip_servicesinterface", "lo"), ("lb_enable", "true")];
     Kubernetes::start(Lab::bridge(2, 1)?, &settings)?.explain(|nodes| {

@@ -239,7 +239,7 @@ fn printed(host: &Host, line: &str) -> Result<String> {
 }
 
 #[test]
-fn the_api_server_accepts_them_and_knows_each_field() -> Result<()> {
+fn manifests_pass_strict_api_server_validation() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let host = lab.host("n1");
     let server = ApiServer::start(host)?;

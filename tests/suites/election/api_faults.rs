@@ -29,7 +29,7 @@ const FAULTS: [ApiProxyMode; 7] = [
 const BALANCED: [(&str, &str); 2] = [("lb_enable", "true"), ("lb_port", "6443")];
 
 #[test]
-fn an_api_that_misbehaves_costs_the_address_no_more_than_it_must() -> Result<()> {
+fn api_server_faults_cause_only_bounded_vip_outages() -> Result<()> {
     ControlPlane::start(&[])?.explain(|plane| {
         plane.stage("kubectl to the owner's API server", |plane| {
             plane.expect_kubectl_everywhere()

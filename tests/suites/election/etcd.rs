@@ -81,7 +81,7 @@ impl Nodes {
 }
 
 #[test]
-fn an_owner_is_replaced_when_it_ends_hangs_or_is_killed() -> Result<()> {
+fn a_stopped_frozen_or_killed_owner_is_replaced() -> Result<()> {
     Nodes::start()?.explain(|nodes| {
         let ended = nodes.lose_owner(|agent| {
             ensure!(agent.stop()?.success(), "the agent exited with an error");

@@ -188,7 +188,7 @@ fn without_ebpf_a_killed_owner_is_replaced_and_a_stopped_one_hands_over() -> Res
 }
 
 #[test]
-fn hosts_with_programs_and_without_take_turns() -> Result<()> {
+fn vips_move_between_ebpf_and_nftables_hosts() -> Result<()> {
     Hosts::start(&["n1"], &[])?.explain(|hosts| {
         ensure!(strength(hosts.on("n1")?)? == "programs");
         ensure!(strength(hosts.on("n2")?)? == "nftables");
@@ -232,7 +232,7 @@ fn without_the_rules_a_killed_owner_keeps_answering() -> Result<()> {
 }
 
 #[test]
-fn without_the_hook_for_all_that_leaves_a_frozen_owner_is_silent_too() -> Result<()> {
+fn the_output_hook_fences_a_frozen_owner_without_the_egress_hook() -> Result<()> {
     Hosts::start(&[], &[("KUBE_VIP_FENCE", "output")])?
         .explain(|hosts| freeze_and_thaw(hosts, "n1"))
 }

@@ -86,7 +86,7 @@ impl Electors {
 }
 
 #[test]
-fn the_lease_changes_hands_and_never_has_two() -> Result<()> {
+fn lease_handovers_never_have_two_holders() -> Result<()> {
     let wanted = std::env::var("KUBE_VIP_HAND_OVERS").map_or(Ok(20), |number| number.parse())?;
     let lab = Lab::bridge(4, 0)?;
     let server = ApiServer::start(lab.host("n1"))?;

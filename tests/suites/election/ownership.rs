@@ -200,7 +200,7 @@ fn shutdown_restores_the_host() -> Result<()> {
 }
 
 #[test]
-fn an_agent_ended_after_a_kill_leaves_nothing_either() -> Result<()> {
+fn shutdown_after_a_kill_and_restart_restores_the_host() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let before = lab.host("n1").snapshot()?;
     let mut agent = start(&lab, "n1", true)?;

@@ -224,7 +224,7 @@ fn a_host_without_the_secret_changes_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_host_that_nothing_would_silence_votes_and_owns_nothing() -> Result<()> {
+fn a_host_without_a_fence_votes_but_owns_no_vip() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let agent = cluster.agents.on("n3");
         ensure!(agent.stop()?.success(), "n3 exited with an error");

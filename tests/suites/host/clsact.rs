@@ -136,7 +136,7 @@ fn our_qdisc_stays_while_another_filter_uses_it() -> Result<()> {
 }
 
 #[test]
-fn a_start_after_a_kill_leaves_one_filter_and_its_end_none() -> Result<()> {
+fn a_restart_after_a_kill_leaves_one_filter_and_shutdown_removes_it() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let before = node.snapshot()?;

@@ -78,7 +78,7 @@ fn a_recreated_uplink_is_balanced_by_nftables_again() -> Result<()> {
 
 /// Mimics a bond with `fail_over_mac=active`, which announces only the host's own addresses.
 #[test]
-fn a_changed_mac_address_is_answered_with_and_announced() -> Result<()> {
+fn a_changed_mac_address_is_used_in_replies_and_announced() -> Result<()> {
     electing(3)?.explain(|cluster| {
         move_vips(cluster, "n1")?;
         expect_served(cluster)?;
@@ -111,7 +111,7 @@ fn expect_neighbour(host: &Host, address: IpAddr, macs: &[Mac]) -> Result<()> {
 }
 
 #[test]
-fn jumbo_frames_are_switched_on_and_off_under_the_programs() -> Result<()> {
+fn the_mtu_can_change_while_ebpf_programs_are_attached() -> Result<()> {
     Cluster::run(3, web, |cluster| {
         for mtu in ["9000", "1500"] {
             for host in cluster.lab.hosts() {

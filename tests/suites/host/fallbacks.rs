@@ -141,7 +141,7 @@ fn programs_of(pid: u32) -> Result<std::collections::BTreeSet<u32>> {
 
 /// On Linux 6.8 and later the agent falls back to a program variant that needs no kernel BTF.
 #[test]
-fn where_the_kernel_shows_no_btf_xdp_balances() -> Result<()> {
+fn xdp_balances_without_kernel_btf() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     for node in lab.nodes() {
         node.shell("[ ! -d /sys/kernel/btf ] || mount -t tmpfs none /sys/kernel/btf")?;
@@ -216,7 +216,7 @@ fn without(capabilities: &[&str]) -> Launch {
 const BPF_CAPABILITIES: [&str; 3] = ["sys_admin", "bpf", "perfmon"];
 
 #[test]
-fn without_the_right_to_load_programs_the_vip_is_held_and_announced_by_the_agent() -> Result<()> {
+fn without_cap_bpf_the_agent_holds_and_announces_the_vip() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let before = node.snapshot()?;
@@ -270,7 +270,7 @@ fn without_a_fence_the_address_expires_after_a_crash() -> Result<()> {
 }
 
 #[test]
-fn programs_of_a_killed_agent_do_not_outlive_a_start_without_the_right_to_load_any() -> Result<()> {
+fn a_start_without_cap_bpf_removes_a_killed_agents_programs() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let before = node.snapshot()?;

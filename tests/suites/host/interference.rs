@@ -22,7 +22,7 @@ fn a_removed_egress_filter_is_attached_again() -> Result<()> {
 
 /// The hidden pins keep the old programs attached, whose tables lack one backend.
 #[test]
-fn rules_balance_while_a_mount_over_bpffs_hides_the_programs() -> Result<()> {
+fn nftables_balances_while_a_mount_hides_the_bpffs_pins() -> Result<()> {
     let launch = Launch::default().through(&["setpriv", "--bounding-set=-sys_admin"]);
     let lab = Lab::bridge(2, 1)?;
     let (all, mut few) = (web(&lab), web(&lab));

@@ -36,7 +36,7 @@ fn a_log_that_cannot_be_written_is_dropped() -> Result<()> {
 }
 
 #[test]
-fn idle_watchers_keep_no_other_out() -> Result<()> {
+fn idle_http_connections_block_no_other_client() -> Result<()> {
     with_owner(&Launch::default(), |agent| {
         let pages: SocketAddr = METRICS_ADDRESS.parse()?;
         let open = |sent: &str| {

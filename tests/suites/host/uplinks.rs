@@ -107,7 +107,7 @@ fn unavailable_native_xdp_is_reported_and_the_kernel_answers() -> Result<()> {
 }
 
 #[test]
-fn where_one_uplink_turns_out_to_take_no_native_program_none_keeps_one() -> Result<()> {
+fn no_uplink_keeps_native_xdp_if_one_lacks_it() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     // A tap has native XDP, a VXLAN has not.
@@ -260,7 +260,7 @@ fn frames_cross_from_one_generic_uplink_to_another() -> Result<()> {
 }
 
 #[test]
-fn a_vip_leaves_a_host_whose_uplink_is_lost_while_the_others_still_hear_it() -> Result<()> {
+fn a_vip_leaves_a_host_that_loses_its_uplink_but_not_its_peers() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     lab.side_network(&NODES)?;
     let balancers = web(&lab);

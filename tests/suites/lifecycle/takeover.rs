@@ -322,7 +322,7 @@ fn serves(cluster: &Cluster, vips: &[IpAddr]) -> Result<()> {
 }
 
 #[test]
-fn vips_that_are_added_and_removed_by_a_change_of_the_file_follow() -> Result<()> {
+fn a_reload_adds_and_removes_vips() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let before = lab.host("n1").snapshot()?;
     let mut balancers = web(&lab);

@@ -155,7 +155,7 @@ fn every_map_shows_its_fields_by_name() -> Result<()> {
 }
 
 #[test]
-fn the_tables_inside_the_outer_map_show_their_fields_too() -> Result<()> {
+fn inner_maps_show_their_fields_by_name() -> Result<()> {
     Cluster::run(2, web, |cluster| {
         let host = cluster.host("n1");
         let outer = host.pins()?.into_iter().find(|path| path.ends_with("/TABLES"));
@@ -235,7 +235,7 @@ fn lines(log: &str, mac: lab::Mac) -> usize {
 }
 
 #[test]
-fn the_kernel_programs_write_log_lines_where_that_is_switched_on() -> Result<()> {
+fn ebpf_programs_log_only_when_enabled() -> Result<()> {
     Cluster::run(2, web, |cluster| {
         let (stranger, peer) = (cluster.host("c1").clone(), cluster.host("n1").clone());
         let [std::net::IpAddr::V4(vip), _] = VIPS else { unreachable!("the first VIP is IPv4") };

@@ -83,7 +83,7 @@ fn health(node: &Host, path: &str) -> Result<(u16, String)> {
 }
 
 #[test]
-fn health_is_the_truth_when_the_data_plane_is_taken_away() -> Result<()> {
+fn health_reports_a_detached_data_plane() -> Result<()> {
     detach(Lab::native(1, 1)?, &[("xdp-native", "XDP program"), ("egress-tcx", "egress program")])
 }
 

@@ -84,7 +84,7 @@ fn a_service_gets_no_address_in_use() -> Result<()> {
 }
 
 #[test]
-fn an_agent_with_both_jobs_gives_no_service_its_control_planes_address() -> Result<()> {
+fn a_service_cannot_take_the_control_plane_vip() -> Result<()> {
     Services::start(&[("cp_enable", "true"), ("address", CONTROL_PLANE_VIP)])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         cluster.serve("plane", "web", &annotated(CONTROL_PLANE_VIP))?;
@@ -138,7 +138,7 @@ fn an_older_service_cannot_take_a_served_port() -> Result<()> {
 }
 
 #[test]
-fn pods_that_are_to_see_their_clients_see_them_or_get_none() -> Result<()> {
+fn local_traffic_policy_preserves_the_client_ip_or_skips_the_pod() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         let pods = NODES.map(|node| cluster.run_pod(node, "web"));
         let [first, second, third] = pods;

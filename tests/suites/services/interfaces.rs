@@ -162,7 +162,7 @@ fn an_address_leaves_a_node_that_loses_its_link() -> Result<()> {
 }
 
 #[test]
-fn without_kernel_programs_the_address_is_on_that_interface_too() -> Result<()> {
+fn without_ebpf_the_address_is_on_the_named_interface() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
     lab.side_network(&["n1", "c1"])?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));

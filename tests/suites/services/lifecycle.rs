@@ -97,7 +97,7 @@ fn a_service_survives_any_edit_and_leaves_nothing_behind() -> Result<()> {
 
 /// Mimics the built-in load balancer of k3s, which publishes the nodes' addresses in the status.
 #[test]
-fn a_service_that_another_program_serves_at_the_nodes_addresses_takes_none_of_them() -> Result<()> {
+fn node_addresses_published_by_another_controller_are_not_claimed() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         cluster.serve("other", "web", "")?;

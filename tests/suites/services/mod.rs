@@ -203,7 +203,7 @@ fn losing_one_service_lease_leaves_the_others() -> Result<()> {
 }
 
 #[test]
-fn a_lease_is_lost_alone_without_bpf() -> Result<()> {
+fn service_leases_are_independent_without_bpf() -> Result<()> {
     lab::without_bpf(losing_one_service_lease_leaves_the_others)
 }
 
@@ -296,7 +296,7 @@ fn a_service_reports_its_state() -> Result<()> {
 }
 
 #[test]
-fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<()> {
+fn source_ranges_and_service_security_restrict_access() -> Result<()> {
     Services::start(&[("enable_service_security", "true")])?.explain(|cluster| {
         for node in NODES {
             cluster.run_pod(node, "web")?;

@@ -163,7 +163,7 @@ fn a_cordoned_node_hands_its_addresses_over_without_a_lost_request() -> Result<(
 }
 
 #[test]
-fn a_spared_node_does_not_keep_the_only_lease() -> Result<()> {
+fn an_excluded_or_networkless_node_releases_the_only_lease() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         serve(cluster)?;
@@ -192,7 +192,7 @@ fn a_spared_node_does_not_keep_the_only_lease() -> Result<()> {
 }
 
 #[test]
-fn nodes_that_count_leases_differently_never_own_one_address_both() -> Result<()> {
+fn differing_shard_counts_never_cause_two_owners() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;
         cluster.run_pod("n1", "web")?;
@@ -220,7 +220,7 @@ fn nodes_that_count_leases_differently_never_own_one_address_both() -> Result<()
 }
 
 #[test]
-fn a_service_for_local_pods_is_owned_where_one_is() -> Result<()> {
+fn a_local_policy_service_is_owned_by_a_node_with_a_pod() -> Result<()> {
     Services::start(&[("per_service_election_on_demand", "true")])?.explain(|cluster| {
         let own = format!(
             "annotations: {{kube-vip.io/loadbalancerIPs: {}, \

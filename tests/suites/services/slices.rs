@@ -12,7 +12,7 @@ const OUTSIDE: &str = "10.77.0.111";
 
 /// Database operators write EndpointSlices without `nodeName`.
 #[test]
-fn pods_are_found_without_the_names_of_their_nodes() -> Result<()> {
+fn endpoints_without_a_node_name_are_served() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
         for node in ["n1", "n2", "n3"] {
             cluster.run_pod(node, "db")?;

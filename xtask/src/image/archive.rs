@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn both_lists_lead_to_the_agent() {
+    fn oci_and_docker_manifests_reference_the_agent_layer() {
         let files = files(&image());
         let json = |path: &str| serde_json::from_slice::<Value>(&files[path]).unwrap();
         let path =

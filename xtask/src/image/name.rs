@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_completed_as_runtimes_do_it() {
+    fn image_names_are_normalised_like_container_runtimes() {
         const VERSION: &str = env!("CARGO_PKG_VERSION");
         for (text, whole) in [
             ("kube-vip", &*format!("docker.io/library/kube-vip:{VERSION}")),

@@ -117,7 +117,7 @@ loadBalancers:
 }
 
 #[test]
-fn what_would_break_the_service_makes_the_file_invalid() {
+fn unsupported_essential_directives_make_the_output_invalid() {
     let insert = |text: &str, line: usize, addition: &str| {
         let mut lines = Vec::from_iter(text.lines());
         lines.insert(line, addition);
@@ -168,7 +168,7 @@ fn haproxy_stays_for_what_is_out_of_scope_and_is_tracked() {
 }
 
 #[test]
-fn directives_become_their_keys() {
+fn directives_are_converted_to_config_keys() {
     for (directives, options, expected) in [
         ("balance source", "", "sessionAffinity: ClientIP"),
         ("server c 10.0.0.1", "", "weight: 2"),

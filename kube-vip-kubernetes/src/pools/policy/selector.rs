@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_syntax_is_that_of_kubectl() {
+    fn selector_syntax_matches_kubectl() {
         let labels = [("zone", "a"), ("x.io/edge", "")].map(|(k, v)| (k.into(), v.into())).into();
         for (text, expected) in [
             (" ", true),

@@ -254,7 +254,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
 }
 
 #[test]
-fn a_peer_that_does_not_have_a_vip_yet_is_a_host_without_agent_for_it() {
+fn a_peer_that_lacks_the_vip_is_reached_by_nat() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     let good = answer(&view);
     let served = |vips: &[u8]| Served::new(vips.iter().map(|host| address(*host)));
@@ -271,7 +271,7 @@ fn a_peer_that_does_not_have_a_vip_yet_is_a_host_without_agent_for_it() {
 }
 
 #[test]
-fn hosts_with_other_lists_have_other_digests() {
+fn different_host_lists_have_different_digests() {
     let digest = |own, hosts| plan(&view(own, hosts, &[], false)).dataplane.digest;
     assert_eq!(digest(1, &[1, 2, 3]), digest(2, &[3, 2, 1]));
     assert_ne!(digest(1, &[1, 2, 3]), digest(1, &[1, 2]));
@@ -392,7 +392,7 @@ fn forwarding_settings_select_the_paths() {
 }
 
 #[test]
-fn a_frontend_is_for_the_networks_of_its_ip_version() {
+fn a_frontend_gets_the_source_ranges_of_its_ip_version() {
     let mut view = view(1, &[1, 2], &[(1, 80)], true);
     let sources = |view: &View| {
         let frontends = plan(view).dataplane.frontends;
@@ -412,7 +412,7 @@ fn a_frontend_is_for_the_networks_of_its_ip_version() {
 }
 
 #[test]
-fn on_a_hosts_own_address_translation_needs_ports() {
+fn nat_on_a_host_address_needs_reserved_ports() {
     let mut view = view(1, &[1, 2], &[(7, 80)], true);
     view.hops.insert(address(7), Hop::Neighbour { mac: Mac([2, 0, 0, 0, 0, 7]), interface: 2 });
     Arc::make_mut(&mut view.config).load_balancers[0].bind_to_vip = false;
@@ -426,7 +426,7 @@ fn on_a_hosts_own_address_translation_needs_ports() {
 }
 
 #[test]
-fn an_address_the_kernel_does_not_have_is_not_left_to_it() {
+fn a_vip_is_held_only_while_it_is_on_the_interface() {
     let mut view = view(1, &[1, 2], &[(1, 80)], true);
     assert!(plan(&view).dataplane.vips[&address(100)].held);
     view.links.get_mut("eth0").expect("the uplink").addresses.pop();

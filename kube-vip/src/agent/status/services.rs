@@ -154,7 +154,7 @@ mod tests {
     use crate::config::{Backend, Config};
 
     #[test]
-    fn a_service_is_the_sum_of_its_ports() {
+    fn service_status_aggregates_its_ports() {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n\
                     loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.2}]}]\n";
         let config = Config::parse(text, "test", "a").unwrap();

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_the_unready_agents_and_spans_the_others() {
+    fn sampling_takes_unready_agents_first_and_spreads_over_the_rest() {
         let pod = |number: usize| {
             let ready = if number == 4321 { "False" } else { "True" };
             json!({

@@ -151,7 +151,7 @@ fn ebpf_adds_its_requirements_and_changes_nothing_else() {
 }
 
 #[test]
-fn the_old_program_gets_its_own_rights() {
+fn rbac_without_bpf_matches_go_kube_vip() {
     for (line, name) in [
         ("manifest rbac --noBPF", "rbac.yaml"),
         ("manifest rbac --noBPF --role --rolebinding", "rbac-role.yaml"),
@@ -254,7 +254,7 @@ fn permissions_match_the_settings() {
 }
 
 #[test]
-fn one_secret_may_be_read_and_no_other() {
+fn rbac_grants_access_to_one_secret_only() {
     for (named, namespace, name) in [
         ("", "kube-system", "kube-vip"),
         (" --secretName vip", "kube-system", "vip"),
@@ -275,7 +275,7 @@ fn one_secret_may_be_read_and_no_other() {
 }
 
 #[test]
-fn nodes_that_elect_among_themselves_keep_their_state_on_the_host() {
+fn raft_manifests_keep_state_on_the_host() {
     const FLAGS: &str = "--interface eth0 --address 10.0.0.1 --controlplane --arp \
                          --leaderElectionType raft --noBPF";
     let manifest =
@@ -325,7 +325,7 @@ fn a_secret_is_referenced_but_not_printed() {
 }
 
 #[test]
-fn kernel_programs_need_no_privileged_pod_and_nothing_of_kubernetes_is_writable() {
+fn ebpf_needs_no_privileged_pod_and_mounts_are_read_only() {
     let flags =
         "--interface eth0 --address 10.0.0.1 --lbForwardingMethod masquerade --k8sConfigPath /k";
     let pod = parse(&run(&format!("kube-vip manifest pod {flags}"), &[]).unwrap());
@@ -341,7 +341,7 @@ fn kernel_programs_need_no_privileged_pod_and_nothing_of_kubernetes_is_writable(
 }
 
 #[test]
-fn variables_count_more_than_flags() {
+fn environment_variables_override_flags() {
     let variables =
         [("svc_enable", "true"), ("svc_namespace", "finance"), ("vip_interface", "eth9")];
     let text = run("kube-vip manifest pod --arp --interface eth0", &variables).unwrap();
@@ -351,7 +351,7 @@ fn variables_count_more_than_flags() {
 }
 
 #[test]
-fn settings_reach_the_container_by_the_names_it_reads() {
+fn flags_become_container_environment_variables() {
     let flags = "--cgroupRoot /c --loseLeadership --loseLeadershiptTimeoutSeconds 9 --dnsMode dual \
                  --controlPlaneHealthCheckAddress https://localhost:6443/livez --instanceName a \
                  --debounceTime 300ms --table --address 10.0.0.1,fd00::1 --lbForwardingMethod \
@@ -392,7 +392,7 @@ fn settings_reach_the_container_by_the_names_it_reads() {
 }
 
 #[test]
-fn those_that_join_may_be_told_before_they_do() {
+fn kubeadm_join_prints_the_same_manifest_as_init() {
     let flags = "--interface eth0 --vip 10.0.0.1 --arp";
     let first = run(&format!("kube-vip kubeadm init {flags}"), &[]).unwrap();
     let other = run(&format!("kube-vip kubeadm join {flags} --config /nowhere"), &[]).unwrap();
@@ -400,7 +400,7 @@ fn those_that_join_may_be_told_before_they_do() {
 }
 
 #[test]
-fn the_probe_asks_the_agent_of_this_manifest() {
+fn the_liveness_probe_targets_the_manifests_instance() {
     for (flags, instance) in [
         ("--controlplane --address 10.0.0.1", "control-plane"),
         ("--services", "default"),

@@ -40,7 +40,7 @@ fn details(address: &str) -> serde_json::Value {
 
 #[test]
 #[ignore = "needs root"]
-fn vips_are_held_with_these_attributes_and_nothing_besides() {
+fn vips_are_added_with_the_expected_attributes_and_no_routes() {
     in_namespace(|| async {
         let _peer = host();
         // Duplicate address detection would take a second on this link.
@@ -150,7 +150,7 @@ fn build_is_idempotent_and_repairs_foreign_changes() {
 
 #[test]
 #[ignore = "needs root"]
-fn limited_addresses_are_extended_and_become_lasting_ones() {
+fn address_lifetimes_are_renewed_and_can_become_permanent() {
     in_namespace(|| async {
         let _peer = host();
         let mut addresses = Addresses::new("test");
@@ -325,7 +325,7 @@ fn the_hosts_own_address_comes_first() {
 
 #[test]
 #[ignore = "needs root"]
-fn single_changes_need_no_list_and_leave_other_peoples_addresses_alone() {
+fn incremental_changes_need_no_dump_and_keep_foreign_addresses() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
         let is_there = |address: &str| ip("addr show dev up0").contains(&format!(" {address}/"));

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_and_messages() {
+    fn messages_have_the_expected_encoding() {
         let v4_bytes = [4, 10, 0, 0, 1, 0x9c, 0x40, 10, 0, 0, 100, 0, 80, 6];
         let mut v6_bytes = vec![6, 0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0x9c, 0x40];
         v6_bytes.extend([0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 80, 6]);
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_and_answers() {
+    fn responses_have_the_expected_encoding() {
         let life = 0x0102_0304_0506_0708;
         for (outcome, byte) in
             [(Outcome::Accepted, 0), (Outcome::RetryLater, 1), (Outcome::Unsupported, 2)]
@@ -435,7 +435,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..6) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..6) {
             let _ = (Message::decode(&bytes), Response::decode(&bytes));
             let framed = [&[VERSION, kind], &bytes[..]].concat();
             if let Ok(message) = Message::decode(&framed) {

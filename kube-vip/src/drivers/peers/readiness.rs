@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_owners_word_counts_and_only_for_others() {
+    fn only_followers_use_readiness_and_only_from_the_owner() {
         let owner_readiness = OwnerReadiness {
             by: "n2".to_owned(),
             unready: ["tcp://10.0.0.1:80".to_owned()].into(),

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_are_by_share() {
+    fn round_robin_follows_weights() {
         let firsts: Vec<_> = (0..8).map(|turn| first(&[1, 0, 2, 1], turn)).collect();
         assert_eq!(firsts, [0, 2, 2, 3, 0, 2, 2, 3]);
         assert_eq!((first(&[], 7), first(&[0, 0], 3)), (0, 0));

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_protocol_is_passed_on_by_name() {
+    fn the_upgrade_header_is_forwarded() {
         let mut all = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
         let protocol = upgrade(&all).unwrap();
         strip(&mut all);

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn time_is_counted_from_the_last_move() {
+    async fn the_timeout_counts_from_the_last_activity() {
         let (progress, began) = (Progress::now(), Instant::now());
         let waiting = {
             let progress = progress.clone();

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn clients_that_know_no_interim_responses_get_none() {
+    async fn http_1_0_clients_get_no_interim_responses() {
         let (_listener, at, backend) = start().await;
         let mut client = TcpStream::connect(at).await.unwrap();
         client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_may_go_no_further_is_answered_here() {
+    async fn max_forwards_zero_is_answered_by_the_proxy() {
         let with = |method, left| {
             request(method, &[("host", "a"), ("cookie", "secret"), ("max-forwards", left)])
         };

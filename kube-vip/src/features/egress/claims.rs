@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_further_blocks_wait_for_the_owner() {
+    async fn only_additional_port_blocks_wait_for_the_owner() {
         let (mut claimer, vip) = (Claimer::default(), IpAddr::from([192, 0, 2, 1]));
         let mut usable = |installed: Blocks| {
             let mut own =

@@ -186,7 +186,7 @@ fn plain(text: &str) -> String {
 }
 
 #[test]
-fn messages_are_these_bytes() {
+fn messages_have_the_expected_encoding() {
     let begin = "14000000 1000 0100 0000000000000000 0000000a";
     let end = "14000000 1100 0100 0000000000000000 0000000a";
     for (what, write, bytes) in MESSAGES {
@@ -197,7 +197,7 @@ fn messages_are_these_bytes() {
 }
 
 #[test]
-fn expressions_are_these_bytes() {
+fn expressions_have_the_expected_encoding() {
     for (expression, name, bytes) in EXPRESSIONS {
         let mut written = Vec::new();
         expression.write(&mut attributes::Attributes(&mut written));
@@ -209,7 +209,7 @@ fn expressions_are_these_bytes() {
 
 #[test]
 #[ignore = "needs root"]
-fn batch_is_done_as_a_whole_or_not_at_all() {
+fn a_batch_is_atomic() {
     crate::testing::namespace::in_namespace(|| async {
         let filter = Filter::open().unwrap();
         let mut batch = Batch::new();

@@ -76,7 +76,7 @@ mod tests {
     const SPEAKER: Option<Mac> = Some(Mac([2, 0, 0, 0, 0, 9]));
 
     #[test]
-    fn a_silent_host_is_awaited_and_then_watched_for() {
+    fn a_previous_responder_delays_the_claim_and_is_probed_afterwards() {
         let (mut incumbents, start) = (Incumbents::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         for (seconds, answer, expected) in
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn brief_answers_delay_no_claim() {
+    fn a_transient_responder_does_not_delay_the_claim() {
         let (mut incumbents, start) = (Incumbents::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         incumbents.note(ADDRESS, SPEAKER, at(0));

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_are_of_the_same_network() {
+    fn random_probe_addresses_are_in_the_network() {
         for text in ["10.0.0.0/8", "10.1.2.0/24", "10.1.2.8/30", "fd00::/64", "0.0.0.0/0"] {
             let network: IpNet = text.parse().unwrap();
             let found: Vec<IpAddr> = others(&network).collect();

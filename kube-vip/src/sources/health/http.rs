@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_lines_are_read_and_nothing_else_is() {
+    fn only_valid_status_lines_are_parsed() {
         for (line, expected) in [
             ("HTTP/1.1 200 OK\r\nServer: x\r\n", Some(200)),
             ("HTTP/1.0 503 Service Unavailable\n", Some(503)),
@@ -139,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_an_answer_or_none(bytes: Vec<u8>) {
+        fn parsing_arbitrary_responses_never_panics(bytes: Vec<u8>) {
             status(&bytes);
             body(&[b"Transfer-Encoding: chunked\n\n", &bytes[..]].concat());
         }

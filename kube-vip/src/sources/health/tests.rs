@@ -77,7 +77,7 @@ async fn a_stopped_server_is_down_and_a_restarted_one_is_up() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_server_that_is_held_on_to_is_known_long_before_the_next_look() {
+async fn a_closed_persistent_connection_triggers_an_early_probe() {
     let (listener, address) = listener().await;
     let mut check = check(address, Probe::Tcp);
     (check.how.held, check.how.period) = (true, Duration::from_secs(4));
@@ -96,7 +96,7 @@ async fn the_end_of_a_server_that_is_held_on_to_is_known_long_before_the_next_lo
 }
 
 #[tokio::test]
-async fn a_server_that_takes_one_more_connection_as_it_ends_is_soon_known_to_be_gone() {
+async fn a_server_that_accepts_once_more_while_stopping_is_soon_down() {
     let (listener, address) = listener().await;
     let mut check = check(address, get());
     (check.how.held, check.how.period) = (true, Duration::from_secs(4));
@@ -114,7 +114,7 @@ async fn a_server_that_takes_one_more_connection_as_it_ends_is_soon_known_to_be_
 }
 
 #[tokio::test]
-async fn a_server_that_ends_during_a_periodic_look_is_soon_known_to_be_gone() {
+async fn a_server_that_stops_during_a_periodic_probe_is_soon_down() {
     let (listener, address) = listener().await;
     let mut check = check(address, get());
     (check.how.held, check.how.period) = (true, Duration::from_secs(3));
@@ -190,7 +190,7 @@ async fn a_failure_names_a_check_port_that_is_not_the_backends() {
 }
 
 #[tokio::test]
-async fn each_kind_of_check_tells_a_good_answer_from_a_bad_one() {
+async fn each_check_type_distinguishes_good_and_bad_responses() {
     const CHUNKED: &[u8] =
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n0\r\n\r\n";
     let cases: [(&str, &[u8], Option<&str>); 14] = [

@@ -92,7 +92,7 @@ mod tests {
         }
 
         #[test]
-        fn fewer_failures_than_it_takes_change_nothing(
+        fn failures_below_the_threshold_change_nothing(
             runs in proptest::collection::vec(0u32..3, 1..50),
         ) {
             let mut tally = Threshold::new(true, 3, 2);

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_the_annotations_or_the_services_own_or_its_status() {
+    fn addresses_come_from_the_annotation_then_the_spec_then_the_status() {
         let of = |annotation: &str, own: Option<&str>, status: &[&str]| {
             let service =
                 Service { address: own.map(str::to_owned), ..service(annotation, status) };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_where_its_names_lead_or_where_it_was_last() {
+    fn dns_names_resolve_or_fall_back_to_the_status_address() {
         let names = names(&[("web.example", Ok("10.0.0.9")), ("lost.example", Err("gone"))]);
         let (known, lost) = ("web.example", "lost.example");
         for (annotation, in_status, expected, error) in [

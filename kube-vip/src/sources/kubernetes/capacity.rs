@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn services_may_have_the_same_backends_but_not_without_bound() {
+    fn backend_sharing_between_services_is_bounded() {
         let backend = |number: u32| Backend {
             address: std::net::Ipv4Addr::from(number).into(),
             port: 80,

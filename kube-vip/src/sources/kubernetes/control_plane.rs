@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_belongs_to_one_node_and_is_not_the_virtual_one() {
+    fn duplicate_node_addresses_and_the_vip_are_not_backends() {
         let manager = manager(&[("lb_enable", "true")]);
         let addresses: &[&str] = &["10.0.0.2", "10.0.0.100"];
         let known = nodes(&[("n1", &["10.0.0.1"], true), ("n2", addresses, true)]);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_not_ready_get_no_new_connections_where_others_are() {
+    fn unready_nodes_are_drained_while_others_are_ready() {
         let manager = manager(&[("lb_enable", "true"), ("lb_port", "443")]);
         let known = nodes(&[
             ("n1", &["10.0.0.1", "fd00::1"], true),

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_people_write_them() {
+    fn port_lists_tolerate_case_and_whitespace() {
         let ports = |text| read("egress-destination-ports", text, &[]).map(|it| it.ports);
         for text in ["tcp:80,udp:53", " UDP : 53 , 80,", "Tcp:80\r\nudp:53\r\n"] {
             assert_eq!(ports(text), Ok([(Protocol::Tcp, 80), (Protocol::Udp, 53)].into()));

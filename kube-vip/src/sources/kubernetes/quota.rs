@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_has_a_few_names_and_some_addresses() {
+    fn names_and_addresses_per_service_are_limited() {
         let names = |count| (0..count).map(|it| format!("a{it}.example")).collect::<Vec<_>>();
         let addresses = |count| (0..count).map(|it| format!("10.0.1.{it}")).collect::<Vec<_>>();
         for (requests, expected, excess) in [

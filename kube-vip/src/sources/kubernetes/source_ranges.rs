@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ip_version_without_a_range_is_open_unless_something_is_wrong() {
+    fn an_ip_version_without_ranges_is_open_unless_a_range_is_invalid() {
         for (words, expected, wrong) in [
             (&["10.1.2.3/8", " 192.0.2.0/24 "][..], &["10.0.0.0/8", "192.0.2.0/24", "::/0"][..], 0),
             (&["fd00::/8"], &["fd00::/8", "0.0.0.0/0"], 0),

@@ -30,7 +30,7 @@ fn a_snapshot_lists_all_links() {
 
 #[test]
 #[ignore = "needs root"]
-fn addresses_of_agents_are_followed_by_their_events() {
+fn vip_addresses_are_tracked_from_netlink_events() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
         ip("addr flush dev up0");
@@ -133,7 +133,7 @@ fn a_dead_connection_is_opened_again() {
 
 #[test]
 #[ignore = "needs root"]
-fn following_ends_with_its_last_reader() {
+fn the_watch_task_stops_when_its_last_receiver_is_dropped() {
     in_namespace(|| async {
         let links = follow().await.unwrap();
         let before = tokio::runtime::Handle::current().metrics().num_alive_tasks();

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_this_process_accuses_no_host() {
+    fn a_local_stall_marks_no_host_as_down() {
         let start = Instant::now();
         let mut target = answering(start, Duration::ZERO);
         assert!(target.poll(start + INTERVAL) && target.poll(start + Duration::from_secs(60)));

@@ -124,7 +124,7 @@ fn entries_do_not_go_stale() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_new_hardware_address_is_taken_up() {
+fn a_changed_mac_address_is_detected() {
     in_namespace(|| async {
         let peer = hosts();
         let (_wanted, mut hops) = start(&["192.0.2.2"]).await;
@@ -141,7 +141,7 @@ fn a_new_hardware_address_is_taken_up() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_flushed_entry_is_made_again() {
+fn a_flushed_entry_is_resolved_again() {
     in_namespace(|| async {
         let _peer = hosts();
         let (_wanted, mut hops) = start(&["192.0.2.2"]).await;

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_on_the_interface_that_is_named_or_has_its_network() {
+    fn a_vip_uses_the_named_interface_or_the_one_on_its_subnet() {
         for (vip, wanted, expected, uplinks) in [
             ("10.1.0.9", "", "eth0", &[][..]),
             ("10.1.0.9", "eth0", "eth0", &[]),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_may_be_called_by_any_of_its_names() {
+    fn interface_altnames_are_accepted() {
         let mut links = links();
         links.get_mut("eth1").unwrap().other_names.push("lan-of-the-second-floor".to_owned());
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: lan-of-the-second-floor\n\

@@ -249,7 +249,7 @@ mod tests {
     const OWN: [&str; 3] = ["10.0.0.1/24", "fd00::1/64", "fe80::1/64"];
 
     #[test]
-    fn a_fitting_host_passes() {
+    fn a_matching_host_passes() {
         assert_eq!(verdict(FILE, &[("eth0", link(1, &OWN))]), Ok(()));
     }
 

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_the_kernel_must_be_reserved() {
+    fn nat_ports_in_the_ephemeral_range_must_be_reserved() {
         for (ports, reserved) in [
             ("28000-31999", "\n"),
             ("61000-65535", "\n"),
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_the_hosts_own_load_balancers_are_taken() {
+    fn nat_ports_must_not_include_load_balancer_ports() {
         let message = verdict("20000-20999", "\n").expect_err("refused");
         assert!(message.contains("20080 is a port of load balancer"), "{message}");
     }

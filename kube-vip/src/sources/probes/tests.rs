@@ -51,7 +51,7 @@ fn first_probes_are_quick_and_peers_are_pending_until_then() {
 }
 
 #[test]
-fn questions_are_about_a_second_apart_and_never_in_step() {
+fn probes_are_about_a_second_apart_with_jitter() {
     let (mut state, mut now) = answered();
     let mut gaps = Vec::new();
     for _ in 0..50 {
@@ -128,7 +128,7 @@ fn unsolicited_replies_are_ignored() {
 }
 
 #[test]
-fn silence_is_judged_after_three_questions() {
+fn a_peer_is_silent_after_three_unanswered_probes() {
     let (mut state, mut now) = answered();
     let last = state.poll_probes(now, false)[0].0;
     state.answered(now, &answer_to(last));
@@ -182,7 +182,7 @@ fn a_peer_that_returns_in_time_stays_up() {
 }
 
 #[test]
-fn packets_of_full_size_that_never_arrive_are_noticed() {
+fn loss_of_full_size_probes_is_detected() {
     let (mut state, mut now) = answered();
     let narrow = |state: &PeerState| {
         matches!(state.probe(), Probe::Answered(ProbeReply { narrow: true, .. }))
@@ -282,7 +282,7 @@ fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
 }
 
 #[test]
-fn greetings_in_the_name_of_a_dead_host_do_not_keep_it_alive() {
+fn forged_hellos_do_not_keep_a_dead_host_alive() {
     let (mut state, start) = answered();
     let mut now = start;
     while now < start + SILENCE_TIMEOUT + INITIAL_TIMEOUT + Duration::from_secs(2) {

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_addresses_some_are_named() {
+    fn long_address_lists_are_truncated() {
         let all: Vec<IpAddr> = (0..=99).map(|last| [10, 0, 0, last].into()).collect();
         assert!(named(&all).ends_with("10.0.0.15 and 84 more"), "{}", named(&all));
     }

@@ -83,7 +83,7 @@ mod tests {
     use crate::plan::Grant;
 
     #[test]
-    fn each_new_owner_counts_once_and_each_grant_of_this_host() {
+    fn owner_changes_and_local_grants_are_counted_once() {
         let address = IpAddr::from([10, 0, 0, 100]);
         let mut owners = Owners::default();
         let mut after = |owner: Option<&str>, epoch: Option<u64>| {

@@ -136,7 +136,7 @@ fn a_backend_behind_two_frontends_counts_once() {
 }
 
 #[test]
-fn names_may_hold_anything() {
+fn label_values_are_escaped() {
     let mut status = example();
     status.frontends[0].name = "a \"b\"\\\n".to_owned();
     let page = page(&status, true).unwrap();

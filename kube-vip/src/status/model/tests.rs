@@ -80,7 +80,7 @@ pub(in crate::status) fn example() -> Status {
 }
 
 #[test]
-fn the_documented_form_is_the_form() {
+fn status_json_matches_the_documented_example() {
     let documented: serde_json::Value = serde_json::from_str(EXAMPLE).unwrap();
     assert_eq!(serde_json::to_value(example()).unwrap(), documented);
 }

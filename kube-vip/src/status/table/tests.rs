@@ -73,7 +73,7 @@ fn wide_shows_bytes_counters_and_notices() {
 }
 
 #[test]
-fn devices_for_replies_stand_below_the_uplinks() {
+fn reply_devices_are_listed_below_the_uplinks() {
     let mut status = example();
     let name = "flannel.1".to_owned();
     let device = ReplyDeviceStatus { name, egress: EgressMode::Tcx, reason: None };

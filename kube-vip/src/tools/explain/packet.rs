@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_packet_is_read_as_it_was_written() {
+    fn packet_headers_round_trip() {
         for (client, destination) in
             [("10.0.0.7:40000", "10.0.0.100:80"), ("[fd00::7]:40000", "[fd00::100]:80")]
         {

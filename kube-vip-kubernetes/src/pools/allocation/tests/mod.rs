@@ -62,7 +62,7 @@ fn given(texts: &[(&str, &str)], services: &[(&str, Service)]) -> String {
 }
 
 #[test]
-fn each_gets_the_next_free_address() {
+fn each_service_gets_the_next_free_address() {
     let all = [("a", service(json!({}))), ("b", annotated("10.0.0.2")), ("c", service(json!({})))];
     // 10.0.0.1 is reserved for a node.
     assert_eq!(given(&[("cidr-global", "10.0.0.0/24")], &all), "10.0.0.3 10.0.0.2 10.0.0.4");
@@ -137,7 +137,7 @@ fn ip_versions_follow_the_service() {
 }
 
 #[test]
-fn services_of_a_namespace_that_shares_have_an_address_together_on_different_ports() {
+fn allow_share_reuses_an_address_for_different_ports() {
     let ports = |ports: &[u16]| {
         let ports: Vec<Value> = ports.iter().map(|port| json!({ "port": port })).collect();
         service(json!({ "spec": { "ports": ports } }))
@@ -154,7 +154,7 @@ fn services_of_a_namespace_that_shares_have_an_address_together_on_different_por
 }
 
 #[test]
-fn a_service_that_the_go_program_knew_can_be_deleted() {
+fn go_kube_vip_finalizers_are_removed() {
     let finalizers = ["service.kubernetes.io/load-balancer-cleanup", "other"];
     let gone = |label: &str, kind: &str| {
         let mut object = json!({

@@ -56,7 +56,7 @@ fn a_dead_node_without_an_agent_is_reported_as_dead() {
 }
 
 #[test]
-fn following_pods_equals_a_full_plan() {
+fn incremental_pod_updates_equal_a_full_plan() {
     let mut view = with_services(&[81, 82]);
     // n2 has no agent.
     view.probes.insert(address(2), Probe::Silent);
@@ -120,7 +120,7 @@ fn pod_paths_do_not_depend_on_pods_of_unknown_hosts() {
 }
 
 #[test]
-fn pods_that_are_to_see_their_clients_get_none_by_translation() {
+fn client_ip_preservation_excludes_nat_backends() {
     let mut view = with_services(&[81]);
     let place = place(&view, 81);
     // n2 has no agent.
@@ -208,7 +208,7 @@ fn replanning_equals_a_full_plan_and_reuses_unchanged_parts() {
 }
 
 #[test]
-fn pods_of_one_in_ten_thousand_services_are_followed_within_two_milliseconds() {
+fn a_pod_update_among_ten_thousand_services_takes_under_two_milliseconds() {
     let ports: Vec<u16> = (1..=10_000).collect();
     let mut view = with_services(&ports);
     let places: Vec<_> = ports.iter().map(|port| place(&view, *port)).collect();
@@ -470,7 +470,7 @@ proptest! {
 }
 
 #[test]
-fn a_change_of_one_in_ten_thousand_services_is_planned_sooner_than_all_of_them() {
+fn replanning_one_of_ten_thousand_services_is_faster_than_a_full_plan() {
     let mut view = with_addresses(10_000);
     let (mut known, mut desired) = (view.clone(), plan(&view));
     let mut times = Vec::new();

@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_burst_then_the_interval() {
+    async fn the_initial_burst_is_followed_by_the_regular_interval() {
         let now = Instant::now();
         let times = rounds(&mut Schedule::new(now, 0), now, 9);
         assert_eq!(times, [0, 50, 150, 400, 900, 1200, 2000, 5000, 8000]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn missed_rounds_are_left_out() {
+    async fn missed_rounds_are_skipped() {
         let start = Instant::now();
         let mut pace = Schedule::new(start, 0);
         pace.sent(start, FEW);

@@ -91,7 +91,7 @@ fn the_peer_receives_a_burst_and_then_nothing() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_neighbour_takes_the_new_address_at_once() {
+fn an_announcement_updates_a_stale_neighbour_entry() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");
         peer.ip("addr add 192.0.2.2/24 dev far0");
@@ -114,7 +114,7 @@ fn a_neighbour_takes_the_new_address_at_once() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_link_that_is_down_or_gone_ends_nothing() {
+fn the_announcer_survives_a_down_or_missing_link() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");
         let mut desired = announcements(&["192.0.2.10"]).await;

@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_end_and_ports_are_forgotten() {
+    fn sessions_expire_and_removed_ports_are_cleared() {
         let (sessions, _) = visited(&[1, 2, 3]);
         sessions.follow(PORT, Duration::from_secs(50), &recipe(&[1, 2, 3, 4]));
         assert!(!sessions.due().remove(0).by_client.is_empty());

@@ -116,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_where_nothing_changed() {
+    fn unchanged_slots_get_no_history() {
         let mut now = table(&[2, 300, 0]);
         assert_eq!(follow(&PreviousTable::of(&[2, 300, 0]), &mut now), []);
         assert!(now.slots.iter().all(|slot| !slot.has_history()));
     }
 
     #[test]
-    fn hosts_that_are_gone_are_forgotten() {
+    fn removed_hosts_are_dropped_from_slot_history() {
         let but = |gone: u16| move |node| node != gone;
         let old = |node, nodes| PreviousSlot { node, history: past(nodes).into(), was_here: false };
         let before = PreviousTable(vec![old(2, &[4, 3]), old(3, &[])]);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn that_a_slot_was_here_outlives_its_history() {
+    fn the_was_here_flag_outlives_slot_history() {
         let mut before = PreviousTable::of(&[HERE]);
         for other in 2..9 {
             let mut now = table(&[other]);

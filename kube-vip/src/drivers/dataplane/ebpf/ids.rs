@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn adopted_numbers_are_not_given_twice() {
+    fn adopted_ids_are_not_allocated_again() {
         let mut ids = Ids::new(1, 10);
         ids.adopt("c", 3);
         let more: Vec<_> =

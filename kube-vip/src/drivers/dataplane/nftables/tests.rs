@@ -63,7 +63,7 @@ impl Bench {
 
 #[test]
 #[ignore = "needs root"]
-fn vip_answers_while_its_lease_holds_and_not_a_moment_longer() {
+fn a_vip_answers_only_until_its_lease_expires() {
     in_namespace(|| async {
         let bench = Bench::new();
         assert_eq!(bench.answering(), VIPS, "without rules the kernel answers");
@@ -88,7 +88,7 @@ fn vip_answers_while_its_lease_holds_and_not_a_moment_longer() {
 
 #[test]
 #[ignore = "needs root"]
-fn each_of_the_two_deadlines_is_enough() {
+fn either_deadline_alone_fences_the_vip() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
@@ -116,7 +116,7 @@ fn each_of_the_two_deadlines_is_enough() {
 
 #[test]
 #[ignore = "needs root"]
-fn late_terms_count_from_their_creation() {
+fn a_delayed_write_does_not_extend_the_lease() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
@@ -253,7 +253,7 @@ fn balancing_rules_load_and_round_trip_through_nft() {
 /// Prints the latency of a renewal, which must be well below the 40 ms renewal interval.
 #[test]
 #[ignore = "needs root"]
-fn renewing_takes_a_small_part_of_the_time_between_two() {
+fn renewal_is_much_faster_than_the_renewal_interval() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();

@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn only_a_host_with_several_uplinks_needs_it_and_gets_it_back() {
+    fn arp_announce_is_set_only_with_several_uplinks_and_restored() {
         in_namespace(|| async {
             let _peers = [Peer::new("up0", "far0"), Peer::new("up1", "far1")];
             let (dir, uplinks) = (TempDir::new(), ["up0", "up1"].map(str::to_owned));

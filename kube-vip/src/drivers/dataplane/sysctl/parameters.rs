@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn the_kernel_takes_some_by_netlink_too() {
+    fn ipv4_parameters_can_be_set_by_netlink() {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");
             let index = if_nametoindex("up0").unwrap();

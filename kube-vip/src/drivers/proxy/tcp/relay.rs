@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reset_that_a_write_finds_is_no_clean_end() -> io::Result<()> {
+    async fn a_reset_during_a_write_is_reported_as_an_error() -> io::Result<()> {
         let ((mut client, mut front), (mut back, mut server)) = (pair().await?, pair().await?);
         server.write_u8(7).await?;
         SockRef::from(&server).set_linger(Some(Duration::ZERO))?;

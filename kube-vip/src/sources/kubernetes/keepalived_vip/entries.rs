@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_name_a_service_or_nothing() {
+    fn entry_values_are_a_service_name_or_empty() {
         let service =
             |value| parse("10.0.0.1", value).map(|(_, name)| name.map(|it| it.to_string()));
         for value in ["a/b", "a/b:NAT", " a/b:dr\r\n", "a/b:"] {

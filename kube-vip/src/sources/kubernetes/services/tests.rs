@@ -136,7 +136,7 @@ fn unchanged_services_are_reused() {
 }
 
 #[test]
-fn following_pods_equals_a_full_evaluation() {
+fn incremental_pod_updates_equal_a_full_evaluation() {
     let (manager, mut memory) = (manager(&[]), Cache::default());
     let both = [("", "TCP", 80), ("other", "TCP", 81)];
     let mut limited = web("10.0.0.6");
@@ -327,7 +327,7 @@ fn a_dropped_slice_is_a_condition_of_its_service() {
 }
 
 #[test]
-fn so_many_names_of_a_namespace_are_looked_up() {
+fn dns_lookups_per_namespace_are_limited() {
     let rules = manager(&[]).services.unwrap();
     let count = |services: usize| {
         let one = |it| (name(&format!("{it}")), Arc::new(web(&format!("a{it}.example"))));
@@ -406,7 +406,7 @@ fn larger_tables_are_granted_to_small_users_first() {
 }
 
 #[test]
-fn an_address_is_guarded_while_one_of_its_services_wants_that() {
+fn an_address_is_guarded_if_any_of_its_services_requires_it() {
     let open = |mut service: Service| {
         let request = ("ignore-service-security", "true");
         service.annotations.extend([request]);
@@ -480,7 +480,7 @@ fn served_classes_follow_the_settings() {
 }
 
 #[test]
-fn services_that_share_an_address_hang_on_one_lease() {
+fn services_that_share_an_address_use_one_lease() {
     let name = |name: &str| LeaseName { namespace: "a".to_owned(), name: name.to_owned() };
     let leases = [None, Some(name("2")), Some(name("3"))];
     let of = |vip: u8| common_lease(&leases, &[10, 0, 0, vip].into());
@@ -490,7 +490,7 @@ fn services_that_share_an_address_hang_on_one_lease() {
 }
 
 #[test]
-fn a_service_names_its_interface_before_the_settings_do() {
+fn the_interface_annotation_overrides_the_setting() {
     let interface = |settings: &[(&str, &str)], annotation: &str| {
         let mut service = web("10.1.0.9");
         let request = ("serviceInterface", annotation);

@@ -26,7 +26,7 @@ fn entry(interface: u32, state: NeighbourState, mac: Option<Mac>) -> NeighbourMe
 }
 
 #[test]
-fn states_with_an_address_are_known_and_others_are_not() {
+fn only_neighbour_states_with_a_mac_are_resolved() {
     use NeighbourState as State;
     let neighbour = Hop::Neighbour { mac: MAC, interface: 3 };
     let unresolved = Hop::Unresolved { interface: 3 };
@@ -69,7 +69,7 @@ fn entries_are_separate_for_each_link() {
 }
 
 #[test]
-fn only_routes_that_cover_an_address_have_it_looked_up() {
+fn only_routes_that_cover_an_address_trigger_a_lookup() {
     let route = |destination: Option<[u8; 4]>, length| {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;

@@ -77,7 +77,7 @@ fn an_intermittent_path_stops_being_retried() {
 }
 
 #[test]
-fn a_peer_without_path_probes_gets_only_controls() {
+fn a_peer_without_path_probe_support_gets_only_control_probes() {
     let states = Simulation::new().run(60, |shape| {
         assert_eq!(shape, Shape::Control);
         false

@@ -102,7 +102,7 @@ async fn thousands_of_vips_get_a_short_burst_and_then_take_turns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removed_vip_is_silent_when_apply_returns_and_others_keep_their_rhythm() {
+async fn a_removed_vip_stops_at_once_and_others_keep_their_schedule() {
     let mut bench = Bench::new();
     bench.apply(&["192.0.2.1", "2001:db8::1"]);
     bench.pass(100).await;
@@ -115,7 +115,7 @@ async fn a_removed_vip_is_silent_when_apply_returns_and_others_keep_their_rhythm
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_same_again_starts_no_new_burst_but_coming_back_does() {
+async fn only_a_readded_vip_starts_a_new_burst() {
     let mut bench = Bench::new();
     bench.apply(&["2001:db8::1"]);
     bench.pass(2_500).await;
@@ -130,7 +130,7 @@ async fn the_same_again_starts_no_new_burst_but_coming_back_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shorter_interval_counts_from_now() {
+async fn a_changed_interval_applies_immediately() {
     let mut bench = Bench::new();
     bench.apply(&["2001:db8::1"]);
     bench.pass(2_100).await;
@@ -181,7 +181,7 @@ async fn a_thousand_vips_are_all_announced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_it_ends_it() {
+async fn dropping_the_announcer_stops_announcements() {
     let mut bench = Bench::new();
     bench.apply(&["2001:db8::1"]);
     bench.pass(10).await;

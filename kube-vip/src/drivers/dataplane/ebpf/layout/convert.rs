@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_go_where_their_names_are() {
+    fn fields_are_converted_by_name() {
         let key: &[(&str, usize)] = &[("a", 2), ("b", 1), ("pad", 1)];
         let turned: &[(&str, usize)] = &[("pad", 2), ("b", 1), ("a", 2)];
         let found = conversion(

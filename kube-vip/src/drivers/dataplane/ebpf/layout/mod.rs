@@ -86,7 +86,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_layout_is_read_as_it_was_written(
+        fn a_layout_round_trips_through_text(
             maps in proptest::collection::btree_map("[A-Z_0-9]{1,14}", (fields(), fields()), 0..6)
         ) {
             let maps = maps.into_iter().map(|(map, (key, value))| (map, Elements { key, value }));
@@ -95,13 +95,13 @@ mod tests {
         }
 
         #[test]
-        fn any_other_text_is_none_or_one(text in "[A-Z a-z0-9\n]{0,80}") {
+        fn parsing_arbitrary_text_never_panics(text in "[A-Z a-z0-9\n]{0,80}") {
             let _ = Layout::read(&text);
         }
     }
 
     #[test]
-    fn a_line_that_is_cut_short_makes_it_none() {
+    fn a_malformed_line_is_rejected() {
         assert!(Layout::read("FLOWS4 value 4 2 port\n").is_some());
         for text in ["FLOWS4 value 4 2", "FLOWS4", "FLOWS4 other 4 2 port", "FLOWS4 key 4 x port"] {
             assert_eq!(Layout::read(text), None, "{text}");

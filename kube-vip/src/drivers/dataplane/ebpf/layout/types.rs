@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn structures_within_are_taken_apart() {
+    fn nested_structs_are_flattened() {
         let bytes = example();
         let types = Btf::read(&bytes).and_then(Types::read).expect("types");
         let field = |name: &str, at, size| Field { name: name.to_owned(), at, size };

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_thread_that_asks_for_it_can_open_nothing() {
+    fn deny_openat_affects_only_the_calling_thread() {
         let opened = thread::spawn(|| {
             deny_openat().unwrap();
             std::fs::read("/proc/version").map_err(|error| error.kind())

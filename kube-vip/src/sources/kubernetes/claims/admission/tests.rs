@@ -100,7 +100,7 @@ fn an_address_in_use_is_refused() {
 }
 
 #[test]
-fn an_administrator_names_the_networks_for_all_and_for_a_namespace() {
+fn allowed_networks_apply_globally_and_per_namespace() {
     let networks: Vec<IpNet> = ["10.0.0.0/24", "fd00::/64"].map(|it| it.parse().unwrap()).into();
     for (namespace, address, expected) in [
         ("shop", "10.0.0.50", ""),
