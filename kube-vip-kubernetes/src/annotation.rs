@@ -88,19 +88,19 @@ struct Writer {
 impl Writer {
     async fn run(mut self, ended: oneshot::Receiver<()>) {
         tokio::select! {
-            () = self.keep() => return,
+            () = self.maintain() => return,
             _ = ended => {}
         }
-        if self.is_shown() == Some(true) {
+        if self.is_published() == Some(true) {
             let _ = self.write(None).await;
         }
     }
 
     /// Rewrites the annotation whenever it is missing or different.
-    async fn keep(&mut self) {
+    async fn maintain(&mut self) {
         let mut pause = MIN_BACKOFF;
         loop {
-            if self.is_shown() != Some(false) {
+            if self.is_published() != Some(false) {
                 tokio::select! {
                     changed = self.nodes.changed() => if changed.is_err() { return },
                     Ok(()) = self.text.changed() => {}
@@ -120,7 +120,7 @@ impl Writer {
             }
             pause = MIN_BACKOFF;
             let shown = async {
-                while self.is_shown() == Some(false)
+                while self.is_published() == Some(false)
                     && *self.text.borrow() == text
                     && self.nodes.changed().await.is_ok()
                 {}
@@ -130,7 +130,7 @@ impl Writer {
     }
 
     /// Whether the Node has the current annotation; `None` if the Node is unknown.
-    fn is_shown(&mut self) -> Option<bool> {
+    fn is_published(&mut self) -> Option<bool> {
         let nodes = self.nodes.borrow_and_update();
         let own = nodes.as_ref()?.get(&self.node)?;
         Some(own.peers.get(self.key) == Some(&*self.text.borrow()))

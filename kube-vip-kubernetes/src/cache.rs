@@ -132,7 +132,7 @@ impl<K: Cached<Name = ()>> Cache<K> for Option<K> {
 }
 
 /// Selects the object with that name; a rule with `resourceNames` allows such a watch.
-pub(crate) fn named(name: &str) -> watcher::Config {
+pub(crate) fn select_by_name(name: &str) -> watcher::Config {
     watcher::Config::default().fields(&format!("metadata.name={name}"))
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn follow<K: Cached, S: Cache<K>>(
     api: impl Fn(Client) -> Api<K::Object> + Send + Sync + 'static,
     config: watcher::Config,
 ) -> watch::Receiver<Option<S>> {
-    keep::<K, S>(what, events(server, api, config))
+    from_events::<K, S>(what, events(server, api, config))
 }
 
 /// Like [`follow`], with a cache that is part of the [saved state](crate::saved).
@@ -161,7 +161,7 @@ pub(crate) fn follow_saved<K: Cached, S: Cache<K> + Clone>(
 }
 
 /// Like [`follow`], for a caller that filters the [`events`].
-pub(crate) fn keep<K: Cached, S: Cache<K>>(
+pub(crate) fn from_events<K: Cached, S: Cache<K>>(
     what: &'static str,
     events: impl Stream<Item = Result<Event<K::Object>, String>> + Send + 'static,
 ) -> watch::Receiver<Option<S>> {

@@ -48,7 +48,7 @@ impl<K: Ord + Clone> LastErrors<K> {
         Self { failing: BTreeMap::new(), logged: LastError::default() }
     }
 
-    pub(crate) fn note(
+    pub(crate) fn record(
         &mut self,
         key: &K,
         error: Option<String>,
@@ -145,7 +145,7 @@ mod tests {
         let mut last = LastErrors::new();
         let mut note = |key, error: Option<&str>| {
             let line = std::cell::Cell::new("");
-            last.note(
+            last.record(
                 &key,
                 error.map(str::to_owned),
                 |_| line.set("failed"),

@@ -125,7 +125,7 @@ impl NodePods {
             slice.endpoints.get_or_insert_default().retain(|it| is_wanted && it.node_name == node);
         };
         let events = cache::events(self.access.clone(), api(self.namespace.as_deref()), config);
-        cache::keep::<Endpoints, _>(
+        cache::from_events::<Endpoints, _>(
             "egress EndpointSlices",
             events.map_ok(move |it| it.modify(&trim)),
         )

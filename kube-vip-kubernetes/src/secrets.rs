@@ -52,7 +52,7 @@ pub fn follow(
     let namespace = namespace.to_owned();
     let api = move |client| Api::namespaced(client, &namespace);
     let part = (Spec::required("secret").of("secrets"), Format::json());
-    cache::follow_saved::<Values, _>(server, "a Secret", part, api, cache::named(name))
+    cache::follow_saved::<Values, _>(server, "a Secret", part, api, cache::select_by_name(name))
 }
 
 impl Cached for Values {

@@ -63,7 +63,7 @@ impl Store {
             "shared records",
             (spec, Format::json()),
             api,
-            cache::named(&self.name.name),
+            cache::select_by_name(&self.name.name),
         )
     }
 

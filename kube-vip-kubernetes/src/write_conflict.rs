@@ -98,10 +98,10 @@ async fn find(client: &Client, name: &Name) -> kube::Result<Vec<String>> {
     let Name { namespace, name } = name;
     let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
     let request = Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
-    Ok(others(client.request(request).await?))
+    Ok(other_managers(client.request(request).await?))
 }
 
-fn others(object: Object) -> Vec<String> {
+fn other_managers(object: Object) -> Vec<String> {
     let mut managers = object.metadata.managed_fields;
     managers.retain(|it| it.manager != MANAGER && !it.manager.is_empty());
     managers.sort_by(|one, other| other.time.cmp(&one.time));
@@ -127,7 +127,7 @@ mod tests {
             { "manager": "kube-vip", "time": "2026-11-03T00:00:00Z" },
             { "manager": null, "time": null },
         ]);
-        assert_eq!(others(object(fields).unwrap()), ["gitops", "kubectl"]);
-        assert!(others(object(json!(null)).unwrap()).is_empty());
+        assert_eq!(other_managers(object(fields).unwrap()), ["gitops", "kubectl"]);
+        assert!(other_managers(object(json!(null)).unwrap()).is_empty());
     }
 }

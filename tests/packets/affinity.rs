@@ -34,7 +34,7 @@ fn client(v6: bool, number: u16) -> IpAddr {
 }
 
 /// The backend that each client's next connection comes to.
-fn led(
+fn chosen_backends(
     kernel: &mut Kernel,
     port: TransportAddr,
     backends: &[At],
@@ -63,7 +63,7 @@ fn clients_keep_their_backends_while_others_change() {
     for v6 in [false, true] {
         let port = tcp(v6);
         let mut kernel = Kernel::owning(&held(served(&FIRST)));
-        let before = led(&mut kernel, port, &FIRST, 1000);
+        let before = chosen_backends(&mut kernel, port, &FIRST, 1000);
         for at in FIRST {
             assert!(before.values().filter(|it| **it == at).count() > 10, "{before:?}");
         }
@@ -78,19 +78,19 @@ fn clients_keep_their_backends_while_others_change() {
 
         let more = [&FIRST[..], &[At::Pod(3), At::Plain(8)]].concat();
         kernel.apply(&held(served(&more)));
-        assert_eq!(led(&mut kernel, port, &more, 2000), before);
+        assert_eq!(chosen_backends(&mut kernel, port, &more, 2000), before);
         assert!(kernel.affinities() > 10, "some slots have moved");
 
         // A restarted agent recovers the sessions from the map.
         kernel.begin_anew();
         kernel.apply(&held(served(&more)));
-        assert_eq!(led(&mut kernel, port, &more, 3000), before);
+        assert_eq!(chosen_backends(&mut kernel, port, &more, 3000), before);
 
         // The other sessions come from the flow entries.
         kernel.note(came);
         let fewer = [At::Pod(2), At::Peer, At::Plain(9), At::Pod(3)];
         kernel.apply(&held(served(&fewer)));
-        for (client, at) in led(&mut kernel, port, &fewer, 4000) {
+        for (client, at) in chosen_backends(&mut kernel, port, &fewer, 4000) {
             let known = before[&client];
             assert!(at == known || known == At::Pod(1), "{client}: {at:?} instead of {known:?}");
         }

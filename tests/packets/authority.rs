@@ -81,7 +81,7 @@ impl Agent {
     }
 
     /// Returns the incarnation in the response; a sender that sees a new one resends everything.
-    async fn hear(&self, from: &str, message: &[u8]) -> Vec<u8> {
+    async fn receive_from(&self, from: &str, message: &[u8]) -> Vec<u8> {
         let answer = self.peers.receiver().receive(from, message.to_vec()).await.unwrap();
         assert_eq!(answer[..2], [2, 0], "a refusal holds up none of the sender's other records");
         answer[2..].to_vec()
@@ -92,8 +92,8 @@ impl Agent {
         self.records.translation(&key).unwrap().is_some_and(|it| it.server == server.address(false))
     }
 
-    async fn takes(&self, from: &str, source: u16, server: At) -> bool {
-        self.hear(from, &translation(source, server)).await;
+    async fn accepts_translation(&self, from: &str, source: u16, server: At) -> bool {
+        self.receive_from(from, &translation(source, server)).await;
         self.translates(source, server)
     }
 
@@ -134,9 +134,9 @@ fn session(server: At) -> Vec<u8> {
 #[tokio::test(start_paused = true)]
 async fn translations_are_accepted_only_from_the_owner() {
     let agent = Agent::settled(&[SERVER]).await;
-    assert!(!agent.takes("third", 1, SERVER).await);
-    assert!(agent.takes("peer", 1, SERVER).await);
-    assert!(!agent.takes("third", 1, OTHER).await);
+    assert!(!agent.accepts_translation("third", 1, SERVER).await);
+    assert!(agent.accepts_translation("peer", 1, SERVER).await);
+    assert!(!agent.accepts_translation("third", 1, OTHER).await);
     assert_eq!((agent.peers.report().translations, agent.refused()), (1, 2));
 }
 
@@ -146,40 +146,49 @@ async fn former_owners_are_trusted_for_a_while() {
     for owner in [Some("third"), None, Some("fourth")] {
         agent.learn(owner, &[SERVER]).await;
     }
-    assert!(agent.takes("peer", 1, SERVER).await && agent.takes("third", 2, SERVER).await);
+    assert!(
+        agent.accepts_translation("peer", 1, SERVER).await
+            && agent.accepts_translation("third", 2, SERVER).await
+    );
     wait(LONG).await;
-    assert!(!agent.takes("peer", 3, SERVER).await && agent.takes("fourth", 4, SERVER).await);
+    assert!(
+        !agent.accepts_translation("peer", 3, SERVER).await
+            && agent.accepts_translation("fourth", 4, SERVER).await
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn translations_wait_until_their_owner_is_known() {
     let mut agent = Agent::start(None, &[SERVER]).await;
-    assert!(!agent.takes("peer", 1, SERVER).await && !agent.takes("fourth", 2, SERVER).await);
+    assert!(
+        !agent.accepts_translation("peer", 1, SERVER).await
+            && !agent.accepts_translation("fourth", 2, SERVER).await
+    );
     agent.learn(Some("peer"), &[SERVER]).await;
     assert!(agent.translates(1, SERVER) && !agent.translates(2, SERVER));
     wait(LONG).await;
-    let life = agent.hear("third", &translation(3, OTHER)).await;
+    let life = agent.receive_from("third", &translation(3, OTHER)).await;
     assert!(!agent.translates(3, OTHER));
     agent.learn(Some("third"), &[SERVER, OTHER]).await;
     assert!(agent.translates(3, OTHER));
-    assert_eq!(agent.hear("third", &GREETING).await, life, "nothing was lost");
+    assert_eq!(agent.receive_from("third", &GREETING).await, life, "nothing was lost");
 }
 
 #[tokio::test(start_paused = true)]
 async fn dropped_records_are_requested_again() {
     let mut agent = Agent::settled(&[SERVER]).await;
-    let life = agent.hear("third", &translation(1, SERVER)).await;
+    let life = agent.receive_from("third", &translation(1, SERVER)).await;
     wait(LONG).await;
     let many = [vec![2, 1], translation(2, SERVER)[2..].repeat(500)].concat();
     for _ in 0..40 {
-        agent.hear("fourth", &many).await;
+        agent.receive_from("fourth", &many).await;
     }
     for owner in ["third", "fourth"] {
-        assert_eq!(agent.hear(owner, &GREETING).await, life);
+        assert_eq!(agent.receive_from(owner, &GREETING).await, life);
         agent.learn(Some(owner), &[SERVER]).await;
-        let next = agent.hear(owner, &GREETING).await;
+        let next = agent.receive_from(owner, &GREETING).await;
         assert_ne!(next, life);
-        assert_eq!(agent.hear(owner, &GREETING).await, next, "once");
+        assert_eq!(agent.receive_from(owner, &GREETING).await, next, "once");
     }
     assert!(!agent.translates(1, SERVER), "it has expired");
     assert_eq!(agent.peers.report().translations, 1 << 14);
@@ -188,39 +197,45 @@ async fn dropped_records_are_requested_again() {
 #[tokio::test(start_paused = true)]
 async fn a_new_owner_takes_the_connections_of_a_predecessor_that_it_never_saw() {
     let mut agent = Agent::settled(&[SERVER, OTHER]).await;
-    assert!(agent.takes("peer", 1, SERVER).await && !agent.takes("third", 2, SERVER).await);
+    assert!(
+        agent.accepts_translation("peer", 1, SERVER).await
+            && !agent.accepts_translation("third", 2, SERVER).await
+    );
     agent.learn(Some("host"), &[SERVER, OTHER]).await;
-    assert!(agent.translates(2, SERVER) && agent.takes("third", 3, SERVER).await);
-    assert!(!agent.takes("third", 1, OTHER).await, "nothing is overwritten");
-    assert!(!agent.takes("third", 4, At::Plain(11)).await);
+    assert!(agent.translates(2, SERVER) && agent.accepts_translation("third", 3, SERVER).await);
+    assert!(!agent.accepts_translation("third", 1, OTHER).await, "nothing is overwritten");
+    assert!(!agent.accepts_translation("third", 4, At::Plain(11)).await);
     wait(5).await;
-    assert!(!agent.takes("third", 5, SERVER).await);
+    assert!(!agent.accepts_translation("third", 5, SERVER).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn removed_and_unknown_backends_keep_their_translations() {
     let gone_before_the_start = At::Plain(11);
     let mut agent = Agent::start(Some("peer"), &[SERVER, OTHER]).await;
-    assert!(agent.takes("peer", 1, gone_before_the_start).await);
+    assert!(agent.accepts_translation("peer", 1, gone_before_the_start).await);
     agent.learn(Some("peer"), &[SERVER]).await;
     wait(LONG).await;
-    assert!(agent.takes("peer", 2, OTHER).await);
-    assert!(agent.takes("peer", 3, At::Plain(12)).await, "the owner's file may be newer");
+    assert!(agent.accepts_translation("peer", 2, OTHER).await);
+    assert!(
+        agent.accepts_translation("peer", 3, At::Plain(12)).await,
+        "the owner's file may be newer"
+    );
     assert_eq!(agent.refused(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn strays_are_accepted_only_from_current_or_former_backend_hosts() {
     let mut agent = Agent::settled(&[HERE]).await;
-    agent.hear("third", &stray(1, 0)).await;
+    agent.receive_from("third", &stray(1, 0)).await;
     assert_ne!(agent.next_hop(1), THIRD);
     assert_eq!(agent.refused(), 1);
     agent.learn(Some("peer"), &[HERE, ON_THIRD]).await;
     assert_eq!(agent.next_hop(1), THIRD);
     agent.learn(Some("peer"), &[HERE]).await;
     wait(LONG).await;
-    agent.hear("third", &stray(2, 0)).await;
-    agent.hear("peer", &stray(3, 0)).await;
+    agent.receive_from("third", &stray(2, 0)).await;
+    agent.receive_from("peer", &stray(3, 0)).await;
     assert_eq!([agent.next_hop(2), agent.next_hop(3)], [THIRD, PEER]);
 }
 
@@ -229,12 +244,12 @@ async fn a_stray_from_before_the_agents_start_displaces_nothing() {
     let mut agent = Agent::start(Some("peer"), &[HERE, ON_THIRD]).await;
     agent.kernel.set_clock(1);
     establish(&mut agent.kernel, false, HERE);
-    agent.hear("fourth", &stray(SOURCE, 1)).await;
+    agent.receive_from("fourth", &stray(SOURCE, 1)).await;
     assert_eq!(agent.kernel.flows(false).0, 1);
-    agent.hear("fourth", &stray(1, 1)).await;
+    agent.receive_from("fourth", &stray(1, 1)).await;
     assert_eq!(agent.next_hop(1), FOURTH, "its backend may have been removed before");
-    agent.hear("third", &stray(1, 20)).await;
-    agent.hear("fourth", &stray(1, 1)).await;
+    agent.receive_from("third", &stray(1, 20)).await;
+    agent.receive_from("fourth", &stray(1, 1)).await;
     assert_eq!((agent.next_hop(1), agent.refused()), (THIRD, 2));
 }
 
@@ -243,7 +258,7 @@ async fn sessions_are_accepted_only_from_the_backends_host() {
     let agent = Agent::settled(&[HERE, ON_THIRD]).await;
     let cases = [("third", ON_THIRD), ("peer", ON_THIRD), ("third", HERE), ("third", OTHER)];
     for (refused, (from, server)) in (0..).zip(cases) {
-        agent.hear(from, &session(server)).await;
+        agent.receive_from(from, &session(server)).await;
         assert_eq!(agent.refused(), refused, "{from} about {server:?}");
     }
 }
@@ -257,7 +272,7 @@ async fn no_other_host_displaces_the_owners_list_of_unready_backends() {
         reported.borrow().counts(&[(vip(false), state)].into())
     };
     for (from, question) in [("peer", b'a'), ("third", b'b'), ("third", b'c')] {
-        agent.hear(from, &[2, 3, 0, 1, question]).await;
+        agent.receive_from(from, &[2, 3, 0, 1, question]).await;
     }
     assert_eq!((under("peer"), agent.refused()), (Some(["a".to_owned()].into()), 2));
     agent.learn(Some("third"), &[SERVER]).await;

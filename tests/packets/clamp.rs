@@ -32,7 +32,13 @@ fn answer(v6: bool, flags: u8, options: &[u8]) -> Packet {
 }
 
 /// Checks the TCP options after the egress program.
-fn leaves(kernel: &mut Kernel, v6: bool, flags: u8, options: &[u8], expected: &[u8]) {
+fn expect_egress_options(
+    kernel: &mut Kernel,
+    v6: bool,
+    flags: u8,
+    options: &[u8],
+    expected: &[u8],
+) {
     kernel.run_xdp(&Packet::tcp(v6, (SOURCE, PORT), SYN, b"").frame());
     let sent = answer(v6, flags, options);
     let expected = answer(v6, flags, expected).between(vip(v6), client(v6)).ports(PORT, SOURCE);
@@ -54,7 +60,7 @@ fn a_larger_mss_is_clamped() {
     for v6 in FAMILIES {
         for mss_value in [1460, 1341, 8960, 65495, u16::MAX] {
             let changed = mss(limit(v6).min(mss_value));
-            leaves(&mut kernel, v6, SYN | ACK, &mss(mss_value), &changed);
+            expect_egress_options(&mut kernel, v6, SYN | ACK, &mss(mss_value), &changed);
         }
     }
 }
@@ -72,7 +78,7 @@ fn the_mss_is_clamped_at_any_option_offset() {
                 options.resize(options.len().next_multiple_of(4), 0);
                 options
             };
-            leaves(&mut kernel, v6, SYN | ACK, &with(1460), &with(limit(v6)));
+            expect_egress_options(&mut kernel, v6, SYN | ACK, &with(1460), &with(limit(v6)));
         }
     }
 }
@@ -82,13 +88,13 @@ fn a_small_or_missing_mss_is_unchanged() {
     let mut kernel = limited();
     for v6 in FAMILIES {
         for options in [&mss(limit(v6))[..], &mss(536), &mss(0), &[], &[4, 2, 1, 1]] {
-            leaves(&mut kernel, v6, SYN | ACK, options, options);
+            expect_egress_options(&mut kernel, v6, SYN | ACK, options, options);
         }
         // Not clamped: after the end of options, inside a malformed option, or in a plain ACK.
         let ended = [&[0, 0, 0, 0][..], &mss(1460)].concat();
-        leaves(&mut kernel, v6, SYN | ACK, &ended, &ended);
-        leaves(&mut kernel, v6, SYN | ACK, &[3, 0, 2, 4], &[3, 0, 2, 4]);
-        leaves(&mut kernel, v6, ACK, &mss(1460), &mss(1460));
+        expect_egress_options(&mut kernel, v6, SYN | ACK, &ended, &ended);
+        expect_egress_options(&mut kernel, v6, SYN | ACK, &[3, 0, 2, 4], &[3, 0, 2, 4]);
+        expect_egress_options(&mut kernel, v6, ACK, &mss(1460), &mss(1460));
     }
 }
 
@@ -96,6 +102,6 @@ fn a_small_or_missing_mss_is_unchanged() {
 fn without_a_limit_nothing_changes() {
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
-        leaves(&mut kernel, v6, SYN | ACK, &mss(8960), &mss(8960));
+        expect_egress_options(&mut kernel, v6, SYN | ACK, &mss(8960), &mss(8960));
     }
 }

@@ -38,13 +38,13 @@ pub(crate) fn pins() -> PathBuf {
     directory.into()
 }
 
-fn pinned(directory: &Path, name: &str) -> MapData {
+fn open_pinned(directory: &Path, name: &str) -> MapData {
     MapData::from_pin(directory.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
 fn hash<K: Pod + Debug, V: Pod + Debug>(directory: &Path, names: &[&str]) -> String {
     let read = |name: &&str| {
-        let map = HashMap::<_, K, V>::try_from(Map::LruHashMap(pinned(directory, name)));
+        let map = HashMap::<_, K, V>::try_from(Map::LruHashMap(open_pinned(directory, name)));
         let mut all: Vec<_> = map.expect("a hash").iter().map(|it| format!("{it:?}")).collect();
         all.sort();
         format!("{name}: {all:#?}\n")
@@ -53,12 +53,12 @@ fn hash<K: Pod + Debug, V: Pod + Debug>(directory: &Path, names: &[&str]) -> Str
 }
 
 fn array<V: Pod + Debug>(directory: &Path, name: &str) -> String {
-    let map = Array::<_, V>::try_from(Map::Array(pinned(directory, name))).expect("an array");
+    let map = Array::<_, V>::try_from(Map::Array(open_pinned(directory, name))).expect("an array");
     format!("{name}: {:?}\n", map.iter().collect::<Vec<_>>())
 }
 
 fn per_cpu<V: Pod + Debug>(directory: &Path, name: &str) -> String {
-    let map = PerCpuArray::<_, V>::try_from(Map::PerCpuArray(pinned(directory, name)));
+    let map = PerCpuArray::<_, V>::try_from(Map::PerCpuArray(open_pinned(directory, name)));
     format!("{name}: {:?}\n", map.expect("an array").iter().collect::<Vec<_>>())
 }
 
@@ -100,7 +100,7 @@ fn packet(dice: &mut SeededRng) -> Packet {
 
 fn agree(directory: &Path, desired: &DataPlane, seed: u64) {
     fs::create_dir(directory).expect("a directory for pins");
-    let mut kernel = Kernel::pinned(desired, directory);
+    let mut kernel = Kernel::with_pins(desired, directory);
     kernel.own_for(Duration::from_secs(3600));
     kernel.send_all_errors();
     let mut dry_runs = [false, true].map(|v6| DryRun::load(directory, v6).expect("a dry run"));
@@ -170,7 +170,7 @@ fn a_dry_run_respects_used_rate_limits() {
     let mut desired = held(everywhere(&[At::Pod(1)]));
     let frontend = desired.frontends.get_mut(&tcp(false)).expect("frontend");
     Arc::make_mut(frontend).rate_limit = Some(1);
-    let mut kernel = Kernel::pinned(&desired, &directory);
+    let mut kernel = Kernel::with_pins(&desired, &directory);
     let mut dry_run = DryRun::load(&directory, false).expect("a dry run");
     let mut say = |source| {
         let packet = Packet::tcp(false, (source, PORT), SYN, b"");

@@ -12,7 +12,7 @@ use kube_vip_common::stats::Reason;
 use super::cluster::*;
 use super::frames::*;
 use super::kernel::*;
-use super::nat::{FAMILIES, MARK, SERVER, SOURCE, tcp_from, there};
+use super::nat::{FAMILIES, MARK, SERVER, SOURCE, after_nat, tcp_from};
 use super::tunnel::{routed, tunnelled};
 
 const OTHERS: u16 = 5000;
@@ -63,7 +63,7 @@ fn every_path_leads_to_any_of_5000_nodes() {
     kernel.apply(&all_at(SERVER));
     for v6 in FAMILIES {
         let syn = tcp_from(v6, SOURCE, SYN, b"");
-        kernel.xdp(&syn.frame()).transmitted(&there(&syn, SOURCE).frame(), &[]);
+        kernel.xdp(&syn.frame()).transmitted(&after_nat(&syn, SOURCE).frame(), &[]);
     }
 }
 

@@ -13,7 +13,7 @@ const ROUTER_SOLICITATION: u8 = 133;
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 
 /// Messages that claim the VIP, each with its drop reason.
-fn in_the_vips_name() -> Vec<(Vec<u8>, Reason)> {
+fn vip_claims() -> Vec<(Vec<u8>, Reason)> {
     let arp = [
         Arp::request((HOST, VIP4), CLIENT4),
         Arp::request((HOST, VIP4), VIP4),
@@ -46,7 +46,7 @@ fn in_the_vips_name() -> Vec<(Vec<u8>, Reason)> {
 #[test]
 fn the_owner_may_announce_the_vip() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
-    for (frame, _) in in_the_vips_name() {
+    for (frame, _) in vip_claims() {
         kernel.egress(&frame).untouched(&frame);
     }
 }
@@ -55,7 +55,7 @@ fn the_owner_may_announce_the_vip() {
 fn a_non_owner_is_fenced() {
     for desired in [held, elsewhere, nowhere] {
         let mut kernel = Kernel::new(&desired(Frontends::new()));
-        for (frame, reason) in in_the_vips_name() {
+        for (frame, reason) in vip_claims() {
             kernel.egress(&frame).dropped(&[reason]);
         }
     }
@@ -65,11 +65,11 @@ fn a_non_owner_is_fenced() {
 fn an_owner_with_an_expired_lease_is_fenced() {
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     kernel.let_lease_expire();
-    for (frame, reason) in in_the_vips_name() {
+    for (frame, reason) in vip_claims() {
         kernel.egress(&frame).dropped(&[reason]);
     }
     kernel.own_for(std::time::Duration::from_secs(60));
-    for (frame, _) in in_the_vips_name() {
+    for (frame, _) in vip_claims() {
         kernel.egress(&frame).untouched(&frame);
     }
 }
@@ -77,7 +77,7 @@ fn an_owner_with_an_expired_lease_is_fenced() {
 #[test]
 fn own_addresses_are_not_fenced() {
     let mut kernel = Kernel::new(&own_addresses(Frontends::new()));
-    for (frame, _) in in_the_vips_name() {
+    for (frame, _) in vip_claims() {
         kernel.egress(&frame).untouched(&frame);
     }
 }

@@ -18,7 +18,7 @@ fn delivered(packet: &Packet, at: At) -> Vec<u8> {
 }
 
 /// The same frontends, with this backend failing its checks.
-fn without(mut frontends: Frontends, at: At) -> Frontends {
+fn with_excluded(mut frontends: Frontends, at: At) -> Frontends {
     for frontend in frontends.values_mut() {
         for (address, backend) in &mut frontend.backends {
             backend.excluded |= *address == at.address(address.is_ipv6());
@@ -35,7 +35,7 @@ fn a_backend_that_is_down_gets_nothing_new_and_keeps_its_connections() {
         let syn = |source| Packet::tcp(v6, (source, PORT), SYN, b"");
         kernel.apply(&held(everywhere(&[one])));
         kernel.xdp(&syn(SOURCE).frame()).passed(&delivered(&syn(SOURCE), one), &[]);
-        kernel.apply(&held(without(everywhere(&[one, other]), one)));
+        kernel.apply(&held(with_excluded(everywhere(&[one, other]), one)));
         let ack = Packet::tcp(v6, (SOURCE, PORT), ACK, b"more");
         kernel.xdp(&ack.frame()).passed(&delivered(&ack, one), &[]);
         for source in SOURCE + 1..SOURCE + 100 {
@@ -53,7 +53,7 @@ fn datagrams_leave_a_backend_that_is_down() {
         let mut kernel = Kernel::new(&held(everywhere(&[one])));
         let packet = Packet::udp(v6, (SOURCE, PORT), b"hello");
         kernel.xdp(&packet.frame()).passed(&delivered(&packet, one), &[]);
-        kernel.apply(&held(without(everywhere(&[one, other]), one)));
+        kernel.apply(&held(with_excluded(everywhere(&[one, other]), one)));
         kernel.xdp(&packet.frame()).passed(&delivered(&packet, other), &[]);
         // After the backend recovers, existing flows stay where they are.
         kernel.apply(&held(everywhere(&[one, other])));
@@ -68,7 +68,7 @@ fn one_frontends_check_does_not_move_anothers_datagrams() {
         let second = (vip(v6), PORT + 1, kube_vip_common::frontend::Protocol::Udp);
         let mut before = everywhere(&[one]);
         before.insert(second, frontend(v6, &[one]));
-        let mut after = without(everywhere(&[one, other]), one);
+        let mut after = with_excluded(everywhere(&[one, other]), one);
         after.insert(second, frontend(v6, &[one, other]));
         let mut kernel = Kernel::new(&held(before));
         let packet = Packet::udp(v6, (SOURCE, PORT + 1), b"hello");
@@ -83,7 +83,7 @@ fn a_silent_frontend_without_a_backend_drops() {
     for desired in [held, elsewhere, nowhere] {
         for all_down in [false, true] {
             let backends: &[At] = if all_down { &[At::Pod(1)] } else { &[] };
-            let mut frontends = without(everywhere(backends), At::Pod(1));
+            let mut frontends = with_excluded(everywhere(backends), At::Pod(1));
             frontends.values_mut().for_each(|frontend| frontend.silent = true);
             let mut kernel = Kernel::new(&desired(frontends));
             for v6 in FAMILIES {

@@ -60,7 +60,7 @@ fn open(kernel: &mut Kernel, v6: bool) {
 }
 
 /// The minimum quote length: the IP header plus eight bytes.
-fn least(v6: bool) -> usize {
+fn min_quote_length(v6: bool) -> usize {
     if v6 { 48 } else { 28 }
 }
 
@@ -93,7 +93,7 @@ fn errors_from_routers_reach_the_backend() {
                 .into_iter()
                 .flat_map(|r| kinds(v6).into_iter().map(move |k| (r.clone(), k)))
             {
-                for quoted in [least(v6), 200, 500] {
+                for quoted in [min_quote_length(v6), 200, 500] {
                     let arrives = error(&seen, kind, quoted, (router(v6), vip(v6)));
                     let expected = error(&sent, kind, quoted, (router(v6), sent.source));
                     let expected = with_tcp_check_of(expected.frame(), &seen, v6);
@@ -184,7 +184,7 @@ fn unrelated_icmp_errors_are_left_to_the_kernel() {
                 200,
                 to_vip,
             ),
-            error(&seen, kinds(v6)[0], least(v6) - 1, to_vip),
+            error(&seen, kinds(v6)[0], min_quote_length(v6) - 1, to_vip),
             // An ICMP type that is not an error.
             Packet::icmp(v6, if v6 { 129 } else { 0 }, 0, &seen.network()),
         ];
@@ -213,7 +213,7 @@ fn errors_about_delivered_packets_come_from_the_vip() {
                     .into_iter()
                     .flat_map(|kind| [host(v6), target.ip()].map(|ip| (kind, ip)))
                 {
-                    for quoted in [least(v6), 548] {
+                    for quoted in [min_quote_length(v6), 548] {
                         let leaves = error(&delivered, kind, quoted, (from, client(v6)));
                         let expected = error(&request, kind, quoted, (vip(v6), client(v6)));
                         let expected = with_tcp_check_of(expected.frame(), &delivered, v6);
@@ -237,7 +237,7 @@ fn other_errors_leave_as_they_are() {
         let known = direct.clone().ports(SOURCE, TARGET);
         for packet in [
             error(&direct, kinds(v6)[0], 200, ends),
-            error(&known, kinds(v6)[0], least(v6) - 1, ends),
+            error(&known, kinds(v6)[0], min_quote_length(v6) - 1, ends),
             error(&known.clone().ports(SOURCE, TARGET + 1), kinds(v6)[0], 200, ends),
             Packet::icmp(v6, if v6 { 129 } else { 0 }, 0, &known.network()).between(ends.0, ends.1),
         ] {

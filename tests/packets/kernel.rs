@@ -140,7 +140,7 @@ impl Kernel {
     }
 
     /// Like `new`, with the maps pinned in `place`.
-    pub(crate) fn pinned(desired: &DataPlane, directory: &Path) -> Self {
+    pub(crate) fn with_pins(desired: &DataPlane, directory: &Path) -> Self {
         Self::load(desired, Programs::get(Some(&directory.to_owned())), &LIMITS)
     }
 

@@ -34,7 +34,7 @@ pub(super) fn tcp_from(v6: bool, source: u16, flags: u8, data: &[u8]) -> Packet 
 }
 
 /// The client's packet after NAT, with `port` as its source port.
-pub(super) fn there(packet: &Packet, port: u16) -> Packet {
+pub(super) fn after_nat(packet: &Packet, port: u16) -> Packet {
     let v6 = packet.source.is_ipv6();
     let server = SERVER.address(v6);
     let packet = packet.clone().link(HOST, PLAIN).between(vip(v6), server.ip());
@@ -49,7 +49,7 @@ pub(super) fn answer(packet: Packet, port: u16) -> Packet {
 }
 
 /// The backend's reply after reverse NAT.
-pub(super) fn back(answer: &Packet, source: u16) -> Packet {
+pub(super) fn after_reverse_nat(answer: &Packet, source: u16) -> Packet {
     let v6 = answer.source.is_ipv6();
     let packet = answer.clone().link(HOST, CLIENT).between(vip(v6), client(v6));
     packet.ports(PORT, source).ttl(63)
@@ -63,7 +63,7 @@ pub(super) fn open(kernel: &mut Kernel, v6: bool, source: u16) -> u16 {
     assert_eq!(verdict, Verdict::Transmit);
     let at = if v6 { 54 } else { 34 };
     let port = u16::from_be_bytes([out[at], out[at + 1]]);
-    assert_eq!(out, there(&syn, port).frame());
+    assert_eq!(out, after_nat(&syn, port).frame());
     port
 }
 
@@ -71,15 +71,15 @@ pub(super) fn open(kernel: &mut Kernel, v6: bool, source: u16) -> u16 {
 #[track_caller]
 fn establish(kernel: &mut Kernel, v6: bool, source: u16, port: u16) {
     let syn_ack = answer(tcp_from(v6, source, SYN | ACK, b""), port);
-    kernel.xdp(&syn_ack.frame()).transmitted(&back(&syn_ack, source).frame(), &[]);
+    kernel.xdp(&syn_ack.frame()).transmitted(&after_reverse_nat(&syn_ack, source).frame(), &[]);
     let ack = tcp_from(v6, source, ACK, b"");
-    kernel.xdp(&ack.frame()).transmitted(&there(&ack, port).frame(), &[]);
+    kernel.xdp(&ack.frame()).transmitted(&after_nat(&ack, port).frame(), &[]);
 }
 
 /// Whether a connection from that port is translated as before.
-fn goes_on(kernel: &mut Kernel, v6: bool, source: u16, port: u16) -> bool {
+fn is_still_translated(kernel: &mut Kernel, v6: bool, source: u16, port: u16) -> bool {
     let data = tcp_from(v6, source, ACK, b"more");
-    kernel.run_xdp(&data.frame()) == (Verdict::Transmit, there(&data, port).frame())
+    kernel.run_xdp(&data.frame()) == (Verdict::Transmit, after_nat(&data, port).frame())
 }
 
 #[test]
@@ -102,9 +102,9 @@ fn tcp_is_translated_in_both_directions() {
             let packet = tcp_from(v6, SOURCE, flags, data);
             let (packet, expected) = if reply {
                 let packet = answer(packet, SOURCE);
-                (packet.clone(), back(&packet, SOURCE))
+                (packet.clone(), after_reverse_nat(&packet, SOURCE))
             } else {
-                (packet.clone(), there(&packet, SOURCE))
+                (packet.clone(), after_nat(&packet, SOURCE))
             };
             kernel.xdp(&packet.frame()).transmitted(&expected.frame(), &[]);
         }
@@ -121,9 +121,9 @@ fn udp_is_translated_in_both_directions() {
         for (n, data) in [&b""[..], b"x", &[0xff; 1400]].into_iter().enumerate() {
             let query = Packet::udp(v6, (SOURCE, PORT), data);
             bytes += query.frame().len() as u64;
-            kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
+            kernel.xdp(&query.frame()).transmitted(&after_nat(&query, SOURCE).frame(), &[]);
             let reply = answer(Packet::udp(v6, (0, 0), data), SOURCE);
-            kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+            kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
             let sent = Traffic { packets: n as u64 + 1, bytes };
             assert_eq!(kernel.backend(Protocol::Udp, SERVER.address(v6)).sent, sent);
         }
@@ -138,11 +138,11 @@ fn zero_and_absent_checksums() {
         for word in (0..=u16::MAX).step_by(if v6 { 257 } else { 85 }) {
             let query = Packet::udp(v6, (SOURCE, PORT), &word.to_be_bytes());
             let out = kernel.run_xdp(&query.frame());
-            assert_eq!(out, (Verdict::Transmit, there(&query, SOURCE).frame()), "{word}");
+            assert_eq!(out, (Verdict::Transmit, after_nat(&query, SOURCE).frame()), "{word}");
         }
     }
     let query = Packet::new(false, Segment::Udp { checked: false }, (SOURCE, PORT), b"x");
-    kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
+    kernel.xdp(&query.frame()).transmitted(&after_nat(&query, SOURCE).frame(), &[]);
 }
 
 #[test]
@@ -150,10 +150,10 @@ fn ip_options_are_kept() {
     let mut kernel = kernel();
     for words in 1..=10 {
         let syn = tcp_from(false, SOURCE, SYN, b"").options(&vec![1; words * 4]);
-        kernel.xdp(&syn.frame()).transmitted(&there(&syn, SOURCE).frame(), &[]);
+        kernel.xdp(&syn.frame()).transmitted(&after_nat(&syn, SOURCE).frame(), &[]);
         let reply = answer(tcp_from(false, SOURCE, SYN | ACK, b""), SOURCE);
         let reply = reply.options(&vec![1; words * 4]);
-        kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+        kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
     }
 }
 
@@ -171,12 +171,12 @@ fn ttl_is_decremented_and_ends_at_one() {
                 [(2, 1), (64, 63), (239, 238), (240, 64), (247, 64), (248, 64), (255, 254)]
             {
                 let syn = tcp_from(v6, SOURCE, SYN, b"").ttl(ttl);
-                let expected = there(&syn, SOURCE).ttl(expected);
+                let expected = after_nat(&syn, SOURCE).ttl(expected);
                 kernel.xdp(&syn.frame()).transmitted(&expected.frame(), &[]);
             }
             let reply = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), SOURCE);
             kernel.xdp(&reply.clone().ttl(1).frame()).dropped(&[Reason::NatTtlExceeded]);
-            let expected = back(&reply, SOURCE).ttl(1);
+            let expected = after_reverse_nat(&reply, SOURCE).ttl(1);
             kernel.xdp(&reply.ttl(2).frame()).transmitted(&expected.frame(), &[]);
         }
     }
@@ -194,12 +194,14 @@ fn active_flows_do_not_expire() {
             kernel.set_clock(1000 + turn * idle::UDP_UNANSWERED);
             if turn % 2 == 0 {
                 let reply = answer(Packet::udp(v6, (0, 0), b""), SOURCE);
-                kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+                kernel
+                    .xdp(&reply.frame())
+                    .transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
             } else {
                 assert_eq!(kernel.run_xdp(&query).0, Verdict::Transmit);
             }
             let syn = tcp_from(v6, SOURCE, SYN, b"");
-            kernel.xdp(&syn.frame()).transmitted(&there(&syn, port).frame(), &[]);
+            kernel.xdp(&syn.frame()).transmitted(&after_nat(&syn, port).frame(), &[]);
         }
     }
 }
@@ -219,9 +221,9 @@ fn a_syn_replaces_only_a_closed_connection() {
         // An open connection keeps its backend after the table changes.
         kernel.apply(&owner(&[At::Plain(10)]));
         let syn = tcp_from(v6, SOURCE, SYN, b"");
-        assert!(goes_on(&mut kernel, v6, SOURCE, port));
+        assert!(is_still_translated(&mut kernel, v6, SOURCE, port));
         fins(&mut kernel, v6, port);
-        let new = there(&syn, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
+        let new = after_nat(&syn, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
         kernel.xdp(&syn.frame()).transmitted(&new.frame(), &[]);
         // Late segments from the old backend pass to the kernel.
         let late = answer(tcp_from(v6, SOURCE, ACK, b""), port).frame();
@@ -237,12 +239,12 @@ fn connections_stay_with_a_server_that_was_removed() {
         let port = open(&mut kernel, v6, SOURCE);
         establish(&mut kernel, v6, SOURCE, port);
         let query = Packet::udp(v6, (SOURCE, PORT), b"");
-        kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
+        kernel.xdp(&query.frame()).transmitted(&after_nat(&query, SOURCE).frame(), &[]);
 
         kernel.apply(&owner(&[At::Plain(10)]));
-        assert!(goes_on(&mut kernel, v6, SOURCE, port));
+        assert!(is_still_translated(&mut kernel, v6, SOURCE, port));
         // UDP has no teardown, so the flow moves.
-        let moved = there(&query, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
+        let moved = after_nat(&query, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
         kernel.xdp(&query.frame()).transmitted(&moved.frame(), &[]);
     }
 }
@@ -254,7 +256,7 @@ fn an_idle_udp_flow_is_balanced_again() {
         kernel.set_clock(1000);
         kernel.apply(&owner(&[SERVER]));
         let query = Packet::udp(v6, (SOURCE, PORT), b"");
-        kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
+        kernel.xdp(&query.frame()).transmitted(&after_nat(&query, SOURCE).frame(), &[]);
         // The backend remains, but gets no new flows.
         let mut desired = owner(&[SERVER, At::Plain(10)]);
         for frontend in desired.frontends.values_mut().map(Arc::make_mut) {
@@ -262,9 +264,9 @@ fn an_idle_udp_flow_is_balanced_again() {
             frontend.backends.get_mut(&SERVER.address(v6)).expect("backend").weight = 0;
         }
         kernel.apply(&desired);
-        kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
+        kernel.xdp(&query.frame()).transmitted(&after_nat(&query, SOURCE).frame(), &[]);
         kernel.set_clock(1001 + idle::UDP_UNANSWERED);
-        let moved = there(&query, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
+        let moved = after_nat(&query, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
         kernel.xdp(&query.frame()).transmitted(&moved.frame(), &[]);
     }
 }
@@ -298,19 +300,19 @@ fn the_owner_translates_forwarded_packets() {
     for v6 in FAMILIES {
         let handed = |packet: Packet| packet.link(PEER, HOST).ttl(MARK);
         let syn = tcp_from(v6, SOURCE, SYN, b"");
-        let translated = there(&syn, SOURCE).ttl(64);
+        let translated = after_nat(&syn, SOURCE).ttl(64);
         kernel.xdp(&handed(syn.clone()).frame()).transmitted(&translated.frame(), &[]);
         // The client's MAC address is known only after a packet arrives directly from it.
         let syn_ack = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), SOURCE);
         kernel.xdp(&syn_ack.frame()).dropped(&[Reason::NatClientUnknown]);
         kernel.set_clock(1001);
-        kernel.xdp(&syn.frame()).transmitted(&there(&syn, SOURCE).frame(), &[]);
-        kernel.xdp(&syn_ack.frame()).transmitted(&back(&syn_ack, SOURCE).frame(), &[]);
+        kernel.xdp(&syn.frame()).transmitted(&after_nat(&syn, SOURCE).frame(), &[]);
+        kernel.xdp(&syn_ack.frame()).transmitted(&after_reverse_nat(&syn_ack, SOURCE).frame(), &[]);
         kernel.set_clock(1002);
         let ack = tcp_from(v6, SOURCE, ACK, b"");
-        let translated = there(&ack, SOURCE).ttl(64);
+        let translated = after_nat(&ack, SOURCE).ttl(64);
         kernel.xdp(&handed(ack.clone()).frame()).transmitted(&translated.frame(), &[]);
-        kernel.xdp(&syn_ack.frame()).transmitted(&back(&syn_ack, SOURCE).frame(), &[]);
+        kernel.xdp(&syn_ack.frame()).transmitted(&after_reverse_nat(&syn_ack, SOURCE).frame(), &[]);
     }
 }
 
@@ -329,10 +331,10 @@ fn a_servers_new_mac_is_learnt_but_a_clients_needs_the_agent() {
         kernel.set_clock(1001);
         let syn = tcp_from(v6, SOURCE, SYN, b"").link(STRANGER, HOST);
         kernel.run_xdp(&syn.frame());
-        kernel.xdp(&syn.frame()).transmitted(&there(&syn, port).link(HOST, NEW).frame(), &[]);
+        kernel.xdp(&syn.frame()).transmitted(&after_nat(&syn, port).link(HOST, NEW).frame(), &[]);
         let syn_ack = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), port);
         // That packet could be spoofed, so the next hop is unchanged.
-        let expected = back(&syn_ack, SOURCE);
+        let expected = after_reverse_nat(&syn_ack, SOURCE);
         kernel.xdp(&syn_ack.frame()).transmitted(&expected.frame(), &[]);
         // The agent updates the next hop from the neighbour table; repeating the update changes nothing.
         let link = Link { interface: IFINDEX, there: STRANGER, own: HOST };
@@ -357,7 +359,7 @@ fn a_moved_client_is_reported_although_a_reply_came_first_in_that_second() {
         establish(&mut kernel, v6, SOURCE, port);
         kernel.set_clock(1001);
         let reply = answer(tcp_from(v6, SOURCE, ACK, b"again"), port);
-        kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+        kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
         kernel.run_xdp(&tcp_from(v6, SOURCE, ACK, b"again").link(STRANGER, HOST).frame());
         let events = kernel.events();
         let events: Vec<_> = events.iter().map(|it| (it.kind, it.address.to_ip())).collect();
@@ -388,7 +390,7 @@ fn server_on_another_interface() {
     for v6 in FAMILIES {
         for flags in [SYN, ACK] {
             let packet = tcp_from(v6, SOURCE, flags, b"");
-            let expected = there(&packet, SOURCE).frame();
+            let expected = after_nat(&packet, SOURCE).frame();
             kernel.xdp(&packet.frame()).is(Verdict::Redirect, &expected, &[]);
         }
     }
@@ -423,7 +425,7 @@ fn replies_are_matched_by_the_whole_tuple() {
             let frame = other.frame();
             kernel.xdp(&frame).passed(&frame, &[Reason::PassedUp]);
         }
-        kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+        kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
     }
 }
 
@@ -439,13 +441,13 @@ fn a_nat_flow_stays_nat_when_tables_change() {
             kernel.apply(&owner(backends));
             let data = tcp_from(v6, SOURCE, ACK, b"more");
             let returned = data.clone().link(PEER, HOST).ttl(MARK + 1);
-            let expected = there(&data, port).ttl(64);
+            let expected = after_nat(&data, port).ttl(64);
             kernel.xdp(&returned.frame()).transmitted(&expected.frame(), &[]);
             if backends != [At::Peer] {
-                assert!(goes_on(&mut kernel, v6, SOURCE, port));
+                assert!(is_still_translated(&mut kernel, v6, SOURCE, port));
             }
             let reply = answer(tcp_from(v6, SOURCE, ACK, b"data"), port);
-            kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+            kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
         }
     }
 }

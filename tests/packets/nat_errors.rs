@@ -6,7 +6,9 @@ use kube_vip_common::stats::Reason;
 
 use super::cluster::*;
 use super::frames::*;
-use super::nat::{FAMILIES, SERVER, SOURCE, answer, back, kernel, tcp_from, there};
+use super::nat::{
+    FAMILIES, SERVER, SOURCE, after_nat, after_reverse_nat, answer, kernel, tcp_from,
+};
 
 /// An ICMP error with a minimal quote of `about`.
 fn error(about: &Packet, kind: u8, word: [u8; 4], from: IpAddr, to: IpAddr) -> Packet {
@@ -36,7 +38,7 @@ fn errors_about_requests_reach_the_client_as_from_the_vip() {
         for (kind, word) in kinds(v6) {
             for sent in [&syn, &query] {
                 for from in [router(v6), SERVER.address(v6).ip()] {
-                    let about = there(sent, SOURCE);
+                    let about = after_nat(sent, SOURCE);
                     let arrives = error(&about, kind, word, from, vip(v6)).link(PLAIN, HOST);
                     // The client sees its original packet, with the TTL decremented.
                     let about = sent.clone().ttl(63);
@@ -56,7 +58,7 @@ fn errors_about_replies_reach_the_server_as_from_the_vip() {
         let query = Packet::udp(v6, (SOURCE, PORT), b"whole");
         kernel.run_xdp(&query.frame());
         let reply = answer(Packet::udp(v6, (0, 0), &[7; 1400]), SOURCE);
-        let seen = back(&reply, SOURCE);
+        let seen = after_reverse_nat(&reply, SOURCE);
         kernel.xdp(&reply.frame()).transmitted(&seen.frame(), &[]);
         for (kind, word) in kinds(v6) {
             for from in [router(v6), client(v6)] {
@@ -77,7 +79,7 @@ fn errors_about_translated_flows_end_with_their_ttl() {
         let query = Packet::udp(v6, (SOURCE, PORT), b"whole");
         kernel.run_xdp(&query.frame());
         let (kind, word) = kinds(v6)[0];
-        let arrives = error(&there(&query, SOURCE), kind, word, router(v6), vip(v6));
+        let arrives = error(&after_nat(&query, SOURCE), kind, word, router(v6), vip(v6));
         let frame = arrives.link(PLAIN, HOST).ttl(1).frame();
         kernel.xdp(&frame).dropped(&[Reason::NatTtlExceeded]);
     }

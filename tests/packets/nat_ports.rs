@@ -13,7 +13,9 @@ use kube_vip_common::stats::Reason;
 use super::cluster::*;
 use super::frames::*;
 use super::kernel::*;
-use super::nat::{FAMILIES, SERVER, SOURCE, answer, back, kernel, open, owner, tcp_from, there};
+use super::nat::{
+    FAMILIES, SERVER, SOURCE, after_nat, after_reverse_nat, answer, kernel, open, owner, tcp_from,
+};
 
 #[test]
 fn clients_with_the_same_port_get_different_ones() {
@@ -33,12 +35,12 @@ fn clients_with_the_same_port_get_different_ones() {
             assert_eq!(verdict, Verdict::Transmit);
             let at = if v6 { 54 } else { 34 };
             let port = u16::from_be_bytes([out[at], out[at + 1]]);
-            assert_eq!(out, there(&syn, port).frame());
+            assert_eq!(out, after_nat(&syn, port).frame());
             assert!(port >= 1024 && !ports.contains(&port), "{port} after {ports:?}");
             ports.push(port);
             // Each gets its own replies.
             let reply = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), port);
-            let expected = back(&reply, SOURCE).between(vip(v6), other);
+            let expected = after_reverse_nat(&reply, SOURCE).between(vip(v6), other);
             kernel.xdp(&reply.frame()).transmitted(&expected.frame(), &[]);
         }
     }
@@ -59,7 +61,7 @@ fn service_ports_are_never_used_as_source_ports() {
         }
         // TCP and UDP have separate port spaces.
         let query = Packet::udp(v6, (SOURCE, PORT), b"");
-        kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
+        kernel.xdp(&query.frame()).transmitted(&after_nat(&query, SOURCE).frame(), &[]);
     }
 }
 
@@ -86,11 +88,11 @@ fn own_address_with_reserved_ports() {
     for v6 in FAMILIES {
         let source = 28001;
         let syn = tcp_from(v6, source, SYN, b"");
-        let expected = there(&syn, source).between(host(v6), SERVER.address(v6).ip());
+        let expected = after_nat(&syn, source).between(host(v6), SERVER.address(v6).ip());
         kernel.xdp(&syn.frame()).transmitted(&expected.frame(), &[]);
         let reply = answer(tcp_from(v6, source, SYN | ACK, b""), source);
         let reply = reply.between(SERVER.address(v6).ip(), host(v6));
-        kernel.xdp(&reply.frame()).transmitted(&back(&reply, source).frame(), &[]);
+        kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, source).frame(), &[]);
         // Other traffic to the host's address is untouched.
         let other = answer(tcp_from(v6, source, SYN | ACK, b""), 28002);
         let other = other.between(SERVER.address(v6).ip(), host(v6)).frame();

@@ -80,7 +80,7 @@ fn packet() -> impl Strategy<Value = Packet> {
 }
 
 /// Frames that are corrupted, truncated or VLAN-tagged.
-fn spoiled() -> impl Strategy<Value = Vec<u8>> {
+fn corrupted_frames() -> impl Strategy<Value = Vec<u8>> {
     let changes = proptest::collection::vec(any::<(Index, u8)>(), 0..4);
     let tags = prop_oneof![4 => Just(0), 1 => 1..=2usize];
     (packet(), changes, any::<Option<Index>>(), tags).prop_map(|(packet, changes, cut, tags)| {
@@ -111,7 +111,7 @@ fn garbage() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Test runs refuse skbs that are shorter than the header their type promises.
-fn leaves(frame: &[u8]) -> bool {
+fn is_long_enough_for_skb(frame: &[u8]) -> bool {
     frame.len()
         >= match frame[12..14] {
             [0x08, 0x00] => 34,
@@ -135,7 +135,7 @@ fn pass_untouched(
 
 #[test]
 fn unrelated_packets_pass_ingress_unchanged() {
-    pass_untouched(spoiled(), Kernel::run_xdp);
+    pass_untouched(corrupted_frames(), Kernel::run_xdp);
 }
 
 #[test]
@@ -145,12 +145,18 @@ fn garbage_passes_ingress_unchanged() {
 
 #[test]
 fn unrelated_packets_pass_egress_unchanged() {
-    pass_untouched(spoiled().prop_filter("too short", |f| leaves(f)), Kernel::run_egress);
+    pass_untouched(
+        corrupted_frames().prop_filter("too short", |f| is_long_enough_for_skb(f)),
+        Kernel::run_egress,
+    );
 }
 
 #[test]
 fn garbage_passes_egress_unchanged() {
-    pass_untouched(garbage().prop_filter("too short", |f| leaves(f)), Kernel::run_egress);
+    pass_untouched(
+        garbage().prop_filter("too short", |f| is_long_enough_for_skb(f)),
+        Kernel::run_egress,
+    );
 }
 
 /// An address that is not `ip` but has its bit in the filter.

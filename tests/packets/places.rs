@@ -14,7 +14,7 @@ use super::frames::*;
 use super::kernel::*;
 
 /// Two TCP ports of the VIP whose keys collide.
-fn twins(v6: bool) -> [u16; 2] {
+fn colliding_ports(v6: bool) -> [u16; 2] {
     let mut taken = BTreeMap::new();
     for port in 1..=u16::MAX {
         let (address, protocol) = (vip(v6).into(), Protocol::Tcp as u16);
@@ -45,7 +45,7 @@ fn goes_to(kernel: &mut Kernel, v6: bool, port: u16) -> Option<At> {
 #[test]
 fn frontends_that_share_a_bucket_are_distinguished() {
     for v6 in [false, true] {
-        let [first, second] = twins(v6);
+        let [first, second] = colliding_ports(v6);
         let one = |number, at| (port(v6, number), frontend(v6, &[at]));
         let both = Frontends::from([one(first, At::Pod(1)), one(second, At::Pod(2))]);
         let mut kernel = Kernel::new(&held(both.clone()));
@@ -70,7 +70,7 @@ fn frontends_that_share_a_bucket_are_distinguished() {
 #[test]
 fn another_port_in_a_frontends_bucket_does_not_match() {
     for v6 in [false, true] {
-        let [first, second] = twins(v6);
+        let [first, second] = colliding_ports(v6);
         let only = Frontends::from([(port(v6, first), frontend(v6, &[At::Pod(1)]))]);
         let mut kernel = Kernel::new(&held(only));
         let frame = Packet::tcp(v6, (40000, second), SYN, b"").frame();

@@ -25,7 +25,7 @@ fn question() -> Message {
     }
 }
 
-fn asking(v6: bool, message: &Message, padding: usize) -> Packet {
+fn request_packet(v6: bool, message: &Message, padding: usize) -> Packet {
     let data = [message.words().concat(), vec![0; padding]].concat();
     Packet::udp(v6, (ASKER, PROBE), &data).between(peer(v6), host(v6)).link(PEER, HOST)
 }
@@ -35,7 +35,7 @@ fn answer(age: u32) -> Message {
     Message { kind: Kind::Answer, hash: HASH_VERSION, nonce, digest: DIGEST, age, version: VERSION }
 }
 
-fn answering(v6: bool, age: u32) -> Vec<u8> {
+fn reply_frame(v6: bool, age: u32) -> Vec<u8> {
     Packet::udp(v6, (PROBE, ASKER), &answer(age).words().concat())
         .between(host(v6), peer(v6))
         .link(HOST, PEER)
@@ -51,14 +51,14 @@ fn peers_are_answered() {
         for v6 in FAMILIES {
             // Requests of any length are answered.
             for padding in [0, 1, 3, 1000, 1432] {
-                let frame = asking(v6, &question(), padding).frame();
+                let frame = request_packet(v6, &question(), padding).frame();
                 let outcome = kernel.xdp(&frame);
                 // The clock may have moved on meanwhile.
                 let expected = [0, 1, 2]
-                    .map(|age| answering(v6, age))
+                    .map(|age| reply_frame(v6, age))
                     .into_iter()
                     .find(|f| *f == outcome.frame);
-                let expected = expected.unwrap_or_else(|| answering(v6, 0));
+                let expected = expected.unwrap_or_else(|| reply_frame(v6, 0));
                 outcome.transmitted(&expected, &[Reason::ProbeAnswered]);
             }
         }
@@ -87,8 +87,8 @@ fn path_probes_are_answered_to_the_peer_that_they_name() {
             (from_peer(&direct), &[Reason::Decapsulated, Reason::ProbeAnswered]),
         ] {
             let outcome = kernel.xdp(&probe.frame());
-            let age = (0..10).find(|age| answering(v6, *age) == outcome.frame);
-            outcome.transmitted(&answering(v6, age.unwrap_or(0)), counted);
+            let age = (0..10).find(|age| reply_frame(v6, *age) == outcome.frame);
+            outcome.transmitted(&reply_frame(v6, age.unwrap_or(0)), counted);
         }
         for ignored in [
             path_probe(peer(v6), client(v6), DIGEST),
@@ -107,10 +107,10 @@ fn the_reply_has_the_time_without_an_agent() {
     let up = std::fs::read_to_string("/proc/uptime").expect("uptime");
     let up: f64 = up.split(' ').next().expect("a word").parse().expect("seconds");
     for v6 in FAMILIES {
-        let (_, frame) = kernel.run_xdp(&asking(v6, &question(), 0).frame());
+        let (_, frame) = kernel.run_xdp(&request_packet(v6, &question(), 0).frame());
         let age = u32::from_be_bytes(frame[frame.len() - 8..][..4].try_into().expect("a word"));
         assert!((f64::from(age) - up).abs() < 60.0, "{age} s, up for {up} s");
-        assert_eq!(frame, answering(v6, age));
+        assert_eq!(frame, reply_frame(v6, age));
     }
 }
 
@@ -118,8 +118,8 @@ fn the_reply_has_the_time_without_an_agent() {
 fn other_traffic_to_the_probe_port_is_left_to_the_kernel() {
     let mut kernel = Kernel::new(&held(everywhere(&[])));
     for v6 in FAMILIES {
-        let asked = asking(v6, &question(), 0);
-        let said = |kind| asking(v6, &Message { kind, ..question() }, 0);
+        let asked = request_packet(v6, &question(), 0);
+        let said = |kind| request_packet(v6, &Message { kind, ..question() }, 0);
         let mut others = vec![
             said(Kind::Answer),
             said(Kind::Hello),
@@ -143,6 +143,6 @@ fn other_traffic_to_the_probe_port_is_left_to_the_kernel() {
     let mut alone = held(everywhere(&[]));
     alone.nodes.remove("peer");
     kernel.apply(&alone);
-    let frame = asking(false, &question(), 0).frame();
+    let frame = request_packet(false, &question(), 0).frame();
     kernel.xdp(&frame).untouched(&frame);
 }

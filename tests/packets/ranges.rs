@@ -121,7 +121,7 @@ fn ranges_apply_to_nat_flows() {
         let port = nat::open(&mut kernel, v6, SOURCE);
         kernel.apply(&with(OUTSIDE[1]));
         let more = Packet::tcp(v6, (SOURCE, PORT), ACK, b"more");
-        let there = nat::there(&more, port);
+        let there = nat::after_nat(&more, port);
         kernel.xdp(&more.frame()).transmitted(&there.frame(), &[]);
         for packet in first(v6, SOURCE + 1) {
             kernel.xdp(&packet.frame()).dropped(&[Reason::SourceExcluded]);

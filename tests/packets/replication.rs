@@ -12,7 +12,9 @@ use super::cluster::*;
 use super::frames::*;
 use super::halfopen::establish;
 use super::kernel::*;
-use super::nat::{FAMILIES, MARK, SERVER, SOURCE, answer, back, open, owner, tcp_from, there};
+use super::nat::{
+    FAMILIES, MARK, SERVER, SOURCE, after_nat, after_reverse_nat, answer, open, owner, tcp_from,
+};
 
 const THIRD: Mac = Mac([2, 0, 0, 0, 0, 3]);
 /// Position of the last hop.
@@ -172,8 +174,8 @@ fn a_replicated_nat_flow_continues() {
             let data = tcp_from(v6, SOURCE, ACK, b"more");
             let reply = answer(tcp_from(v6, SOURCE, ACK, b"and more"), port);
             let ways = [
-                (data.frame(), there(&data, port).frame()),
-                (reply.frame(), back(&reply, SOURCE).frame()),
+                (data.frame(), after_nat(&data, port).frame()),
+                (reply.frame(), after_reverse_nat(&reply, SOURCE).frame()),
             ];
             let order = if first_is_reply { [1, 0, 1] } else { [0, 1, 0] };
             for way in order {
@@ -196,8 +198,8 @@ fn a_silent_client_is_located_again_when_it_sends() {
         let reply = answer(tcp_from(v6, SOURCE, ACK, b"and more"), 50000);
         kernel.xdp(&reply.frame()).dropped(&[Reason::NatClientUnknown]);
         let data = tcp_from(v6, SOURCE, ACK, b"");
-        kernel.xdp(&data.frame()).transmitted(&there(&data, 50000).frame(), &[]);
-        kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+        kernel.xdp(&data.frame()).transmitted(&after_nat(&data, 50000).frame(), &[]);
+        kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
     }
 }
 
@@ -209,7 +211,7 @@ fn a_replicated_nat_port_is_not_allocated_again() {
         records.put_translation(&translation(v6, SOURCE, SOURCE + 1), true).unwrap();
         assert_ne!(open(&mut kernel, v6, SOURCE + 1), SOURCE + 1, "it would have been the first");
         let data = tcp_from(v6, SOURCE, ACK, b"more");
-        kernel.xdp(&data.frame()).transmitted(&there(&data, SOURCE + 1).frame(), &[]);
+        kernel.xdp(&data.frame()).transmitted(&after_nat(&data, SOURCE + 1).frame(), &[]);
     }
 }
 
@@ -297,7 +299,7 @@ fn a_full_ring_buffer_is_counted_and_drops_no_packet() {
     let (reset, ack) = (tcp_from(false, SOURCE, RST, b""), tcp_from(false, SOURCE, ACK, b""));
     while records.untold() == 0 {
         for packet in [&reset, &ack] {
-            let expected = there(packet, SOURCE).frame();
+            let expected = after_nat(packet, SOURCE).frame();
             assert_eq!(kernel.run_xdp(&packet.frame()), (Verdict::Transmit, expected));
         }
     }

@@ -22,13 +22,13 @@ const LAST: u8 = 244;
 const LOW_TTL_MARK: u8 = 247;
 
 /// Bytes of the outer header.
-fn room(v6: bool) -> usize {
+fn outer_header_length(v6: bool) -> usize {
     if v6 { 40 } else { 20 }
 }
 
 /// Bytes of the headers that a TCP segment of the client has.
 fn headers(v6: bool) -> usize {
-    room(v6) + 20
+    outer_header_length(v6) + 20
 }
 
 fn behind_router(interface: u32, mtu: u32) -> Option<NextHop> {
@@ -60,7 +60,7 @@ pub(crate) fn tunnelled(packet: &Packet) -> Packet {
 
 fn packets(v6: bool) -> Vec<Packet> {
     let tcp = |flags, data: &[u8]| Packet::tcp(v6, (SOURCE, PORT), flags, data);
-    let whole = vec![0xff; MTU as usize - room(v6) - headers(v6)];
+    let whole = vec![0xff; MTU as usize - outer_header_length(v6) - headers(v6)];
     let mut packets = vec![
         tcp(SYN, b""),
         tcp(ACK, b"odd"),
@@ -147,13 +147,13 @@ fn too_big_reports_the_usable_mtu() {
     for mtu in [1280, 1400, 1500, 3000] {
         let mut kernel = Kernel::new(&routed(held(everywhere(&[At::Peer])), IFINDEX, mtu));
         for v6 in FAMILIES {
-            let fits = mtu as usize - room(v6);
+            let fits = mtu as usize - outer_header_length(v6);
             let sized = |bytes: usize| vec![0x5a; bytes - headers(v6)];
             let packet = |bytes| Packet::tcp(v6, (SOURCE, PORT), ACK, &sized(bytes)).ttl(7);
             let just = packet(fits);
             let out = tunnelled(&just).frame();
             kernel.xdp(&just.frame()).transmitted(&out, &[Reason::Tunnelled]);
-            for bytes in [fits + 1, fits + room(v6), 3400] {
+            for bytes in [fits + 1, fits + outer_header_length(v6), 3400] {
                 for fragment in [0, DF] {
                     let packet = packet(bytes).fragment(fragment);
                     let [high, low] = (fits as u16).to_be_bytes();

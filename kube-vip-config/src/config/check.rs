@@ -31,7 +31,10 @@ impl Config {
         let cgroup = self.cgroup_root.as_ref();
         found
             .add("cgroupRoot", cgroup.and_then(|path| rules::cgroup_root(&path.to_string_lossy())));
-        found.add("announceInterval", time(self.announce_interval, &rules::ANNOUNCE_INTERVALS));
+        found.add(
+            "announceInterval",
+            duration_error(self.announce_interval, &rules::ANNOUNCE_INTERVALS),
+        );
         if !found.0.is_empty() {
             return Err(ConfigError::new(source, found.0));
         }
@@ -87,7 +90,7 @@ impl Problems {
             add("backends", unicast(address).or(refusal).or(port(backend.port)));
         }
         if let Some(check) = &balancer.health_check {
-            add("healthCheck.period", time(check.period, &rules::CHECK_PERIODS));
+            add("healthCheck.period", duration_error(check.period, &rules::CHECK_PERIODS));
         }
     }
 }
@@ -100,7 +103,7 @@ fn port(port: u16) -> Option<String> {
     (port == 0).then(|| "0 is invalid: expected a port from 1 to 65535".to_owned())
 }
 
-fn time(time: Duration, bounds: &RangeInclusive<Duration>) -> Option<String> {
+fn duration_error(time: Duration, bounds: &RangeInclusive<Duration>) -> Option<String> {
     (!bounds.contains(&time))
         .then(|| rules::invalid_duration(&rules::format_duration(time), bounds))
 }

@@ -69,12 +69,12 @@ impl Default for ReplyDevices {
 impl ReplyDevices {
     /// Whether an interface matches one of the name patterns.
     pub fn name(&self, interface: &str) -> bool {
-        self.names.iter().any(|pattern| fits(pattern, interface))
+        self.names.iter().any(|pattern| glob_matches(pattern, interface))
     }
 }
 
 /// Glob match in which `*` is the only wildcard.
-fn fits(pattern: &str, name: &str) -> bool {
+fn glob_matches(pattern: &str, name: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
     let Some(mut left) = name.strip_prefix(head) else { return false };
     let mut parts: Vec<&str> = rest.split('*').collect();
@@ -89,7 +89,7 @@ fn fits(pattern: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::fits;
+    use super::glob_matches;
 
     #[test]
     fn a_wildcard_matches_any_characters() {
@@ -106,7 +106,7 @@ mod tests {
             ("a*a", "a", false),
             ("a*b*b", "ab", false),
         ] {
-            assert_eq!(fits(pattern, name), expected, "{pattern} {name}");
+            assert_eq!(glob_matches(pattern, name), expected, "{pattern} {name}");
         }
     }
 }

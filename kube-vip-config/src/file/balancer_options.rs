@@ -72,7 +72,7 @@ pub(super) fn proxy_protocol(section: &Section<'_>) -> Option<ProxyProtocol> {
 
 fn listen(entry: &Section<'_>, vips: &[IpAddr]) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
-    for word in entry.words("listen").into_iter().map(|it| it.value) {
+    for word in entry.string_list("listen").into_iter().map(|it| it.value) {
         let all = word.eq_ignore_ascii_case("all").then_some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
         match all.or(word.parse().ok()).filter(|it| !it.is_multicast()) {
             Some(address) if vips.contains(&address) => {

@@ -15,7 +15,8 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Step> {
     if let Some(key) = STEP_KEYS.iter().find(|key| section.has(key) && !steps.is_empty()) {
         section.problem(key, "conflicts with `steps`; move it there");
     }
-    let step = |it| sent(it).map(Step::Send).into_iter().chain(pattern(it).map(Step::Expect));
+    let step =
+        |it| send_payload(it).map(Step::Send).into_iter().chain(pattern(it).map(Step::Expect));
     steps.iter().chain([section]).flat_map(step).collect()
 }
 
@@ -34,7 +35,7 @@ fn one_of<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, Strin
     Some((key, text))
 }
 
-fn sent(section: &Section<'_>) -> Option<Vec<u8>> {
+fn send_payload(section: &Section<'_>) -> Option<Vec<u8>> {
     let (key, text) = one_of(section, &STEP_KEYS[..2])?;
     let bytes = if key == "send" { Some(text.into_bytes()) } else { from_hex(&text) };
     if bytes.is_none() {

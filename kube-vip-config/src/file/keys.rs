@@ -41,7 +41,7 @@ const KEYS: &[(&str, Reader)] = &[
     ("vrrp", Combined),
     ("routes", Combined),
     ("privilegedCommands", Combined),
-    ("undecided", With(|_, file| undecided(file))),
+    ("undecided", With(|_, file| reject_undecided(file))),
     ("secret", Combined),
     ("secretFile", Combined),
     ("insecurePeers", Combined),
@@ -94,7 +94,7 @@ pub(super) fn read(section: &Section<'_>, config: &mut Config) {
 }
 
 /// The importer lists here what would break the service.
-fn undecided(section: &Section<'_>) {
+fn reject_undecided(section: &Section<'_>) {
     for text in section.strings("undecided") {
         let text = String::from_iter(printable(&text).chars().take(400));
         section.problem("undecided", format!("{text}. Deal with this, then delete the entry"));

@@ -94,7 +94,7 @@ impl Reader<'_> {
 
     /// Parses `podCIDR`.
     fn pods(&self, entry: &Section<'_>) -> Option<Vec<IpNet>> {
-        let words = entry.words("podCIDR");
+        let words = entry.string_list("podCIDR");
         let mut pods: Vec<IpNet> = Vec::new();
         for Located { value, line, path } in &words {
             let shown = quote(value);
@@ -125,7 +125,7 @@ impl Reader<'_> {
             entry.missing("address", "missing; set the host's own IP address");
             return None;
         }
-        let words = entry.words("address");
+        let words = entry.string_list("address");
         let found: Vec<Located<IpAddr>> =
             words.iter().filter_map(|word| address(word, entry.diagnostics)).collect();
         let mut addresses = Vec::new();

@@ -18,7 +18,7 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
 }
 
 /// Asserts that any error is a single, non-empty line of bounded length.
-fn says_something(result: &Result<Config, ConfigError>) {
+fn assert_error_is_readable(result: &Result<Config, ConfigError>) {
     if let Err(error) = result {
         let text = error.to_string();
         assert!(!error.problems().is_empty() && text.len() > "f: ".len(), "{text}");
@@ -396,18 +396,18 @@ fn render_check(lb: &LoadBalancer) -> String {
 proptest! {
     #[test]
     fn arbitrary_bytes_parse_or_give_an_error(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        says_something(&Config::parse_bytes(&bytes, "f", "host"));
+        assert_error_is_readable(&Config::parse_bytes(&bytes, "f", "host"));
     }
 
     #[test]
     fn arbitrary_text_parses_or_gives_an_error(text in any::<String>()) {
-        says_something(&parse(&text));
+        assert_error_is_readable(&parse(&text));
     }
 
     #[test]
     fn arbitrary_yaml_fragments_parse_or_give_an_error(text in fragments()) {
-        says_something(&parse(&text));
-        says_something(&parse(&format!("{SAMPLE}{text}")));
+        assert_error_is_readable(&parse(&text));
+        assert_error_is_readable(&parse(&format!("{SAMPLE}{text}")));
     }
 
     #[test]
@@ -424,7 +424,7 @@ proptest! {
                 _ => bytes.truncate(at.max(1)),
             }
         }
-        says_something(&Config::parse_bytes(&bytes, "f", "host"));
+        assert_error_is_readable(&Config::parse_bytes(&bytes, "f", "host"));
     }
 
     #[test]

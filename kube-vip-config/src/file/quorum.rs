@@ -172,7 +172,7 @@ fn preferences(
     let mut found = BTreeMap::new();
     let Some(node) = written.get("prefer") else { return found };
     let ids = |section: &Section<'_>, key: &str| -> Vec<String> {
-        let words = section.words(key);
+        let words = section.string_list(key);
         for Located { value, path, .. } in &words {
             let known = peers.is_none_or(|peers| {
                 peers.remote.iter().chain([&peers.local]).any(|peer| peer.id == *value)

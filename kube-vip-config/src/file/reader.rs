@@ -146,7 +146,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    fn wrong<T>(&self, key: &str, node: &Node, wanted: &str) -> Option<T> {
+    fn report_invalid<T>(&self, key: &str, node: &Node, wanted: &str) -> Option<T> {
         let found = describe(&node.value);
         self.diagnostics.problem(
             node.line,
@@ -161,7 +161,7 @@ impl<'a> Section<'a> {
         match &node.value {
             Value::Bool(value) => Some(*value),
             Value::Text(text) if words::yes_or_no(text).is_some() => words::yes_or_no(text),
-            _ => self.wrong(key, node, "true or false"),
+            _ => self.report_invalid(key, node, "true or false"),
         }
     }
 
@@ -171,9 +171,9 @@ impl<'a> Section<'a> {
             Value::Text(text) => text.trim().to_owned(),
             Value::Int(number) => number.to_string(),
             Value::Bool(_) | Value::Float(_) => {
-                return self.wrong(key, node, "a string; put it in quotes");
+                return self.report_invalid(key, node, "a string; put it in quotes");
             }
-            _ => return self.wrong(key, node, "a string"),
+            _ => return self.report_invalid(key, node, "a string"),
         };
         Some(Located { value, line: node.line, path: self.path_of(key) })
             .filter(|text| !text.value.is_empty())
@@ -190,7 +190,7 @@ impl<'a> Section<'a> {
         words.iter().find(|(word, _)| self.is(key, word)).map(|it| it.1).or_else(|| {
             let ((last, _), others) = words.split_last()?;
             let others = Vec::from_iter(others.iter().map(|it| it.0)).join(", ");
-            self.wrong(key, self.get(key)?, &format!("{others} or {last}"))
+            self.report_invalid(key, self.get(key)?, &format!("{others} or {last}"))
         })
     }
 
@@ -203,7 +203,7 @@ impl<'a> Section<'a> {
         let read = |node: &Node| match &node.value {
             Value::Text(text) => Some(text.clone()),
             Value::Int(number) => Some(number.to_string()),
-            _ => self.wrong(key, node, "a string; put it in quotes"),
+            _ => self.report_invalid(key, node, "a string; put it in quotes"),
         };
         nodes.iter().filter_map(read).filter(|text| !text.is_empty()).collect()
     }
@@ -240,13 +240,13 @@ impl<'a> Section<'a> {
         let node = self.get(key)?;
         let number = match &node.value {
             Value::Int(number) => u32::try_from(*number).ok(),
-            Value::Float(number) => whole(*number),
+            Value::Float(number) => as_integer(*number),
             Value::Text(text) => text.trim().parse().ok(),
             _ => None,
         };
         match number {
             Some(number) if (min..=max).contains(&number) => Some(number),
-            _ => self.wrong(key, node, &format!("an integer from {min} to {max}")),
+            _ => self.report_invalid(key, node, &format!("an integer from {min} to {max}")),
         }
     }
 
@@ -264,13 +264,15 @@ impl<'a> Section<'a> {
         let node = self.get(key)?;
         let number = match &node.value {
             Value::Int(number) => u16::try_from(*number).ok(),
-            Value::Float(number) => whole(*number).and_then(|number| u16::try_from(number).ok()),
+            Value::Float(number) => {
+                as_integer(*number).and_then(|number| u16::try_from(number).ok())
+            }
             Value::Text(text) => text.trim().parse().ok(),
             _ => None,
         };
         match number {
             Some(number) if number > 0 => Some(number),
-            _ => self.wrong(key, node, "a port from 1 to 65535"),
+            _ => self.report_invalid(key, node, "a port from 1 to 65535"),
         }
     }
 
@@ -288,7 +290,8 @@ impl<'a> Section<'a> {
                 list.iter().enumerate().map(|(i, node)| (node, format!("{path}[{i}]"))).collect()
             }
             _ => {
-                let _: Option<()> = self.wrong(key, node, "a list; begin each element with \"- \"");
+                let _: Option<()> =
+                    self.report_invalid(key, node, "a list; begin each element with \"- \"");
                 Vec::new()
             }
         }
@@ -299,7 +302,7 @@ impl<'a> Section<'a> {
     }
 
     pub(super) fn addresses(&self, key: &str) -> Vec<IpAddr> {
-        self.words(key)
+        self.string_list(key)
             .iter()
             .filter_map(|word| Some(address(word, self.diagnostics)?.value))
             .collect()
@@ -322,7 +325,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a YAML list or a comma-separated string.
-    pub(super) fn words(&self, key: &str) -> Vec<Located<String>> {
+    pub(super) fn string_list(&self, key: &str) -> Vec<Located<String>> {
         let Some(node) = self.get(key) else { return Vec::new() };
         if !matches!(node.value, Value::List(_)) {
             return self.text(key).map(|text| split(&text)).unwrap_or_default();
@@ -406,7 +409,7 @@ pub(super) fn address(
 }
 
 /// Accepts `80.0` as 80, since some generators emit only floats.
-fn whole(number: f64) -> Option<u32> {
+fn as_integer(number: f64) -> Option<u32> {
     let is_whole = number.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(&number);
     is_whole.then_some(number as u32)
 }

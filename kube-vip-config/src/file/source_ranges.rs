@@ -12,7 +12,7 @@ const KEY: &str = "sourceRanges";
 /// Parses `sourceRanges`; `None` allows all clients.
 pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
     let mut ranges = Vec::new();
-    for Located { value, line, path } in entry.words(KEY) {
+    for Located { value, line, path } in entry.string_list(KEY) {
         let single = |_| value.parse::<IpAddr>().map(IpNet::from);
         let refusal = match value.parse::<IpNet>().or_else(single) {
             Err(_) => "is invalid: expected a CIDR, e.g. 192.168.1.0/24".to_owned(),

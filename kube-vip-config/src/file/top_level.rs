@@ -141,7 +141,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
 
 /// The VIPs: `vip`, else `address` where that is an IP address.
 fn vips(section: &Section<'_>, subnets: &mut Vec<IpNet>) -> Vec<IpAddr> {
-    let mut words = section.words("vip");
+    let mut words = section.string_list("vip");
     for word in &mut words {
         if let Some(subnet) = word.value.parse::<IpNet>().ok().filter(|it| it.prefix_len() > 0) {
             word.value = subnet.addr().to_string();

@@ -10,16 +10,16 @@ const MAX_PATTERN_LEN: usize = 64;
 
 /// Returns the primary interface and the additional uplinks.
 pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
-    let first = section.words("interface");
+    let first = section.string_list("interface");
     if first.is_empty() {
         let remedy = "set the network interface for the VIP, e.g. eth0";
         section.missing("interface", &format!("missing; {remedy}"));
         return None;
     }
-    let words = [first, section.words("uplinks")].concat();
+    let words = [first, section.string_list("uplinks")].concat();
     let mut names: Vec<String> = Vec::new();
     for word in &words {
-        if let Some(message) = unfit(&word.value) {
+        if let Some(message) = interface_name_error(&word.value) {
             section.diagnostics.problem(word.line, &word.path, message);
         } else if names.contains(&word.value) {
             let message = format!("{} is listed twice; remove one", word.value);
@@ -32,7 +32,7 @@ pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
     whole.then(|| (names.remove(0), names))
 }
 
-fn unfit(name: &str) -> Option<String> {
+fn interface_name_error(name: &str) -> Option<String> {
     // Alternative names may fill `ALTIFNAMSIZ` (include/uapi/linux/if.h), less the NUL.
     if name.len() > 127 {
         let length = name.len();
@@ -41,13 +41,13 @@ fn unfit(name: &str) -> Option<String> {
             quote(name)
         ));
     }
-    let refused = name.contains(is_bad) || name == "." || name == "..";
+    let refused = name.contains(is_forbidden_char) || name == "." || name == "..";
     let message =
         || format!("{} is invalid: expected an interface name; see `ip link`", quote(name));
     refused.then(message)
 }
 
-fn is_bad(c: char) -> bool {
+fn is_forbidden_char(c: char) -> bool {
     c.is_whitespace() || c.is_control() || matches!(c, '/' | ':')
 }
 
@@ -57,10 +57,10 @@ pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
         return ReplyDevices::default();
     }
     let mut devices = ReplyDevices { by_kind: false, names: Vec::new() };
-    for Located { value, line, path } in section.words("replyDevices") {
+    for Located { value, line, path } in section.string_list("replyDevices") {
         if value == BY_KIND {
             devices.by_kind = true;
-        } else if value.len() > MAX_PATTERN_LEN || value.contains(is_bad) {
+        } else if value.len() > MAX_PATTERN_LEN || value.contains(is_forbidden_char) {
             let message = format!(
                 "{} is invalid: expected an interface name, a pattern like vxlan*, or {BY_KIND}",
                 quote(&value)

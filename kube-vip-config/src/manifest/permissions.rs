@@ -167,7 +167,7 @@ pub(super) fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> Value
 }
 
 /// Go kube-vip's RBAC rules, most of which this agent does not need.
-pub(super) fn of_old(role: bool) -> Vec<Value> {
+pub(super) fn go_kube_vip_rules(role: bool) -> Vec<Value> {
     let change = ["list", "get", "watch", "update"];
     let mut rules = vec![
         rule(&[""], &["services/status"], &["update"]),

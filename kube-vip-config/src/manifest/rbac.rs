@@ -58,7 +58,7 @@ pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
         if rbac.role { ("Role", "kube-vip") } else { ("ClusterRole", "system:kube-vip-role") };
     let api = format!("{API}/v1");
     let mut rules = if rbac.of_old {
-        permissions::of_old(rbac.role)
+        permissions::go_kube_vip_rules(rbac.role)
     } else {
         permissions::rules(settings, rbac.role)
     };

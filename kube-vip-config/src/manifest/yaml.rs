@@ -38,7 +38,7 @@ fn entries(text: &mut String, map: &Map<String, Value>, depth: usize) {
     keys.sort_by_key(|(key, _)| *key);
     for (index, (key, value)) in keys.into_iter().enumerate() {
         let indent = if index == 0 { 0 } else { 2 * depth };
-        let _ = write!(text, "{:indent$}{}:", "", word(key));
+        let _ = write!(text, "{:indent$}{}:", "", quote_if_needed(key));
         match value {
             Value::Object(map) if !map.is_empty() => {
                 let _ = write!(text, "\n{:indent$}", "", indent = 2 * (depth + 1));
@@ -58,14 +58,14 @@ fn entries(text: &mut String, map: &Map<String, Value>, depth: usize) {
 
 fn scalar(value: &Value) -> String {
     match value {
-        Value::String(text) => word(text),
+        Value::String(text) => quote_if_needed(text),
         // Numbers, booleans, null and empty collections are the same as in JSON.
         other => other.to_string(),
     }
 }
 
 /// Renders a string, with JSON quoting (valid in YAML) if it would be ambiguous.
-fn word(text: &str) -> String {
+fn quote_if_needed(text: &str) -> String {
     if is_plain(text) {
         return text.to_owned();
     }
@@ -159,12 +159,12 @@ spec:
             "/etc/kubernetes/admin.conf",
             "ghcr.io/kube-vip/kube-vip:v1.2.3",
         ] {
-            assert_eq!(word(text), text);
+            assert_eq!(quote_if_needed(text), text);
         }
         for text in
             ["", "true", "No", "32", "-4", "1.5", "0x1f", "1:20", "1e3", "2026-12-18", ".inf"]
         {
-            assert_eq!(word(text), format!("{text:?}"));
+            assert_eq!(quote_if_needed(text), format!("{text:?}"));
         }
     }
 

@@ -87,7 +87,7 @@ fn flag(name: &'static str, kind: Kind) -> Arg {
 }
 
 fn argument(setting: &Setting) -> Option<Arg> {
-    let flag = flag(setting.flag?, setting.kind).help(meaning(setting));
+    let flag = flag(setting.flag?, setting.kind).help(help_text(setting));
     Some(match setting.short {
         Some(letter) => flag.short(letter),
         None => flag,
@@ -95,7 +95,7 @@ fn argument(setting: &Setting) -> Option<Arg> {
 }
 
 /// A setting's help text: description, default and environment variable.
-fn meaning(setting: &Setting) -> String {
+fn help_text(setting: &Setting) -> String {
     let mut text = setting.does.to_owned();
     if !matches!(setting.default, "" | "false") {
         text += &format!(" [default: {}]", setting.default);
@@ -110,7 +110,7 @@ fn meaning(setting: &Setting) -> String {
 pub fn help(examples: &str) -> String {
     let mut text = format!("{examples}\n\n{RULES}");
     for setting in table::all().filter(|setting| setting.flag.is_none()) {
-        text += &format!("  {}\n          {}\n", setting.name, meaning(setting));
+        text += &format!("  {}\n          {}\n", setting.name, help_text(setting));
     }
     text
 }

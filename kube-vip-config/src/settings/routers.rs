@@ -112,7 +112,7 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
         router.ttl = words::boolean(multihop.trim()).ok_or(why)?.then_some(Router::MULTIHOP_TTL);
     }
     if !port.trim().is_empty() {
-        router.port = within(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
+        router.port = parse_in_range(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
     }
     // Options may contain colons too, in communities and IPv6 addresses.
     let is_bfd = |(options, last): &(&str, &str)| {
@@ -170,7 +170,7 @@ pub fn router_address(text: &str) -> Result<IpAddr, String> {
 
 /// Parses a non-zero AS number.
 pub fn system(text: &str) -> Result<u32, String> {
-    within(text, 1, u32::MAX)
+    parse_in_range(text, 1, u32::MAX)
 }
 
 fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Result<(), String> {
@@ -179,13 +179,14 @@ fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Res
     let mut set = || {
         match key.as_str() {
             "communities" => router.attributes.communities = Community::list(text)?,
-            "local_pref" => router.attributes.local_pref = Some(within(text, 0, u32::MAX)?),
-            "med" => router.attributes.med = Some(within(text, 0, u32::MAX)?),
+            "local_pref" => router.attributes.local_pref = Some(parse_in_range(text, 0, u32::MAX)?),
+            "med" => router.attributes.med = Some(parse_in_range(text, 0, u32::MAX)?),
             "nodes" => {
-                router.nodes = text.split_whitespace().map(term).collect::<Result<_, _>>()?;
+                router.nodes =
+                    text.split_whitespace().map(parse_label_term).collect::<Result<_, _>>()?;
             }
             "passive" => router.passive = switch(text)?,
-            "ttl" => router.ttl = Some(within(text, 1, 255)? as u8),
+            "ttl" => router.ttl = Some(parse_in_range(text, 1, 255)? as u8),
             _ => other.set(&key, text)?,
         }
         Ok(())
@@ -200,7 +201,7 @@ fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Res
     Err(format!("unknown option {}; {hint}", quote(written.trim())))
 }
 
-fn term(text: &str) -> Result<LabelTerm, String> {
+fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
     let (key, value, negated) = match text.split_once('=') {
         Some((key, value)) => {
             (key.trim_end_matches('!'), Some(value.trim_start_matches('=')), key.ends_with('!'))
@@ -238,14 +239,14 @@ fn bfd(text: &str) -> Result<Option<Timers>, String> {
         [(receive, &mut timers.receive, "receive"), (transmit, &mut timers.transmit, "transmit")]
     {
         if !text.is_empty() {
-            let number =
-                within(text, 10, 60_000).map_err(|why| format!("{name} interval: {why}"))?;
+            let number = parse_in_range(text, 10, 60_000)
+                .map_err(|why| format!("{name} interval: {why}"))?;
             *time = Duration::from_millis(number.into());
         }
     }
     if !multiplier.is_empty() {
         timers.multiplier =
-            within(multiplier, 1, 255).map_err(|why| format!("multiplier: {why}"))? as u8;
+            parse_in_range(multiplier, 1, 255).map_err(|why| format!("multiplier: {why}"))? as u8;
     }
     Ok(Some(timers))
 }
@@ -255,7 +256,7 @@ fn switch(text: &str) -> Result<bool, String> {
         .ok_or_else(|| format!("{} is invalid: expected true or false", quote(text)))
 }
 
-fn within(text: &str, min: u32, max: u32) -> Result<u32, String> {
+fn parse_in_range(text: &str, min: u32, max: u32) -> Result<u32, String> {
     let number = text.trim().parse().ok().filter(|number| (min..=max).contains(number));
     number.ok_or_else(|| {
         format!("{} is invalid: expected an integer from {min} to {max}", quote(text))

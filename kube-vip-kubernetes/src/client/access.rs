@@ -83,7 +83,7 @@ impl Access {
     /// The configuration's certificates or token cannot be used.
     pub fn client(&self, config: Config) -> kube::Result<Client> {
         let fallback = FallbackLayer::new(self.clone(), config.connect_timeout);
-        let client = transport::builder(config).map_err(of_old_certificate)?;
+        let client = transport::builder(config).map_err(add_v1_certificate_hint)?;
         let client = client.with_layer(&self.requests);
         Ok(client.with_layer(&fallback).with_layer(&ResponseLimitLayer).build())
     }
@@ -129,7 +129,7 @@ impl Access {
 }
 
 /// Adds a remedy to the error for X.509 v1 client certificates, which kubectl accepts but rustls rejects.
-fn of_old_certificate(error: kube::Error) -> kube::Error {
+fn add_v1_certificate_hint(error: kube::Error) -> kube::Error {
     if !format!("{error} {error:?}").contains("UnsupportedCertVersion") {
         return error;
     }

@@ -22,7 +22,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{BoxError, ServiceExt as _};
 
 use super::Response;
-use super::timeouts::{self, Timeout, within};
+use super::timeouts::{self, Timeout, with_timeout};
 
 /// Flow-control window: the most data that a ping's reply can queue behind.
 const WINDOW: u32 = 512 << 10;
@@ -52,7 +52,8 @@ impl Connector {
         let name = self.name.as_deref().or(self.url.host()).unwrap_or_default();
         let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
         let tcp = self.tcp.clone().oneshot(self.url.clone()).await?.into_inner();
-        let tls = within(timeouts::REPLY, "TLS handshake", self.tls.connect(name, tcp)).await??;
+        let tls =
+            with_timeout(timeouts::REPLY, "TLS handshake", self.tls.connect(name, tcp)).await??;
         if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Ok(None);
         }

@@ -27,7 +27,7 @@ pub(super) const HTTP1_WATCH_IDLE: Duration = Duration::from_secs(9);
 #[error("{0} timed out after {1:?}")]
 pub(super) struct Timeout(pub(super) &'static str, pub(super) Duration);
 
-pub(super) async fn within<F: Future>(
+pub(super) async fn with_timeout<F: Future>(
     limit: Duration,
     operation: &'static str,
     future: F,
@@ -38,7 +38,7 @@ pub(super) async fn within<F: Future>(
 /// Fails a body that delivers nothing for `limit`.
 pub(super) fn limit_idle(body: Box<DynBody>, limit: Duration) -> Box<DynBody> {
     let frames = try_unfold(body, move |mut body| async move {
-        let frame = within(limit, "reading the response", body.frame()).await?.transpose()?;
+        let frame = with_timeout(limit, "reading the response", body.frame()).await?.transpose()?;
         Ok::<_, BoxError>(frame.map(|frame| (frame, body)))
     });
     Box::new(StreamBody::new(Box::pin(frames)))

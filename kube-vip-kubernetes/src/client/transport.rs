@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tower::util::BoxService;
 use tower::{BoxError, ServiceBuilder, ServiceExt as _, service_fn};
 
-use super::timeouts::{self, end_when_idle, limit_idle, shorten_watch, within};
+use super::timeouts::{self, end_when_idle, limit_idle, shorten_watch, with_timeout};
 use super::{Response, http2, is_watch};
 
 /// A request that is cancelled sooner says nothing about its connection.
@@ -60,7 +60,7 @@ enum Protocol {
 
 impl Transport {
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response, BoxError> {
-        let channel = within(timeouts::REQUEST, "connecting", self.channel()).await??;
+        let channel = with_timeout(timeouts::REQUEST, "connecting", self.channel()).await??;
         let mut pending = Pending { channel: &channel, since: Some(Instant::now()) };
         let response = match &channel.protocol {
             Protocol::Http2(connection) => self.send_http2(connection, request).await?,
@@ -96,7 +96,7 @@ impl Transport {
     ) -> Result<Response, BoxError> {
         let is_watch = is_watch(request.uri());
         let response = self.authenticated(connection.clone()).oneshot(request);
-        let response = within(timeouts::REQUEST, "request", response).await??;
+        let response = with_timeout(timeouts::REQUEST, "request", response).await??;
         Ok(response.map(|body| if is_watch { body } else { limit_idle(body, timeouts::REQUEST) }))
     }
 
@@ -114,14 +114,14 @@ async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Respo
     // Renewals are a Lease watch's heartbeat. Restarting it on a slow server would hide them from the election.
     if is_watch(request.uri()) && request.uri().path().ends_with("/leases") {
         let response =
-            within(timeouts::HTTP1_WATCH_IDLE, "request", client.send(request)).await??;
+            with_timeout(timeouts::HTTP1_WATCH_IDLE, "request", client.send(request)).await??;
         return Ok(response.map(|body| end_when_idle(boxed(body))));
     }
     let limit = match is_watch(request.uri()) {
         true => shorten_watch(&mut request).map(|()| timeouts::HTTP1_WATCH_IDLE)?,
         false => timeouts::HTTP1_REQUEST,
     };
-    let response = within(limit, "request", client.send(request)).await??;
+    let response = with_timeout(limit, "request", client.send(request)).await??;
     Ok(response.map(|body| limit_idle(boxed(body), limit)))
 }
 

@@ -192,7 +192,7 @@ impl Candidate {
 
     fn request(&mut self, now: Duration) -> Option<Request> {
         let Some(session) = &mut self.session else {
-            return self.fit.then(|| Request::Grant(self.draw()));
+            return self.fit.then(|| Request::Grant(self.next_lease_id()));
         };
         session.leaving |= !self.fit;
         let lease = session.lease;
@@ -206,13 +206,13 @@ impl Candidate {
     }
 
     /// Draws a lease ID from the upper, more random bits of Knuth's linear congruential generator.
-    fn draw(&mut self) -> u64 {
+    fn next_lease_id(&mut self) -> u64 {
         self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        self.drawn()
+        self.last_lease_id()
     }
 
     /// The most recently drawn lease ID.
-    fn drawn(&self) -> u64 {
+    fn last_lease_id(&self) -> u64 {
         self.random >> 32
     }
 
@@ -224,7 +224,7 @@ impl Candidate {
             Answer::Alive(length) => {
                 // Counting from the send time is safe, because etcd counts from receipt.
                 let until = sent + Timing::usable(length);
-                let (lease, renew) = (self.drawn(), sent + length / 3);
+                let (lease, renew) = (self.last_lease_id(), sent + length / 3);
                 self.session = Some(Session { lease, leaving: false, until, renew, entered });
             }
             Answer::Gone => self.session = None,
@@ -234,7 +234,7 @@ impl Candidate {
                 }
             }
             Answer::First(first) => {
-                self.look(first, now);
+                self.observe_first_key(first, now);
                 if let Some(Session { entered: Some(_), renew, .. }) = self.session {
                     self.next = renew.min(now + self.timing.retry);
                 }
@@ -245,7 +245,7 @@ impl Candidate {
         }
     }
 
-    fn look(&mut self, first: Option<Entry>, now: Duration) {
+    fn observe_first_key(&mut self, first: Option<Entry>, now: Duration) {
         let before = std::mem::replace(&mut self.first, first);
         let own = self.session.and_then(|session| session.entered);
         let lowest = self.first.as_ref().map(|first| first.revision);

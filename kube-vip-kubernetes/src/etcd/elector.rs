@@ -82,9 +82,9 @@ impl Protocol for EtcdProtocol {
         Some(Box::pin(async move {
             let http = gateway::http(path, &body).map_err(|error| error.to_string())?;
             match timeout(length, client.request(http)).await {
-                Ok(Ok(body)) => {
-                    prefix.answer(request, &body).ok_or_else(|| format!("invalid response: {body}"))
-                }
+                Ok(Ok(body)) => prefix
+                    .parse_response(request, &body)
+                    .ok_or_else(|| format!("invalid response: {body}")),
                 Ok(Err(error)) => gateway::refusal(&error).ok_or_else(|| error.to_string()),
                 Err(_) => Err(format!("request timed out after {length:?}")),
             }

@@ -163,10 +163,10 @@ impl KeyPrefix {
     }
 
     /// Parses a response; `None` if it is malformed.
-    pub(super) fn answer(&self, request: Request, body: &Value) -> Option<Answer> {
+    pub(super) fn parse_response(&self, request: Request, body: &Value) -> Option<Answer> {
         Some(match request {
-            Request::Grant(_) => alive(body),
-            Request::Renew(_) => alive(body.get("result")?),
+            Request::Grant(_) => parse_lease_response(body),
+            Request::Renew(_) => parse_lease_response(body.get("result")?),
             Request::Leave(_) => Answer::Gone,
             Request::Enter(_) => {
                 let made = number(&body["header"], "revision");
@@ -202,7 +202,7 @@ pub(super) fn refusal(error: &kube::Error) -> Option<Answer> {
 }
 
 /// Parses a lease response. An expired lease has TTL 0, which the gateway omits.
-fn alive(body: &Value) -> Answer {
+fn parse_lease_response(body: &Value) -> Answer {
     match number(body, "TTL") {
         0 => Answer::Gone,
         seconds => Answer::Alive(Duration::from_secs(seconds)),

@@ -148,13 +148,13 @@ fn etcd_requests_and_responses_match_its_json_api() {
             { "key": key, "create_revision": "7", "mod_revision": "7", "value": "bjE=" }
         ]})
     };
-    assert_eq!(prefix.answer(Request::Look, &kv(&ours)), Some(entry(7, "n1", true)));
+    assert_eq!(prefix.parse_response(Request::Look, &kv(&ours)), Some(entry(7, "n1", true)));
     // A key of Go kube-vip, whose lease ID lacks the fence mark.
     let theirs = serde_json::json!("a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jay8tMWE=");
-    assert_eq!(prefix.answer(Request::Look, &kv(&theirs)), Some(entry(7, "n1", false)));
+    assert_eq!(prefix.parse_response(Request::Look, &kv(&theirs)), Some(entry(7, "n1", false)));
     let gone = serde_json::json!({ "result": { "header": {}, "ID": "5" } });
-    assert_eq!(prefix.answer(Request::Renew(77), &gone), Some(Answer::Gone));
-    assert_eq!(prefix.answer(Request::Renew(77), &serde_json::json!({})), None);
+    assert_eq!(prefix.parse_response(Request::Renew(77), &gone), Some(Answer::Gone));
+    assert_eq!(prefix.parse_response(Request::Renew(77), &serde_json::json!({})), None);
 }
 
 /// Leases with their keys; time is true time.

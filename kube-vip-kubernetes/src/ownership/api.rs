@@ -66,7 +66,7 @@ impl RegistryApi {
         if Instant::now() < self.retry_at {
             sleep_until(self.retry_at).await;
         }
-        within(self.timeout, async { Ok(self.server.client().await?) }).await
+        with_timeout(self.timeout, async { Ok(self.server.client().await?) }).await
     }
 
     async fn call(&mut self, request: Request) -> Result<Lease, Failure> {
@@ -245,7 +245,7 @@ async fn send<T: DeserializeOwned>(
     limit: Duration,
 ) -> Result<T, Failure> {
     let request = request.map_err(kube::Error::BuildRequest)?;
-    within(limit, async move {
+    with_timeout(limit, async move {
         let (head, body) = client.send(request.map(Into::into)).await?.into_parts();
         let body = body.collect_bytes().await?;
         if head.status.is_success() {
@@ -261,7 +261,7 @@ async fn send<T: DeserializeOwned>(
     .await
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     limit: Duration,
     request: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {

@@ -55,7 +55,7 @@ impl Pools {
     }
 
     /// Whether the namespace's Services may share addresses.
-    pub(super) fn shares(&self, namespace: &str) -> bool {
+    pub(super) fn allows_sharing(&self, namespace: &str) -> bool {
         self.text("allow-share", namespace).is_some_and(is_true)
     }
 
@@ -65,7 +65,7 @@ impl Pools {
     }
 
     /// Whether allocation starts at the highest address.
-    pub(super) fn descends(&self) -> bool {
+    pub(super) fn is_descending(&self) -> bool {
         self.texts.get("search-order").is_some_and(|text| text.trim() == "desc")
     }
 
@@ -127,8 +127,8 @@ mod tests {
             ("interface-shop", "eth1"),
             ("search-order", "desc"),
         ]);
-        assert_eq!(["shop", "other"].map(|it| pools.shares(it)), [false, true]);
+        assert_eq!(["shop", "other"].map(|it| pools.allows_sharing(it)), [false, true]);
         assert_eq!(["shop", "other"].map(|it| pools.interface(it)), [Some("eth1"), None]);
-        assert!(pools.descends());
+        assert!(pools.is_descending());
     }
 }

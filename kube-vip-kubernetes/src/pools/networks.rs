@@ -105,7 +105,7 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
         };
         if are_there {
             let followed = follow_all::<Networks>(server, "ServiceCIDRs");
-            return pass_on(followed, &sender, Clone::clone).await;
+            return forward_updates(followed, &sender, Clone::clone).await;
         }
         // Keep restored networks: an API server that has just started denies everything.
         sender.set(sender.get().unwrap_or_default());
@@ -119,7 +119,7 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
                 .map(|(name, ClusterIps(networks))| (name.clone(), networks.clone()))
                 .collect()
         };
-        pass_on(followed, &sender, networks).await;
+        forward_updates(followed, &sender, networks).await;
     });
     receiver
 }
@@ -145,7 +145,7 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
             sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
         }
-        pass_on(follow_all::<Allowed>(server, "Namespaces"), &sender, Clone::clone).await;
+        forward_updates(follow_all::<Allowed>(server, "Namespaces"), &sender, Clone::clone).await;
     });
     receiver
 }
@@ -160,7 +160,7 @@ where
 }
 
 /// Maps and forwards updates until all receivers are dropped.
-async fn pass_on<T, U>(
+async fn forward_updates<T, U>(
     mut followed: watch::Receiver<Option<T>>,
     sender: &Part<U>,
     of: impl Fn(&T) -> U,

@@ -105,34 +105,35 @@ impl AddressFields {
     }
 
     /// The IP addresses that the Service specifies; DNS names are skipped.
-    pub(super) fn own(&self) -> impl Iterator<Item = IpAddr> {
+    pub(super) fn specified_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let texts = self.addresses.as_ref().or(self.request()).into_iter();
         texts.flat_map(|text| text.split(',')).filter_map(|word| word.trim().parse().ok())
     }
 
     /// The allocated addresses, unless a user has changed them. Go's cloud provider sets no [`FROM_POOL`], and is
     /// recognized by its label and a matching `loadBalancerIP`.
-    pub(super) fn written(&self) -> Option<&str> {
+    pub(super) fn allocated_addresses(&self) -> Option<&str> {
         let addresses = self.addresses.as_deref()?;
         let is_ours = match &self.from_pool {
             Some(text) => text == addresses,
             None => {
-                self.label.as_deref() == Some(OURS) && self.address.as_deref() == first(addresses)
+                self.label.as_deref() == Some(OURS)
+                    && self.address.as_deref() == first_address(addresses)
             }
         };
         is_ours.then_some(addresses)
     }
 
     /// If a user has changed the request since the allocation, returns a copy that adopts it.
-    pub(super) fn moved(&self) -> Option<Self> {
-        let (written, requested) = (self.written()?, self.request()?.as_str());
-        let is_repeated =
-            self.address.is_some() && self.requested.as_deref().and_then(first) == Some(requested);
+    pub(super) fn with_changed_request(&self) -> Option<Self> {
+        let (written, requested) = (self.allocated_addresses()?, self.request()?.as_str());
+        let is_repeated = self.address.is_some()
+            && self.requested.as_deref().and_then(first_address) == Some(requested);
         if is_repeated {
             // Earlier versions wrote `loadBalancerIP` beside the annotation, which MetalLB refuses.
             return Some(Self { address: None, from_pool: self.addresses.clone(), ..self.clone() });
         }
-        (written != requested && first(written) != Some(requested)).then(|| Self {
+        (written != requested && first_address(written) != Some(requested)).then(|| Self {
             addresses: Some(requested.to_owned()),
             from_pool: Some(requested.to_owned()),
             ..self.clone()
@@ -140,24 +141,24 @@ impl AddressFields {
     }
 
     /// Returns a copy with the `implementation` label set.
-    pub(super) fn labelled(&self) -> Self {
+    pub(super) fn with_label(&self) -> Self {
         Self { label: Some(OURS.to_owned()), ..self.clone() }
     }
 
     /// Returns a copy with the allocated `addresses`.
-    pub(super) fn given(&self, addresses: &[IpAddr], interface: Option<&str>) -> Self {
+    pub(super) fn with_addresses(&self, addresses: &[IpAddr], interface: Option<&str>) -> Self {
         let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         Self {
             addresses: Some(texts.join(",")),
             address: texts.first().cloned(),
             from_pool: Some(texts.join(",")),
             interface: self.interface.clone().or_else(|| interface.map(str::to_owned)),
-            ..self.labelled()
+            ..self.with_label()
         }
     }
 
     /// Returns a copy without Go's finalizer; `None` if there is nothing to remove.
-    pub(super) fn released(&self) -> Option<Self> {
+    pub(super) fn without_finalizer(&self) -> Option<Self> {
         let mut released = self.clone();
         released.finalizers.retain(|it| it != FINALIZER);
         let is_ours = self.label.as_deref() == Some(OURS);
@@ -183,7 +184,7 @@ impl AddressFields {
 }
 
 /// The first of several addresses.
-fn first(addresses: &str) -> Option<&str> {
+fn first_address(addresses: &str) -> Option<&str> {
     addresses.split(',').next().map(str::trim)
 }
 

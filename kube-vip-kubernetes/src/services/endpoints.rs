@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
 
-use super::{Port, exactly};
+use super::{Port, collect_exact};
 use crate::Symbol;
 use crate::objects::{self, EndpointConditions, EndpointSlice};
 use crate::saved::format;
@@ -79,21 +79,21 @@ impl Slice {
         if self.backends.first().is_none_or(|it| it.port == port) {
             return Some(Arc::clone(&self.backends));
         }
-        Some(at(port, &self.backends))
+        Some(with_port(port, &self.backends))
     }
 
     /// The slice's size, as counted against the namespace limit.
-    pub(super) fn amount(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         self.ports.len() + self.backends.len()
     }
 
     /// A placeholder that keeps only the name.
-    pub(super) fn without(&self, lacks: Omission) -> Self {
+    pub(super) fn placeholder(&self, lacks: Omission) -> Self {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
     /// Drops the ports that are not in `asked`. Returns true if none was dropped.
-    pub(super) fn keep(&mut self, asked: &[Port]) -> bool {
+    pub(super) fn retain_ports(&mut self, asked: &[Port]) -> bool {
         let asked: HashSet<_> = asked.iter().map(key).collect();
         if self.ports.iter().all(|it| asked.contains(&key(it))) {
             return true;
@@ -101,7 +101,7 @@ impl Slice {
         self.ports.retain(|it| asked.contains(&key(it)));
         self.ports.shrink_to_fit();
         self.backends = match self.ports.first() {
-            Some(first) => at(first.port, &self.backends),
+            Some(first) => with_port(first.port, &self.backends),
             None => Arc::default(),
         };
         false
@@ -113,7 +113,7 @@ fn key(port: &Port) -> (&str, &'static str) {
     (&port.name, port.protocol.as_str())
 }
 
-fn at(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
+fn with_port(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
     backends.iter().map(|it| Backend { port, ..*it }).collect()
 }
 
@@ -134,7 +134,7 @@ fn serving(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String
     // For a duplicate address, prefer the ready entry.
     endpoints.sort_by_key(|it| (it.address, Reverse(it.weight)));
     endpoints.dedup_by_key(|it| it.address);
-    Ok((exactly(ports.into_iter()), endpoints.into()))
+    Ok((collect_exact(ports.into_iter()), endpoints.into()))
 }
 
 /// Converts an endpoint; one that is terminating but still serving gets weight 0. Only the first address is used
@@ -221,11 +221,11 @@ mod tests {
             ["a", "b", "c"].map(|it| shown(&slice, it)),
             [Some(all(80)), Some(all(443)), None]
         );
-        assert!(slice.keep(&["a", "b", "c"].map(port)));
-        assert!(!slice.keep(&["b", "c"].map(port)));
+        assert!(slice.retain_ports(&["a", "b", "c"].map(port)));
+        assert!(!slice.retain_ports(&["b", "c"].map(port)));
         assert_eq!(["a", "b"].map(|it| shown(&slice, it)), [None, Some(all(443))]);
-        assert!(!slice.keep(&[]));
-        assert_eq!((slice.serves(), slice.amount()), (false, 0));
+        assert!(!slice.retain_ports(&[]));
+        assert_eq!((slice.serves(), slice.size()), (false, 0));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
-use super::{Name, Port, Slice, api, exactly};
+use super::{Name, Port, Slice, api, collect_exact};
 use crate::cache::{self, Cached};
 use crate::client::{Access, LazyClient};
 use crate::{error, objects};
@@ -43,7 +43,7 @@ pub fn entries(server: Access, name: &Name) -> Watch<Option<Entries>> {
         server,
         "the ConfigMap",
         api(Some(&name.namespace)),
-        cache::named(&name.name),
+        cache::select_by_name(&name.name),
     )
 }
 
@@ -93,7 +93,7 @@ impl Cached for Ports {
     }
 
     fn read(object: &Self::Object) -> Option<Self> {
-        Some(Self(exactly(object.spec.ports.iter().filter_map(Port::read))))
+        Some(Self(collect_exact(object.spec.ports.iter().filter_map(Port::read))))
     }
 }
 
@@ -121,7 +121,7 @@ impl Cached for Subsets {
             slice.metadata.namespace = object.namespace();
             Slice::read(&slice)
         });
-        Some(Self(exactly(slices)))
+        Some(Self(collect_exact(slices)))
     }
 }
 

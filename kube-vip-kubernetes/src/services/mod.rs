@@ -68,7 +68,7 @@ impl fmt::Display for Name {
 }
 
 /// Collects without spare capacity; `collect` alone may reserve at least four elements.
-fn exactly<T>(all: impl Iterator<Item = T>) -> Vec<T> {
+fn collect_exact<T>(all: impl Iterator<Item = T>) -> Vec<T> {
     let mut all: Vec<T> = all.collect();
     all.shrink_to_fit();
     all

@@ -9,7 +9,7 @@ use kube::ResourceExt as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::settings::{Kind, NAMES, TABLE};
-use super::{Name, exactly};
+use super::{Name, collect_exact};
 use crate::Symbol;
 use crate::cache::Cached;
 use crate::objects::{self, LoadBalancerIngress, Service as Object};
@@ -200,7 +200,7 @@ impl Ingress {
         let place = place.into();
         let ports = entry.ports.iter().filter_map(Port::read);
         let ports = ports.map(|it| IngressPort { port: it.port, protocol: it.protocol });
-        Some(Self { place, ports: exactly(ports) })
+        Some(Self { place, ports: collect_exact(ports) })
     }
 }
 
@@ -252,11 +252,11 @@ impl Cached for Service {
             unknown: unknown.take(MAX_UNKNOWN).map(Into::into).collect(),
             class: spec.load_balancer_class.clone(),
             address: spec.load_balancer_ip.clone().filter(|text| !text.is_empty()),
-            ingress: exactly(status.load_balancer.ingress.iter().filter_map(Ingress::read)),
+            ingress: collect_exact(status.load_balancer.ingress.iter().filter_map(Ingress::read)),
             policy: policy.and_then(|it| Symbol::heard(it, "")).unwrap_or_default(),
             client_affinity: client_affinity(spec),
             source_ranges: spec.load_balancer_source_ranges.clone(),
-            ports: exactly(spec.ports.iter().filter_map(Port::read)),
+            ports: collect_exact(spec.ports.iter().filter_map(Port::read)),
             families: Families { ipv4: has_family("IPv4"), ipv6: has_family("IPv6") },
         })
     }

@@ -100,8 +100,8 @@ async fn run(
                 if let (Some(known), Some(services)) = (known, &*services) {
                     let changed = compared.take().filter(|_| !retry);
                     lacking = match changed.and_then(|it| changed_since(&it, services, known)) {
-                        Some(names) => known.lacking_of(&names, services, false),
-                        None => known.lacking(services, retry),
+                        Some(names) => known.services_to_relist_among(&names, services, false),
+                        None => known.services_to_relist(services, retry),
                     };
                     compared = Some((services.clone(), known.changes()));
                 }

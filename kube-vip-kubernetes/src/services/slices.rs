@@ -99,15 +99,15 @@ impl Slices {
     /// Adds a slice, or replaces the one of the same name.
     pub fn add(&mut self, service: Name, slice: Slice) {
         let amount = self.amounts.entry(Arc::clone(&service.namespace)).or_default();
-        *amount += slice.amount();
+        *amount += slice.size();
         let slices = self.all.entry(service.clone()).or_default();
         match slices.iter_mut().find(|it| it.name == slice.name) {
             Some(known) => {
-                *amount -= known.amount();
+                *amount -= known.size();
                 *known = Arc::new(slice);
             }
             None => {
-                if !named_after(&slice.name).any(|it| *it == *service.name) {
+                if !possible_service_names(&slice.name).any(|it| *it == *service.name) {
                     let name = Name { name: (*slice.name).into(), ..service.clone() };
                     self.misnamed.insert(name, service.clone());
                 }
@@ -116,7 +116,7 @@ impl Slices {
                 slices.push(Arc::new(slice));
             }
         }
-        self.note(service);
+        self.record_change(service);
     }
 
     /// Removes a slice by name, and returns whether it existed.
@@ -124,31 +124,33 @@ impl Slices {
         let is_it = |slice: &Arc<Slice>| *slice.name == *name;
         let near = |name: &str| Name { namespace: namespace.into(), name: name.into() };
         let misnamed = self.misnamed.remove(&near(name));
-        let found = misnamed.into_iter().chain(named_after(name).map(near)).find_map(|service| {
-            let slices = self.all.get_mut(&service)?;
-            let slice = slices.remove(slices.iter().position(is_it)?);
-            let is_last = slices.is_empty();
-            Some((service, slice, is_last))
-        });
+        let found = misnamed.into_iter().chain(possible_service_names(name).map(near)).find_map(
+            |service| {
+                let slices = self.all.get_mut(&service)?;
+                let slice = slices.remove(slices.iter().position(is_it)?);
+                let is_last = slices.is_empty();
+                Some((service, slice, is_last))
+            },
+        );
         let Some((service, slice, is_last)) = found else { return false };
-        self.forget(namespace, &slice);
+        self.release_quota(namespace, &slice);
         if is_last {
             self.all.remove(&service);
         }
-        self.note(service);
+        self.record_change(service);
         true
     }
 
-    fn forget(&mut self, namespace: &str, slice: &Slice) {
+    fn release_quota(&mut self, namespace: &str, slice: &Slice) {
         if let Some(amount) = self.amounts.get_mut(namespace) {
-            *amount -= slice.amount();
+            *amount -= slice.size();
             if *amount == 0 {
                 self.amounts.remove(namespace);
             }
         }
     }
 
-    fn note(&mut self, service: Name) {
+    fn record_change(&mut self, service: Name) {
         self.changes += 1;
         if self.recent.len() == CHANGE_LOG_LENGTH {
             self.recent.pop_front();
@@ -157,30 +159,30 @@ impl Slices {
     }
 
     /// Trims a slice to its Service's ports, and applies the cache limits.
-    fn part(&self, service: &Name, asks: Option<&Service>, mut slice: Slice) -> Slice {
-        let Some(asks) = asks else { return slice.without(Omission::Unasked(None)) };
-        if slice.lacks.is_none() && !slice.keep(&asks.ports) {
+    fn trim(&self, service: &Name, asks: Option<&Service>, mut slice: Slice) -> Slice {
+        let Some(asks) = asks else { return slice.placeholder(Omission::Unasked(None)) };
+        if slice.lacks.is_none() && !slice.retain_ports(&asks.ports) {
             slice.lacks = Some(Omission::Unasked(Some(digest(&asks.ports))));
         }
         let (before, others): (Vec<_>, Vec<_>) =
             self.of(service).iter().partition(|it| it.name == slice.name);
         let others = others.iter().filter(|it| it.lacks != Some(Omission::Room)).count();
         let amount = self.amounts.get(&service.namespace).copied().unwrap_or_default()
-            - before.iter().map(|it| it.amount()).sum::<usize>();
+            - before.iter().map(|it| it.size()).sum::<usize>();
         let fits =
-            amount + slice.amount() <= MAX_NAMESPACE_ENTRIES && others < MAX_SLICES_PER_SERVICE;
-        if fits { slice } else { slice.without(Omission::Room) }
+            amount + slice.size() <= MAX_NAMESPACE_ENTRIES && others < MAX_SLICES_PER_SERVICE;
+        if fits { slice } else { slice.placeholder(Omission::Room) }
     }
 
     /// Frees unused slices, and returns the Services whose slices must be relisted. `retry` includes slices that
     /// exceeded a limit and may fit now.
-    pub(super) fn lacking(&mut self, services: &Services, retry: bool) -> Vec<Name> {
+    pub(super) fn services_to_relist(&mut self, services: &Services, retry: bool) -> Vec<Name> {
         let all: Vec<Name> = self.all.keys().cloned().collect();
-        self.lacking_of(&all, services, retry)
+        self.services_to_relist_among(&all, services, retry)
     }
 
-    /// Like [`Self::lacking`], for the Services in `names` only.
-    pub(super) fn lacking_of(
+    /// Like [`Self::services_to_relist`], for the Services in `names` only.
+    pub(super) fn services_to_relist_among(
         &mut self,
         names: &[Name],
         services: &Services,
@@ -189,7 +191,7 @@ impl Slices {
         let (mut lacking, mut unasked) = (Vec::new(), Vec::new());
         for (name, slices) in names.iter().map(|name| (name, self.of(name))) {
             let Some(service) = services.get(name) else {
-                unasked.extend(slices.iter().any(|it| it.amount() > 0).then(|| name.clone()));
+                unasked.extend(slices.iter().any(|it| it.size() > 0).then(|| name.clone()));
                 continue;
             };
             let amount = || self.amounts.get(&name.namespace).copied().unwrap_or_default();
@@ -203,8 +205,8 @@ impl Slices {
         for name in unasked {
             let Some(mut slices) = self.all.remove(&name) else { continue };
             for slice in &mut slices {
-                self.forget(&name.namespace, slice);
-                *slice = Arc::new(slice.without(Omission::Unasked(None)));
+                self.release_quota(&name.namespace, slice);
+                *slice = Arc::new(slice.placeholder(Omission::Unasked(None)));
             }
             self.all.insert(name, slices);
         }
@@ -213,7 +215,7 @@ impl Slices {
 }
 
 /// The Service names from which Kubernetes could have generated this slice name.
-fn named_after(slice: &str) -> impl Iterator<Item = &str> {
+fn possible_service_names(slice: &str) -> impl Iterator<Item = &str> {
     slice.rmatch_indices('-').map(|(end, _)| &slice[..end]).chain([slice])
 }
 
@@ -228,14 +230,14 @@ fn digest(ports: &[Port]) -> u64 {
 impl Cache<Labelled> for Slices {
     fn add(&mut self, Name { namespace, .. }: Name, cached: Labelled) {
         let service = Name { namespace, name: cached.name };
-        let part = self.part(&service, cached.service.as_deref(), cached.slice);
+        let part = self.trim(&service, cached.service.as_deref(), cached.slice);
         self.add(service, part);
     }
 
     fn set(&mut self, Name { namespace, name }: Name, cached: Option<Labelled>) -> bool {
         let Some(cached) = cached else { return self.remove(&namespace, &name) };
         let service = Name { namespace, name: cached.name };
-        let slice = self.part(&service, cached.service.as_deref(), cached.slice);
+        let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
         match self.of(&service).iter().find(|it| it.name == slice.name) {
             Some(known) if **known == slice => return false,
             Some(_) => {}
@@ -350,14 +352,17 @@ mod tests {
         let cached = |slices: &Slices| ["a", "b"].map(|it| slices.of(&of(it))[0].ports.len());
         let one = asking(&[("a", &["0"])]);
         set(&mut slices, &one);
-        assert_eq!((cached(&slices), slices.lacking(&one, false)), ([1, 0], Vec::new()));
+        assert_eq!((cached(&slices), slices.services_to_relist(&one, false)), ([1, 0], Vec::new()));
         // Service `a` gains a port, and Service `b` is created.
         let two = asking(&[("a", &["0", "2"]), ("b", &["1"])]);
-        assert_eq!(slices.lacking(&two, false), ["a", "b"].map(of));
+        assert_eq!(slices.services_to_relist(&two, false), ["a", "b"].map(of));
         set(&mut slices, &two);
-        assert_eq!((cached(&slices), slices.lacking(&two, false)), ([2, 1], Vec::new()));
+        assert_eq!((cached(&slices), slices.services_to_relist(&two, false)), ([2, 1], Vec::new()));
         let three = asking(&[("a", &["0", "2"])]);
-        assert_eq!((slices.lacking(&three, false), cached(&slices)), (Vec::new(), [2, 0]));
+        assert_eq!(
+            (slices.services_to_relist(&three, false), cached(&slices)),
+            (Vec::new(), [2, 0])
+        );
         assert_eq!(slices.amounts.values().sum::<usize>(), 2);
         assert!(slices.remove("shop", "a") && slices.remove("shop", "b"));
         assert!(slices.amounts.is_empty());
@@ -380,7 +385,7 @@ mod tests {
             slices.set(of(name), cached);
             let lacks =
                 slices.of(&of(service)).iter().filter(|it| it.lacks == Some(Omission::Room));
-            (lacks.count(), slices.lacking(&services, true).len())
+            (lacks.count(), slices.services_to_relist(&services, true).len())
         };
         let half = MAX_NAMESPACE_ENTRIES / 2;
         assert_eq!(set("a", "1", half - 1), (0, 0));

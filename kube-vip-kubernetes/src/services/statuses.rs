@@ -258,7 +258,7 @@ impl<W: Wanted> Writer<W> {
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
-        self.errors.note(
+        self.errors.record(
             name,
             error,
             |error| warn!(service = %name, %error, "failed to update Service status"),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube_vip_common::table::Slot;
 
-use super::nodes::{first, link};
+use super::nodes::{link, primary_address};
 use super::{AlternatePath, HopKind, NextHop, Node, paths};
 use crate::config::{Config, Forwarding};
 use crate::view::{PathState, View};
@@ -44,7 +44,7 @@ fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
         let node = nodes.get(&peer.id)?;
         let hop = |v4| {
             let link = node.hop(v4).filter(|hop| hop.through == HopKind::Link)?;
-            first(&view.config.local_peer, v4).and(first(peer, v4))?;
+            primary_address(&view.config.local_peer, v4).and(primary_address(peer, v4))?;
             Some(NextHop { through: HopKind::Tunnel, ..link.clone() })
         };
         let (hop4, hop6) = (hop(true), hop(false));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kube_vip_base::CowSet;
 
 use super::PreviousPlan;
-use super::changes::exchange;
+use super::changes::replace_in_set;
 use super::routes::{self, Routing};
 use super::vips::{self, Vips};
 use crate::config::Announce;
@@ -53,7 +53,7 @@ pub(super) fn replan(
     let mut link = last.desired.announcements.link.clone();
     for vip in changed {
         let before = on_link(last.view, &last.desired.dataplane.vips, vip);
-        exchange(&mut link, before, on_link(view, vips, vip));
+        replace_in_set(&mut link, before, on_link(view, vips, vip));
     }
     let routing = routes::plan(view, vips, Some(last));
     Announcements { link, link_interval: view.config.announce_interval, routing }

@@ -67,7 +67,8 @@ impl<'a> Topology<'a> {
     /// Whether several other hosts have an address of this family, and none answers there.
     pub(super) fn is_cut_off(&self, v4: bool) -> bool {
         *self.is_cut_off[usize::from(v4)].get_or_init(|| {
-            let addresses = self.view.config.probed_peers().filter_map(|it| nodes::first(it, v4));
+            let addresses =
+                self.view.config.probed_peers().filter_map(|it| nodes::primary_address(it, v4));
             let mut hops = addresses.map(|address| self.view.hops.get(&address));
             hops.clone().nth(1).is_some()
                 && hops.all(|hop| matches!(hop, Some(Hop::Unresolved { .. })))
@@ -83,14 +84,16 @@ impl<'a> Topology<'a> {
     ///
     /// In a small cluster, all ports share the paths to all nodes. In a large one, any node's change would then
     /// replace every frontend, and each port that changes alone would keep a copy.
-    pub(super) fn ways(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<NodePaths> {
+    pub(super) fn node_paths(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<NodePaths> {
         let (v4, preserves_client_ip) = (vip.is_ipv4(), nat::preserves_client_ip(balancer));
         let config = &self.view.config;
         let path = |peer: &Peer| match peers::unusable(self.view, self.seed, peer, v4) {
             _ if peer.id == config.local_peer.id => ForwardingPath::Here,
             None => self.to_peer(peer, vip),
             Some(why) if preserves_client_ip => ForwardingPath::None(why),
-            Some(why) => nat::to_pods(self.view, peer, v4).unwrap_or(ForwardingPath::None(why)),
+            Some(why) => {
+                nat::path_to_pods(self.view, peer, v4).unwrap_or(ForwardingPath::None(why))
+            }
         };
         let entry = |peer: &Peer| (peer.id.clone(), path(peer));
         if config.remote_peers.len() > MAX_SHARED_PATHS {
@@ -149,14 +152,14 @@ impl<'a> Topology<'a> {
             None => config.remote_peers.iter().find(runs_on),
         };
         let path = match (method, peer) {
-            _ if config.wireguard.is_some() => wireguard::way(view, balancer),
+            _ if config.wireguard.is_some() => wireguard::forwarding_path(view, balancer),
             _ if method != Forwarding::Local && view.forwards.is_some() => {
                 let forwards = view.forwards.clone().unwrap_or_default();
                 nat::by_nftables(view, &forwards, address)
             }
             (Forwarding::Local, _) => excluded("only backends on this host are used"),
             (Forwarding::Masquerade, _) | (Forwarding::Auto, None) => {
-                nat::way(view, balancer, address, node)
+                nat::forwarding_path(view, balancer, address, node)
             }
             (Forwarding::Tunnel | Forwarding::DirectRoute, None) => {
                 excluded("the backend is not on a peer")
@@ -166,7 +169,7 @@ impl<'a> Topology<'a> {
                 let hop = nodes.get(&peer.id).and_then(|node| node.hop(v4));
                 let through = hop.map(|hop| hop.through);
                 let obstacle = peers::unusable(view, self.seed, peer, v4)
-                    .or_else(|| peers::lacks(view, balancer, peer, vip));
+                    .or_else(|| peers::missing_frontend_error(view, balancer, peer, vip));
                 match (through, obstacle) {
                     (Some(HopKind::Tunnel), _) if method == Forwarding::DirectRoute => {
                         excluded("the peer can only be reached through a tunnel")
@@ -181,7 +184,7 @@ impl<'a> Topology<'a> {
                     (_, None) => self.to_peer(peer, vip),
                     // Fall back to NAT, as for a host without an agent.
                     (_, Some(why)) if method == Forwarding::Auto => {
-                        match nat::way(view, balancer, address, node) {
+                        match nat::forwarding_path(view, balancer, address, node) {
                             ForwardingPath::None(_) => ForwardingPath::None(why),
                             path => path,
                         }
@@ -224,7 +227,7 @@ impl<'a> Topology<'a> {
         let v4 = vip.is_ipv4();
         match self.nodes.get(&peer.id).and_then(|node| node.hop(v4)) {
             Some(_) => self.over_link(vip, peer).map_or(ForwardingPath::Peer, ForwardingPath::Link),
-            None => ForwardingPath::None(nodes::obstacle(self.view, peer, v4)),
+            None => ForwardingPath::None(nodes::no_next_hop_reason(self.view, peer, v4)),
         }
     }
 

@@ -26,7 +26,7 @@ pub(super) struct Changes<'a> {
 impl<'a> Changes<'a> {
     /// Returns `None` if a full plan is needed: the changes are too many, or affect all addresses.
     pub(super) fn since(last: &PreviousPlan<'a>, view: &'a View) -> Option<Self> {
-        if !has_same_rest(last.view, view) {
+        if !has_same_global_inputs(last.view, view) {
             return None;
         }
         let (old, new) = (&last.view.config, &view.config);
@@ -58,7 +58,7 @@ impl<'a> Changes<'a> {
     }
 
     /// The Service ports that changed or are on a changed address; `None` if there are too many.
-    pub(super) fn places(
+    pub(super) fn affected_ports(
         &self,
         last: &PreviousPlan<'_>,
         view: &View,
@@ -85,14 +85,14 @@ pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
     let is_foreign = |((name, before), now): ((&String, &Link), &Link)| {
         let is_held = |net: &IpNet| {
             let held = HeldAddress { interface: name.into(), address: net.addr() };
-            is_single(net) && last.desired.addresses.contains(&held)
+            is_host_prefix(net) && last.desired.addresses.contains(&held)
         };
         let Some([gone, come]) = differences(&before.addresses, &now.addresses) else {
             return true;
         };
         let is_found =
             |vip: &IpAddr| now.addresses.iter().any(|it| it.addr() == *vip && !is_held(it));
-        gone.iter().any(|it| !come.contains(it) && (!is_single(it) || is_held(it)))
+        gone.iter().any(|it| !come.contains(it) && (!is_host_prefix(it) || is_held(it)))
             || come.iter().any(|it| !gone.contains(it) && !is_held(it))
             || changed.iter().any(is_found)
     };
@@ -101,7 +101,7 @@ pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
 }
 
 /// Replaces `old` with `new` in a set.
-pub(super) fn exchange<T: Ord + Clone>(set: &mut CowSet<T>, old: Option<T>, new: Option<T>) {
+pub(super) fn replace_in_set<T: Ord + Clone>(set: &mut CowSet<T>, old: Option<T>, new: Option<T>) {
     if old != new {
         if let Some(old) = old {
             set.remove(&old);
@@ -112,12 +112,12 @@ pub(super) fn exchange<T: Ord + Clone>(set: &mut CowSet<T>, old: Option<T>, new:
     }
 }
 
-fn is_single(net: &IpNet) -> bool {
+fn is_host_prefix(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
 }
 
 /// Whether the inputs that affect all addresses and Services are unchanged.
-fn has_same_rest(old: &View, new: &View) -> bool {
+fn has_same_global_inputs(old: &View, new: &View) -> bool {
     let of_config = |view: &View| {
         let config = &view.config;
         (config.interface.clone(), config.gratuitous_arp, config.local_peer.clone())

@@ -32,8 +32,8 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     };
     let Ownership { addresses, announcements, vips, statuses, news: event_services } = ownership;
     let networks = match &last {
-        Some(last) => last.desired.networks.after(&last.view.ports, &view.ports),
-        None => BackendNetworks::default().after(&ServicePorts::new(), &view.ports),
+        Some(last) => last.desired.networks.updated(&last.view.ports, &view.ports),
+        None => BackendNetworks::default().updated(&ServicePorts::new(), &view.ports),
     };
     let digest = seed::of(view);
     let (frontends, hops) = frontends::plan(
@@ -105,7 +105,7 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
         return false;
     }
     for (port, new) in changed {
-        desired.networks.exchange(view.ports.get(port), Some(new));
+        desired.networks.replace_balancer(view.ports.get(port), Some(new));
     }
     true
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::frontends::Frontends;
-use super::nodes::{first, mtu, unresolved_error};
+use super::nodes::{mtu, primary_address, unresolved_error};
 use super::peers::unusable;
 use super::{ForwardingPath, HopKind, NextHop, nodes, uplinks};
 use crate::config::{Config, Forwarding, LoadBalancer, NatSource, Peer, is_link_local};
@@ -24,7 +24,7 @@ pub(super) fn preserves_client_ip(balancer: &LoadBalancer) -> bool {
 }
 
 /// The NAT path to a backend; `node` is its host, if known.
-pub(super) fn way(
+pub(super) fn forwarding_path(
     view: &View,
     balancer: &LoadBalancer,
     address: IpAddr,
@@ -74,7 +74,8 @@ pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
 
 /// The outgoing interface's address, unless `localPeer`'s is as close to the next hop.
 fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
-    let (config, usual) = (&view.config, first(&view.config.local_peer, backend.is_ipv4()));
+    let (config, usual) =
+        (&view.config, primary_address(&view.config.local_peer, backend.is_ipv4()));
     let next = match view.hops.get(&backend)? {
         Hop::Routed { gateway, .. } => *gateway,
         _ => backend,
@@ -90,7 +91,7 @@ fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
 }
 
 /// The NAT path to a host's Pods, if any.
-pub(super) fn to_pods(view: &View, peer: &Peer, v4: bool) -> Option<ForwardingPath> {
+pub(super) fn path_to_pods(view: &View, peer: &Peer, v4: bool) -> Option<ForwardingPath> {
     hop_to_pods(view, peer, v4).ok().map(|hop| ForwardingPath::Nat(name(&hop)))
 }
 
@@ -125,7 +126,7 @@ fn hop_to(view: &View, address: IpAddr, node: Option<&str>) -> Result<NextHop, S
 
 /// The next hop to a node's Pods. The node must be on-link, since routers may lack Pod routes.
 fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
-    let Some(next) = first(peer, v4) else {
+    let Some(next) = primary_address(peer, v4) else {
         return Err(format!("{} has no address of this family", peer.id));
     };
     match view.hops.get(&next) {

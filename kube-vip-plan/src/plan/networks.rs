@@ -15,23 +15,23 @@ pub struct BackendNetworks(CowMap<IpNet, usize>);
 
 impl BackendNetworks {
     /// Returns the index updated from the ports `before` to `now`.
-    pub(super) fn after(&self, before: &ServicePorts, now: &ServicePorts) -> Self {
+    pub(super) fn updated(&self, before: &ServicePorts, now: &ServicePorts) -> Self {
         let mut networks = self.clone();
-        before.changes(now).for_each(|change| networks.exchange(change.old, change.new));
+        before.changes(now).for_each(|change| networks.replace_balancer(change.old, change.new));
         networks
     }
 
     /// Replaces the counts of `old`'s backends with those of `new`'s.
-    pub(super) fn exchange(
+    pub(super) fn replace_balancer(
         &mut self,
         old: Option<&Arc<LoadBalancer>>,
         new: Option<&Arc<LoadBalancer>>,
     ) {
         let counts = &mut self.0;
-        for (network, count) in new.into_iter().flat_map(|it| runs(it)) {
+        for (network, count) in new.into_iter().flat_map(|it| subnet_counts(it)) {
             counts.insert(network, counts.get(&network).map_or(count, |it| it + count));
         }
-        for (network, count) in old.into_iter().flat_map(|it| runs(it)) {
+        for (network, count) in old.into_iter().flat_map(|it| subnet_counts(it)) {
             let left = counts.get(&network).map(|it| it.saturating_sub(count));
             counts.set(&network, left.filter(|it| *it > 0));
         }
@@ -44,7 +44,7 @@ impl BackendNetworks {
 }
 
 /// Counts consecutive backends per subnet; they are sorted, so runs are long.
-fn runs(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
+fn subnet_counts(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
     let runs =
         balancer.backends.chunk_by(|one, next| network(one.address) == network(next.address));
     runs.map(|run| (network(run[0].address), run.len()))

@@ -39,7 +39,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
         };
         let (hop4, hop6) = (hop(true), hop(false));
         let tunnels = asks_for_tunnels(&view.config) || paths::needs_tunnel(&view.probes, peer);
-        let linked = link.is_some_and(|hop| !tunnels && knows(view, &hop));
+        let linked = link.is_some_and(|hop| !tunnels && has_own_address_on_link(view, &hop));
         let (addresses, pods) = (peer.addresses.clone(), peer.pods.clone());
         (peer.id.clone(), Node { local: false, hop4, hop6, addresses, pods, linked })
     });
@@ -48,7 +48,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
 
 /// Whether the hop's link has one of this host's configured addresses. If not, the peer may reach this host through a
 /// router and a tunnel.
-fn knows(view: &View, hop: &NextHop) -> bool {
+fn has_own_address_on_link(view: &View, hop: &NextHop) -> bool {
     let mut links = view.links.values().filter(|link| link.index == hop.interface);
     let own = &view.config.local_peer.addresses;
     links.any(|link| link.addresses.iter().any(|net| own.contains(&net.addr())))
@@ -85,8 +85,8 @@ pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
 
 fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
     // The tunnel endpoints are both hosts' first addresses of the family.
-    first(&view.config.local_peer, v4)?;
-    let end = first(peer, v4)?;
+    primary_address(&view.config.local_peer, v4)?;
+    let end = primary_address(peer, v4)?;
     match view.hops.get(&end) {
         Some(Hop::Routed { mac: Some(mac), interface, mtu: learnt, .. })
             if uplinks::is_uplink_index(view, *interface) =>
@@ -103,7 +103,7 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
 
 /// A tunnel over the link, where the network drops frames with a client's source address.
 fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
-    let end = first(&view.config.local_peer, v4).and(first(peer, v4))?;
+    let end = primary_address(&view.config.local_peer, v4).and(primary_address(peer, v4))?;
     let is_blocked = paths::of(&view.probes, peer, v4).direct == PathState::Blocked;
     let mtu = tunnel_mtu(view, end, link.full);
     is_blocked.then_some(NextHop { through: HopKind::Tunnel, mtu, ..*link })
@@ -122,13 +122,13 @@ pub(super) fn mtu(view: &View, interface: u32) -> u32 {
 }
 
 /// A host's primary address in an IP family.
-pub(super) fn first(peer: &Peer, v4: bool) -> Option<IpAddr> {
+pub(super) fn primary_address(peer: &Peer, v4: bool) -> Option<IpAddr> {
     peer.addresses.iter().copied().find(|address| address.is_ipv4() == v4)
 }
 
 /// Explains why there is no next hop to a peer in this IP family.
-pub(super) fn obstacle(view: &View, peer: &Peer, v4: bool) -> String {
-    let Some(address) = first(peer, v4) else {
+pub(super) fn no_next_hop_reason(view: &View, peer: &Peer, v4: bool) -> String {
+    let Some(address) = primary_address(peer, v4) else {
         return format!("{} has no address of this family", peer.id);
     };
     match view.hops.get(&address) {
@@ -193,16 +193,16 @@ pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
 
 /// Whether all backends run on hosts whose next hops are resolved in any case.
 pub fn run_on_peers(config: &Config, backends: &[Backend]) -> bool {
-    are_on(config, backends, |peer| config.may_have_agent(&peer.id))
+    all_backends_on(config, backends, |peer| config.may_have_agent(&peer.id))
 }
 
 /// Like [`run_on_peers`], but accepts hosts without an agent that other backends have had resolved.
 #[doc(hidden)]
 pub fn have_next_hops(view: &View, backends: &[Backend]) -> bool {
-    are_on(&view.config, backends, |peer| is_watched(view, peer))
+    all_backends_on(&view.config, backends, |peer| is_watched(view, peer))
 }
 
-fn are_on(config: &Config, backends: &[Backend], accepts: impl Fn(&Peer) -> bool) -> bool {
+fn all_backends_on(config: &Config, backends: &[Backend], accepts: impl Fn(&Peer) -> bool) -> bool {
     backends.iter().all(|backend| match backend.node.as_deref() {
         Some(node) if node == config.local_peer.id => true,
         Some(node) => config.remote_peer(node).is_some_and(&accepts),

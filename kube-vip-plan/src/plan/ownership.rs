@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, CowSet};
 use kube_vip_kubernetes::services::Name;
 
-use super::changes::{Changes, exchange};
+use super::changes::{Changes, replace_in_set};
 use super::vips::Vips;
 use super::{
     Announcements, HeldAddress, PreviousPlan, Status, announcements, events, routes, statuses, vips,
@@ -28,7 +28,7 @@ pub(super) fn plan(view: &View) -> Ownership {
     let vips = vips::plan(view);
     let all = view.config.vips.addresses();
     Ownership {
-        addresses: all.filter_map(|vip| hold(view, &vips, vip)).collect(),
+        addresses: all.filter_map(|vip| held_address(view, &vips, vip)).collect(),
         announcements: announcements::plan(view, &vips),
         statuses: statuses::plan(view, &vips),
         news: events::plan(view, &vips),
@@ -48,7 +48,11 @@ pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>
     let mut addresses = desired.addresses.clone();
     let with_changed_ports = old.ports.changes(&view.ports).map(|change| &change.key.0);
     for vip in changes.addresses.iter().chain(with_changed_ports) {
-        exchange(&mut addresses, hold(old, before, vip), hold(view, &vips, vip));
+        replace_in_set(
+            &mut addresses,
+            held_address(old, before, vip),
+            held_address(view, &vips, vip),
+        );
     }
     let (mut statuses, mut event_services) = (desired.statuses.clone(), desired.news.clone());
     for (name, service) in &changes.services {
@@ -60,7 +64,7 @@ pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>
 }
 
 /// The interface assignment of a VIP, if this host should have it.
-fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
+fn held_address(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let planned = vips.get(vip)?;
     let owns = planned.grant.is_some();
     let interface = match planned.routed {

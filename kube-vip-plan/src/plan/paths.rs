@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::nodes::{first, link};
+use super::nodes::{link, primary_address};
 use super::{DataPlane, ForwardingPath, NextHop, nat, vips};
 use crate::config::{Forwarding, LoadBalancer, Peer, Protocol};
 use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, Probes, View};
@@ -22,7 +22,7 @@ pub(super) fn of(probes: &Probes, peer: &Peer, v4: bool) -> Paths {
 }
 
 fn probe<'a>(probes: &'a Probes, peer: &Peer, v4: bool) -> Option<&'a Probe> {
-    probes.get(&first(peer, v4)?)
+    probes.get(&primary_address(peer, v4)?)
 }
 
 /// Whether the peer has asked this host to accept its tunnel.
@@ -32,7 +32,7 @@ pub(super) fn needs_tunnel(probes: &Probes, peer: &Peer) -> bool {
 }
 
 /// Why the network rules out both direct forwarding and a tunnel.
-pub(super) fn obstacle(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
+pub(super) fn blocked_reason(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     let (paths, id) = (of(probes, peer, v4), &peer.id);
     if paths.report.is_some_and(|report| report.replies_blocked) {
         Some(format!(
@@ -60,7 +60,7 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     // A family in which the peer is not probed has no path of its own to report.
     probe(probes, peer, v4)?;
     let (paths, id) = (of(probes, peer, v4), &peer.id);
-    if let Some(cause) = obstacle(probes, peer, v4) {
+    if let Some(cause) = blocked_reason(probes, peer, v4) {
         return Some(format!("not forwarding to {id}, using NAT or the service proxy: {cause}"));
     }
     let fallback = match (paths.direct, paths.other_links) {
@@ -84,10 +84,10 @@ pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, Path
         return targets;
     }
     for v4 in [true, false] {
-        let Some(source) = first(&config.local_peer, v4) else { continue };
+        let Some(source) = primary_address(&config.local_peer, v4) else { continue };
         let vips = [configured_vips(view, desired, v4), service_vips(view, v4)];
         targets.extend(config.probed_peers().filter_map(|peer| {
-            Some((first(peer, v4)?, target(view, desired, peer, source, &vips)?))
+            Some((primary_address(peer, v4)?, target(view, desired, peer, source, &vips)?))
         }));
     }
     targets

@@ -6,15 +6,20 @@ use std::net::IpAddr;
 
 use kube_vip_common::hash::HASH_VERSION;
 
-use super::nodes::first;
+use super::nodes::primary_address;
 use super::{DataPlane, HopKind, Node, paths};
 use crate::config::{Config, LoadBalancer, Peer};
 use crate::view::{Hop, Probe, Probes, Served, Target, Targets, View};
 
 /// Why a host is not a usable peer for this IP family, if so. A host with probes still pending counts as usable.
-pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
+pub(super) fn unusable_reason(
+    digest: u64,
+    probes: &Probes,
+    peer: &Peer,
+    v4: bool,
+) -> Option<String> {
     // Use the other family's result if this family is not probed.
-    let mut addresses = [v4, !v4].into_iter().filter_map(|v4| first(peer, v4));
+    let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
     let (address, probe) = addresses.find_map(|ip| Some((ip, probes.get(&ip)?)))?;
     let id = &peer.id;
     match probe {
@@ -34,16 +39,16 @@ pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> O
         Probe::Answered(answer) if !answer.has_agent() => {
             Some(format!("the agent of {id} has not been running for {} s or more", answer.age))
         }
-        Probe::Answered(_) => paths::obstacle(probes, peer, v4),
+        Probe::Answered(_) => paths::blocked_reason(probes, peer, v4),
     }
 }
 
-/// Like [`obstacle`], for any host.
+/// Like [`unusable_reason`], for any host.
 pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
     if view.config.may_have_agent(&peer.id) {
-        return obstacle(digest, &view.probes, peer, v4);
+        return unusable_reason(digest, &view.probes, peer, v4);
     }
-    Some(match first(peer, v4).map(|address| (address, view.hops.get(&address))) {
+    Some(match primary_address(peer, v4).map(|address| (address, view.hops.get(&address))) {
         Some((address, Some(Hop::Unresolved { .. }))) => {
             format!("{} does not answer at {address}", peer.id)
         }
@@ -52,7 +57,7 @@ pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Optio
 }
 
 /// An error if the peer has no frontend for a configured VIP, as during a rolling change of the address.
-pub(super) fn lacks(
+pub(super) fn missing_frontend_error(
     view: &View,
     balancer: &LoadBalancer,
     peer: &Peer,
@@ -94,8 +99,8 @@ pub fn peer_obstacles<'a>(
     let peers = config.probed_peers();
     let all = peers.flat_map(|peer| versions(config).map(move |v4| (peer, v4)));
     all.filter_map(|(peer, v4)| {
-        let address = first(peer, v4)?;
-        Some((peer.id.as_str(), address, obstacle(digest, probes, peer, v4)))
+        let address = primary_address(peer, v4)?;
+        Some((peer.id.as_str(), address, unusable_reason(digest, probes, peer, v4)))
     })
     .collect()
 }
@@ -104,12 +109,15 @@ pub fn peer_obstacles<'a>(
 pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     let local = &view.config.local_peer;
     let remote = &view.config.remote_peers;
-    let own = versions(&view.config).filter_map(|v4| first(local, v4));
+    let own = versions(&view.config).filter_map(|v4| primary_address(local, v4));
     let mut peers = BTreeMap::new();
     for peer in view.config.probed_peers() {
         for v4 in versions(&view.config) {
             // Probing needs an address of the family on both hosts.
-            let (Some(address), Some(_)) = (first(peer, v4), first(local, v4)) else { continue };
+            let (Some(address), Some(_)) = (primary_address(peer, v4), primary_address(local, v4))
+            else {
+                continue;
+            };
             let size = desired.nodes.get(&peer.id).and_then(|node| size(node, v4));
             peers.insert(address, Target { port: peer.port, size });
         }

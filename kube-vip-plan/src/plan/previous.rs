@@ -35,14 +35,16 @@ impl<'a> PreviousPlan<'a> {
         let obstacles = |view: &View| -> Vec<Option<String>> {
             let peers = view.config.probed_peers();
             let families = peers.flat_map(|peer| [true, false].map(|v4| (peer, v4)));
-            families.map(|(peer, v4)| peers::obstacle(seed, &view.probes, peer, v4)).collect()
+            families
+                .map(|(peer, v4)| peers::unusable_reason(seed, &view.probes, peer, v4))
+                .collect()
         };
         config
             && dataplane.digest == seed
             && (&dataplane.nodes, &dataplane.detours) == (nodes, alternate_paths)
             && self.view.hops == view.hops
             && links(self.view) == links(view)
-            && here(self.view) == here(view)
+            && assigned_local_addresses(self.view) == assigned_local_addresses(view)
             && obstacles(self.view) == obstacles(view)
     }
 
@@ -80,7 +82,7 @@ fn links(view: &View) -> Vec<(&String, u32, u32)> {
 }
 
 /// Whether each configured local address is assigned to an interface.
-fn here(view: &View) -> Vec<bool> {
+fn assigned_local_addresses(view: &View) -> Vec<bool> {
     let is_here = |own: &IpAddr| {
         view.links.values().any(|link| link.addresses.iter().any(|net| net.addr() == *own))
     };

@@ -79,7 +79,8 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) ->
         vip.is_routed() || view.config.routes_of(address).is_some()
     };
     let served = view.config.vips.iter().filter(has_route);
-    let served = served.filter(|(address, vip)| obstacle(view, vips, address, vip).is_none());
+    let served =
+        served.filter(|(address, vip)| withhold_reason(view, vips, address, vip).is_none());
     let (mut bgp, mut table) = (Vec::new(), Vec::new());
     for (address, vip) in served {
         match vip.announce {
@@ -131,10 +132,15 @@ pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> 
     let drained = view.drained.then_some(Withheld::Drained);
     let converging =
         (!view.converged && view.config.wireguard.is_none()).then_some(Withheld::Converging);
-    drained.or_else(|| obstacle(view, vips, address, vip)).or(converging)
+    drained.or_else(|| withhold_reason(view, vips, address, vip)).or(converging)
 }
 
-fn obstacle(view: &View, vips: &Vips, address: &IpAddr, vip: &config::Vip) -> Option<Withheld> {
+fn withhold_reason(
+    view: &View,
+    vips: &Vips,
+    address: &IpAddr,
+    vip: &config::Vip,
+) -> Option<Withheld> {
     let planned = vips.get(address);
     let owns = planned.is_some_and(|it| it.grant.is_some());
     if !owns && vip.owner != Owner::Everyone
@@ -154,14 +160,14 @@ fn obstacle(view: &View, vips: &Vips, address: &IpAddr, vip: &config::Vip) -> Op
     // Services may share an address: one that can be served here is enough.
     let ports = view.ports.starting_at(&(*address, 0, Protocol::Tcp));
     let ports = ports.take_while(|(port, _)| port.0 == *address);
-    let mut lacks = ports.map(|(_, balancer)| lack(view, balancer, address));
+    let mut lacks = ports.map(|(_, balancer)| missing_endpoint_reason(view, balancer, address));
     let first = lacks.next()??;
     lacks.all(|it| it.is_some()).then_some(first)
 }
 
 /// Checks that a port has a usable endpoint. Terminating Pods count while they serve, so rolling updates keep a
 /// route.
-fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
+fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
     // Pods may need egress to become ready.
     if balancer.backends.is_empty() && view.config.vips.get(vip).is_some_and(|it| it.egress) {
         return None;
@@ -180,8 +186,8 @@ fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> 
 pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
     view.config.routing.is_some()
         && changed.iter().any(|(port, new)| {
-            view.ports.get(port).map(|old| lack(view, old, &port.0))
-                != Some(lack(view, new, &port.0))
+            view.ports.get(port).map(|old| missing_endpoint_reason(view, old, &port.0))
+                != Some(missing_endpoint_reason(view, new, &port.0))
         })
 }
 

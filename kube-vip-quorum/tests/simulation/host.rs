@@ -161,7 +161,7 @@ impl Process {
             if self.rng.permille(50) {
                 effects.send.push((BROADCAST, Message::Join { name: self.name.clone() }));
             }
-        } else if !self.raft.leads() {
+        } else if !self.raft.is_leader() {
             self.election(now, &mut effects);
         }
         self.lead(now, &mut effects);
@@ -190,7 +190,7 @@ impl Process {
     }
 
     fn stand(&mut self, claim: Option<LeaderTerm>, now: Boot, effects: &mut Effects) {
-        if self.raft.leads() || !self.may_vote(claim, now) {
+        if self.raft.is_leader() || !self.may_vote(claim, now) {
             return;
         }
         if !self.voter.stands(self.raft.id, self.raft.follows()) {
@@ -205,7 +205,7 @@ impl Process {
 
     /// Creates or drops the leader state to match the Raft role.
     fn elected(&mut self, now: Boot) {
-        let own = self.raft.leads().then_some(self.raft.disk.vote);
+        let own = self.raft.is_leader().then_some(self.raft.disk.vote);
         if self.tenure.as_ref().map(LeaderState::id) == own {
             return;
         }
@@ -341,7 +341,7 @@ impl Process {
         match message {
             Message::Canvass { round, last } => {
                 let yes =
-                    !self.raft.leads() && last >= self.raft.last() && self.may_vote(None, now);
+                    !self.raft.is_leader() && last >= self.raft.last() && self.may_vote(None, now);
                 if yes {
                     self.election.encouraged(self.rng.next(), now);
                 }

@@ -69,7 +69,7 @@ impl Raft {
         (self.disk.log.last().map_or(LeaderTerm::default(), |it| it.tenure), self.disk.log.len())
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
@@ -153,7 +153,7 @@ impl Raft {
 
     /// Appends an entry as the leader and replicates it.
     pub(crate) fn propose(&mut self, payload: Payload) -> Out {
-        assert!(self.leads(), "only a leader proposes");
+        assert!(self.is_leader(), "only a leader proposes");
         self.disk.log.push(Entry { tenure: self.disk.vote, payload });
         self.advance();
         self.replicate()

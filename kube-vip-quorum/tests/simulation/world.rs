@@ -254,7 +254,8 @@ impl World {
     }
 
     pub(crate) fn leader(&self) -> Option<usize> {
-        let leads = |machine: &Machine| machine.process.as_ref().is_some_and(|it| it.raft.leads());
+        let leads =
+            |machine: &Machine| machine.process.as_ref().is_some_and(|it| it.raft.is_leader());
         self.machines.iter().position(leads)
     }
 
@@ -340,11 +341,11 @@ impl World {
             return;
         }
         let Some(process) = &mut machine.process else { return };
-        let led = process.raft.leads();
+        let led = process.raft.is_leader();
         let effects = act(process, now);
         // Persist the state before sending messages that depend on it.
         machine.disk = process.raft.disk.clone();
-        let leads = process.raft.leads();
+        let leads = process.raft.is_leader();
         if leads != led {
             self.say(|| format!("n{} {}", at + 1, if leads { "leads" } else { "leads no more" }));
         }

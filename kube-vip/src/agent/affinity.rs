@@ -16,7 +16,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 20;
 
 /// Scans the affinity records and sends changes to peers. Never returns.
-pub(super) async fn follow(sessions: Sessions, peers: Option<Weak<Peers>>) {
+pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Peers>>) {
     let mut took = Duration::ZERO;
     loop {
         sleep(SCAN_INTERVAL.max(took * IDLE_FACTOR)).await;

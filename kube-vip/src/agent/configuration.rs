@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tracing::{error, info, warn};
 
-use super::pruning::{self, prune, without};
+use super::pruning::{self, prune, without_held_vips};
 use super::state::{Agent, State};
 use crate::config::{Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr};
 use crate::plan;
@@ -15,11 +15,11 @@ impl Agent {
     /// Applies a change from the source. Returns `true` if no reconciliation is needed.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
         let config = match change {
-            Ok(Change::Ports(changed)) => return self.follow_pods(changed).await,
+            Ok(Change::Ports(changed)) => return self.apply_endpoint_changes(changed).await,
             Ok(Change::All(config, ports)) => {
                 let state = &mut *Arc::clone(&self.state).lock_owned().await;
                 self.set_next_ports(state, &ports);
-                if self.revise(state, &config) {
+                if self.apply_incrementally(state, &config) {
                     return false;
                 }
                 Ok(*config)
@@ -31,7 +31,10 @@ impl Agent {
     }
 
     /// Fast path for Service endpoint changes. Returns `false` if a full reconciliation is needed.
-    async fn follow_pods(&mut self, changed: Vec<(TransportAddr, Arc<LoadBalancer>)>) -> bool {
+    async fn apply_endpoint_changes(
+        &mut self,
+        changed: Vec<(TransportAddr, Arc<LoadBalancer>)>,
+    ) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
         let applied = state.connections.revert(&mut state.desired.dataplane);
@@ -51,7 +54,8 @@ impl Agent {
         state.view.ports.extend(changed);
         state.connections.adjust(&state.view, &mut state.desired.dataplane);
         let awaits_ipv6 = self.awaits_ipv6(state);
-        let result = state.drivers.follow(&state.desired, &state.config, awaits_ipv6);
+        let result =
+            state.drivers.apply_endpoint_changes(&state.desired, &state.config, awaits_ipv6);
         result
             .inspect_err(|error| {
                 warn!("failed to update backends; falling back to a full resync: {error:#}");
@@ -70,12 +74,13 @@ impl Agent {
     }
 
     /// Applies a change to a few Services incrementally. Returns `false` if full validation is needed.
-    fn revise(&mut self, state: &mut State, new: &Config) -> bool {
+    fn apply_incrementally(&mut self, state: &mut State, new: &Config) -> bool {
         if state.refused.is_some() || state.cluster.is_none() {
             return false;
         }
         let last = (&self.read, &*self.written);
-        let revised = pruning::revise(last, new, &self.sources.links.borrow(), &mut self.locks);
+        let revised =
+            pruning::prune_incrementally(last, new, &self.sources.links.borrow(), &mut self.locks);
         let Some(revised) = revised else { return false };
         let has_interface = |vip| new.vips.get(vip).is_some_and(|it| it.interface.is_some());
         self.is_pruned |= self.read.vips.differences(&new.vips).any(has_interface);
@@ -94,8 +99,10 @@ impl Agent {
     async fn configure(&mut self, read: Result<Config, ConfigError>) {
         let state = Arc::clone(&self.state);
         let mut state = state.lock().await;
-        let links =
-            without(self.sources.links.borrow_and_update().clone(), &state.desired.addresses);
+        let links = without_held_vips(
+            self.sources.links.borrow_and_update().clone(),
+            &state.desired.addresses,
+        );
         let may_be_deferred =
             |new: &&Config| state.cluster.is_none() || check_host(new, &links).is_err();
         self.deferred = read.as_ref().ok().filter(may_be_deferred).cloned();
@@ -118,7 +125,7 @@ impl Agent {
                 new.limits = Limits { ipv6: limits.ipv6 || new.limits.ipv6, ..limits.clone() };
                 self.sources.check(&new);
                 if let Some(conflict_detector) = &self.conflict_detector {
-                    conflict_detector.ask(&new, &self.sources.links.borrow());
+                    conflict_detector.update_probe_targets(&new, &self.sources.links.borrow());
                 }
                 self.activate(&mut state, new);
             }
@@ -144,7 +151,7 @@ impl Agent {
 
     /// Retries deferred configuration and pruned VIPs. An interface may have gained an address, or another instance
     /// may have released a VIP.
-    pub(super) async fn try_again(&mut self) {
+    pub(super) async fn retry_deferred(&mut self) {
         if let Some(deferred) = self.deferred.take() {
             self.configure(Ok(deferred)).await;
             return;
@@ -153,7 +160,7 @@ impl Agent {
             return;
         }
         let held = self.state.lock().await.desired.addresses.clone();
-        let links = without(self.sources.links.borrow().clone(), &held);
+        let links = without_held_vips(self.sources.links.borrow().clone(), &held);
         let mut new = self.read.clone();
         prune(&mut new, &links, &mut self.locks);
         if new.vips != self.written.vips

@@ -33,12 +33,12 @@ impl ConflictDetector {
         let taken = BTreeMap::new();
         let conflict_detector =
             Self { questions, answers: duplicates::follow(asked), settled, taken };
-        conflict_detector.ask(config, links);
+        conflict_detector.update_probe_targets(config, links);
         conflict_detector
     }
 
     /// Updates the set of probed VIPs from the configuration.
-    pub(super) fn ask(&self, config: &Config, links: &Links) {
+    pub(super) fn update_probe_targets(&self, config: &Config, links: &Links) {
         // The Kubernetes source has already probed Service addresses.
         let of_services: HashSet<&IpAddr> =
             config.services.values().flat_map(|it| &it.vips).collect();
@@ -82,13 +82,13 @@ impl ConflictDetector {
             let owns = matches!(roles.get(&vip), Some(VipRole::Owner { .. }));
             let answer = self.answers.borrow().get(&vip).cloned();
             match answer {
-                _ if !is_new => self.settle(&vip),
-                Some(ProbeResult::Nobody) => self.settle(&vip),
+                _ if !is_new => self.mark_conflict_free(&vip),
+                Some(ProbeResult::Nobody) => self.mark_conflict_free(&vip),
                 _ if !owns => {}
                 Some(ProbeResult::Somebody(mac)) => {
                     roles.insert(vip, VipRole::Follower { owner: None });
                     if self.taken.insert(vip, mac) != Some(mac) {
-                        error!("{}", taken(vip, mac));
+                        error!("{}", conflict_message(vip, mac));
                     }
                 }
                 None => {
@@ -105,10 +105,10 @@ impl ConflictDetector {
 
     /// Describes the first address conflict, if any.
     pub(super) fn notice(&self) -> Option<String> {
-        self.taken.first_key_value().map(|(vip, mac)| taken(*vip, *mac))
+        self.taken.first_key_value().map(|(vip, mac)| conflict_message(*vip, *mac))
     }
 
-    fn settle(&mut self, vip: &IpAddr) {
+    fn mark_conflict_free(&mut self, vip: &IpAddr) {
         self.settled.insert(*vip);
         if self.taken.remove(vip).is_some() {
             info!(%vip, "VIP is no longer in use by another host");
@@ -119,7 +119,7 @@ impl ConflictDetector {
     }
 }
 
-fn taken(vip: IpAddr, mac: Mac) -> String {
+fn conflict_message(vip: IpAddr, mac: Mac) -> String {
     format!(
         "{vip} is already in use by {mac}; choose another address or remove it from that host \
          (conflictDetection: false skips this check)"
@@ -145,7 +145,7 @@ mod tests {
             settled: BTreeSet::new(),
             taken: BTreeMap::new(),
         };
-        conflict_detector.ask(&config, &links);
+        conflict_detector.update_probe_targets(&config, &links);
         let mut roles: VipRoles = [(VIP, state)].into();
         conflict_detector.withhold_conflicts(&mut roles, epoch, |_| None);
         let owns = matches!(roles.get(&VIP), Some(VipRole::Owner { .. }));

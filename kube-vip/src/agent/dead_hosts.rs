@@ -75,7 +75,7 @@ impl DeadHosts {
     }
 
     /// The addresses in an owner's [hints](Self::hints).
-    pub(super) fn hinted(excluded: &BTreeSet<String>) -> BTreeSet<IpAddr> {
+    pub(super) fn parse_hints(excluded: &BTreeSet<String>) -> BTreeSet<IpAddr> {
         excluded.iter().filter_map(|it| it.strip_prefix(HINT_PREFIX)?.parse().ok()).collect()
     }
 

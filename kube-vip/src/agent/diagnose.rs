@@ -51,11 +51,11 @@ fn subject(state: &State, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
 
 /// Follows the connections of a Service or load balancer.
 pub(super) async fn steps(state: Arc<Mutex<State>>, name: String) -> StepsResponse {
-    let result = follow(&state, &name).await;
+    let result = diagnose_service(&state, &name).await;
     result.map_or_else(|error| StepsResponse::Refused(format!("{error:#}")), StepsResponse::Steps)
 }
 
-async fn follow(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
+async fn diagnose_service(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
     let select = |state: &State| match status::of_balancer(state, name) {
         Some(status) => Ok(status),
         None if state.config.http_balancers.iter().any(|it| it.name == name) => {
@@ -67,14 +67,14 @@ async fn follow(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
         None if state.cluster.is_none() => {
             bail!("unknown load balancer {}; `kube-vip status` lists them", quote(name))
         }
-        None => {
-            status::of_service(state, name).map_err(|error| match status::verdict(state).unready {
+        None => status::of_service(state, name).map_err(|error| {
+            match status::agent_health(state).unready {
                 Some(cause) => {
                     anyhow!("{} is not known, and the agent is not ready: {cause}", quote(name))
                 }
                 None => anyhow!(error),
-            })
-        }
+            }
+        }),
     };
     let (subject, ports) = {
         let state = state.lock().await;
@@ -92,7 +92,7 @@ async fn follow(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-pub(super) async fn running(state: &Mutex<State>) -> Vec<Finding> {
+pub(super) async fn diagnose_agent(state: &Mutex<State>) -> Vec<Finding> {
     let subject = subject(&*state.lock().await, |_| true);
     let mut found = examine(subject).await;
     // The data plane intercepts answers to the address probes, so the status is read after them.

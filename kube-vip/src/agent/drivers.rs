@@ -111,7 +111,7 @@ impl Drivers {
     }
 
     /// Applies a plan in which only Pods have changed. After an error, the caller must run a full transition.
-    pub(super) fn follow(
+    pub(super) fn apply_endpoint_changes(
         &mut self,
         desired: &Desired,
         config: &Config,

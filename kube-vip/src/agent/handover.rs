@@ -21,8 +21,8 @@ pub(super) struct Handover {
 
 impl Handover {
     /// Whether to withdraw all routes. The control plane's VIP needs no forwarding, and would go with them.
-    pub(super) fn drains(config: &Config, verdicts: &Verdicts) -> bool {
-        is_wanted(config, verdicts) && config.vips.records().all(|vip| vip.of_service)
+    pub(super) fn should_withdraw_routes(config: &Config, verdicts: &Verdicts) -> bool {
+        should_hand_over(config, verdicts) && config.vips.records().all(|vip| vip.of_service)
     }
 
     /// The addresses that this node must not own now.
@@ -33,7 +33,7 @@ impl Handover {
         now: Instant,
     ) -> Vec<IpAddr> {
         let vips = &view.config.vips;
-        if !is_wanted(&view.config, verdicts) {
+        if !should_hand_over(&view.config, verdicts) {
             self.offered = None;
             return Vec::new();
         }
@@ -62,6 +62,6 @@ impl Handover {
     }
 }
 
-fn is_wanted(config: &Config, verdicts: &Verdicts) -> bool {
+fn should_hand_over(config: &Config, verdicts: &Verdicts) -> bool {
     verdicts.has_working_peer && verdicts.faulty_nodes.contains_key(&config.local_peer.id)
 }

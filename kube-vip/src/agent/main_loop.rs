@@ -56,7 +56,7 @@ pub(super) struct Tasks {
 
 impl Tasks {
     /// Reads the events of newly loaded programs.
-    pub(super) fn listen_to(&mut self, dataplane: &mut Driver) {
+    pub(super) fn spawn_event_listener(&mut self, dataplane: &mut Driver) {
         if let Some(buffer) = dataplane.events() {
             self.set.spawn(ebpf_events::listen(buffer, self.claims.clone(), self.moved.clone()));
         }
@@ -87,13 +87,13 @@ impl Agent {
                 }
                 _ = tick.tick() => {
                     self.tick().await;
-                    if !self.review_peers().await {
+                    if !self.update_peer_liveness().await {
                         continue;
                     }
                 }
                 Some(change) = events.changes.recv() => {
                     if self.apply_change(change).await {
-                        self.beat();
+                        self.record_heartbeat();
                         continue;
                     }
                 }
@@ -115,19 +115,19 @@ impl Agent {
                     if let Some(programs) = loaded {
                         let dataplane = &mut self.state.lock().await.drivers.dataplane;
                         dataplane.take_up(programs);
-                        tasks.listen_to(dataplane);
+                        tasks.spawn_event_listener(dataplane);
                     }
                 }
                 Some(()) = OptionFuture::from(self.conflict_detector.as_mut().map(ConflictDetector::changed)) => {}
                 () = self.sources.changed() => {
                     if self.awaits_uplinks().await {
-                        self.try_again().await;
+                        self.retry_deferred().await;
                     }
                 }
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 _ = resync.tick() => {
                     self.is_audit_due = true;
-                    self.try_again().await;
+                    self.retry_deferred().await;
                     memory::return_freed();
                 }
             }
@@ -139,7 +139,7 @@ impl Agent {
             }
             let time = self.changes_in().await.filter(|_| succeeded);
             due = time.map(|time| Instant::now() + time.min(RESYNC));
-            self.beat();
+            self.record_heartbeat();
         }
     }
 
@@ -151,7 +151,7 @@ impl Agent {
 
     /// Housekeeping that runs once a second.
     async fn tick(&mut self) {
-        self.beat();
+        self.record_heartbeat();
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_priority(&state, &state.view);
         let ports = state.view.ports.clone();
@@ -165,7 +165,7 @@ impl Agent {
         }
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
-        let events = self.connection_events.follow(&state.connections, &state.desired);
+        let events = self.connection_events.due_events(&state.connections, &state.desired);
         if let Some(cluster) = &mut state.cluster {
             events.into_iter().for_each(|event| cluster.reporter.event(event));
             cluster.reporter.sessions(&state.drivers.sessions());
@@ -173,7 +173,7 @@ impl Agent {
     }
 
     /// Returns whether a peer has become stale or dead, or has recovered.
-    async fn review_peers(&mut self) -> bool {
+    async fn update_peer_liveness(&mut self) -> bool {
         let state = Arc::clone(&self.state).lock_owned().await;
         let has_changed = self.find_dead_hosts(&state);
         let probes = self.sources.probes.borrow();
@@ -206,7 +206,7 @@ impl Agent {
         let mut state = self.state.lock().await;
         let (address, mac) = (claim.address, claim.mac);
         if let Some(group) = state.cluster.as_ref().and_then(|it| it.group.as_ref()) {
-            group.hear(address, mac);
+            group.report_claim(address, mac);
             // The election settles conflicts between agents.
             if group.is_agent(mac) {
                 return debug!(%address, %mac, protocol = claim.by, "an agent announced the VIP");

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 type ReturnPaths = BTreeMap<IpAddr, (Link, bool)>;
 
 /// Verifies the next hop of each reported client, until the channel closes.
-pub(super) async fn follow(
+pub(super) async fn verify_moved_clients(
     records: Records,
     links: watch::Receiver<Links>,
     mut moved: mpsc::Receiver<IpAddr>,

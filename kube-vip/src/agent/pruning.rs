@@ -9,7 +9,7 @@ use crate::config::{Config, ServicesByName};
 use crate::plan::HeldAddress;
 use crate::sources::links::Links;
 use crate::sources::preflight::{
-    add_backend_links, find_vip_interfaces, unfit_vip, use_primary_names,
+    add_backend_links, find_vip_interfaces, use_primary_names, vip_error,
 };
 use crate::status::VipLocks;
 
@@ -17,7 +17,7 @@ use crate::status::VipLocks;
 const MAX_INCREMENTAL_CHANGES: usize = 64;
 
 /// Returns `links` without the VIPs held on them, since a VIP may need to move to another interface.
-pub(super) fn without(mut links: Links, held: &CowSet<HeldAddress>) -> Links {
+pub(super) fn without_held_vips(mut links: Links, held: &CowSet<HeldAddress>) -> Links {
     for (name, link) in &mut links {
         let here = held.iter().filter(|it| it.interface == name.as_str()).map(|it| it.address);
         let here: BTreeSet<IpAddr> = here.collect();
@@ -36,14 +36,14 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
     find_vip_interfaces(config, links);
     let whole = config.leave_out(|config, vip| {
         let taken = || locks.take(vip).err().map(|error| error.to_string());
-        unfit_vip(vip, config, links).or_else(taken)
+        vip_error(vip, config, links).or_else(taken)
     });
     add_backend_links(config, links) || has_interfaces || whole.is_some()
 }
 
 /// Prunes `new` incrementally, given that `read` was pruned to `written`. Returns `None` if full validation is
 /// needed; [`VipLocks::change`] then releases the locks taken here.
-pub(super) fn revise(
+pub(super) fn prune_incrementally(
     (read, written): (&Config, &Config),
     new: &Config,
     links: &Links,
@@ -81,7 +81,7 @@ pub(super) fn revise(
     changed.iter().for_each(|vip| config.vips.set(*vip, part.vips.get(vip)));
     let mut fits = |vip: &IpAddr| {
         is_served(&config, vip)
-            && unfit_vip(*vip, &config, links).is_none()
+            && vip_error(*vip, &config, links).is_none()
             && locks.take(*vip).is_ok()
     };
     if !part.has_same_rest(written) || !part.vips.addresses().all(&mut fits) {
@@ -145,7 +145,7 @@ mod tests {
                 let is_first = services == [None; 4] && service.is_some_and(|it| it.0 > 2 && it.1.is_empty());
                 services[number] = service;
                 let (new, mut whole) = (config(&services), config(&services));
-                let revised = revise((&read, &written), &new, &links, &mut locks);
+                let revised = prune_incrementally((&read, &written), &new, &links, &mut locks);
                 let locked: Vec<IpAddr> = locks.vips().collect();
                 prune(&mut whole, &links, &mut locks);
                 keep_uplinks(&mut whole, &written, &links);

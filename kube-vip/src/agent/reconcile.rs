@@ -68,7 +68,7 @@ impl Agent {
             awaits_ipv6: self.awaits_ipv6(state),
         };
         state.drivers.build(&transition, &mut outcome).await;
-        self.beat();
+        self.record_heartbeat();
         state.drivers.switch(&transition, &mut outcome);
         self.set_priority(state, &view);
         self.set_eligibility(state, &view);
@@ -83,7 +83,7 @@ impl Agent {
 
         if state.cluster.is_some() {
             self.sources.set_pace(Pace::of(&view));
-            let suspects = DeadHosts::hinted(self.sources.owner_readiness.borrow().reported());
+            let suspects = DeadHosts::parse_hints(self.sources.owner_readiness.borrow().reported());
             self.sources.monitor(DeadHosts::targets(&view), plan::is_entry(&view), &suspects);
         }
         self.sources.probe(&view.config, plan::targets(&view, &desired.dataplane));
@@ -131,7 +131,8 @@ impl Agent {
         if has_rules {
             outcome.failures.extend(self.parameters.set_arp_ignore(parents));
         }
-        has_rules.then(|| self.parameters.forward(plan::forwarded(&state.config), &uplinks))
+        has_rules
+            .then(|| self.parameters.enable_forwarding(plan::forwarded(&state.config), &uplinks))
     }
 
     /// Returns whether the set of dead hosts has changed.
@@ -196,7 +197,10 @@ impl Agent {
             drained: state.config.routing.as_ref().is_some_and(|it| {
                 it.drained
                     || state.drain_ordered
-                    || Handover::drains(&state.config, &state.connections.verdicts())
+                    || Handover::should_withdraw_routes(
+                        &state.config,
+                        &state.connections.verdicts(),
+                    )
             }),
             forwards,
             ..View::beginning(config, ports, links)
@@ -298,7 +302,7 @@ impl Agent {
         let taken = self.conflict_detector.as_ref().and_then(ConflictDetector::notice);
         state.election_notice = taken.or_else(|| self.election.summary().notice);
         state.firewall_warnings = self.sources.check_firewall(&view, &desired);
-        if let Some(event) = state.path_events.follow(&view, Instant::now())
+        if let Some(event) = state.path_events.due_event(&view, Instant::now())
             && let Some(cluster) = &state.cluster
         {
             cluster.reporter.event(event);

@@ -36,7 +36,7 @@ pub(super) async fn reply(
         Request::Diagnose => {
             let state = Arc::clone(state);
             return Reply::Later(Box::pin(async move {
-                Answer::Findings(diagnose::running(&state).await)
+                Answer::Findings(diagnose::diagnose_agent(&state).await)
             }));
         }
         Request::Order(order) => order,
@@ -94,7 +94,7 @@ pub(super) async fn serve_queries(state: &Mutex<State>, mut queries: mpsc::Recei
                 drop(answer.send(status::of(&state)));
             }
             HttpQuery::Verdict(answer) if !answer.is_closed() => {
-                drop(answer.send(status::verdict(&state)));
+                drop(answer.send(status::agent_health(&state)));
             }
             HttpQuery::Overview(search, answer) if !answer.is_closed() => {
                 drop(answer.send(status::overview(&state, &search)));

@@ -58,7 +58,7 @@ impl Agent {
         }
     }
 
-    pub(super) async fn end(mut self, mode: ShutdownMode) {
+    pub(super) async fn shut_down(mut self, mode: ShutdownMode) {
         for announcer in &mut self.state.lock().await.drivers.announcers {
             announcer.leave(matches!(mode, ShutdownMode::Keep));
         }

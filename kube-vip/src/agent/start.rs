@@ -32,7 +32,7 @@ use super::{affinity, clock, nat_next_hops, requests};
 use crate::config::{self, Config};
 use crate::connections::Monitor;
 use crate::drivers::addresses::Addresses;
-use crate::drivers::dataplane::ebpf::attach::egress_obstacle;
+use crate::drivers::dataplane::ebpf::attach::egress_attach_error;
 use crate::drivers::dataplane::ebpf::hidden_pins;
 use crate::drivers::dataplane::{Driver, Ipv6Upgrade, Sysctls};
 use crate::drivers::peers::{Discovery, Peers};
@@ -112,12 +112,12 @@ pub(super) async fn run(
     remove_unfenced(&mut addresses, &config).await;
     let obstacle = match hidden_pins::find(&config.instance, uplinks.values().copied()).await {
         Some(reason) => Some(reason.to_owned()),
-        None => uplinks.iter().find_map(|(name, index)| egress_obstacle(name, *index)),
+        None => uplinks.iter().find_map(|(name, index)| egress_attach_error(name, *index)),
     };
     let dataplane = match obstacle {
         Some(reason) => {
             drop(preloaded);
-            Driver::without_programs(&config.instance, reason)
+            Driver::without_ebpf(&config.instance, reason)
         }
         None => Driver::open_for(hook, &config.instance, &config.limits, preloaded),
     };
@@ -243,7 +243,7 @@ pub(super) async fn run(
 
     let mode = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
     tasks.set.shutdown().await;
-    agent.end(mode).await;
+    agent.shut_down(mode).await;
     saved::close(&saved_state, &instance, mode).await;
     Ok(())
 }
@@ -363,13 +363,18 @@ impl Agent {
             (mpsc::channel(EVENT_QUEUE_LEN), mpsc::channel(EVENT_QUEUE_LEN));
         let mut tasks = Tasks { set: JoinSet::new(), claims, moved };
         let Drivers { dataplane, peers, .. } = &mut self.state.lock().await.drivers;
-        tasks.listen_to(dataplane);
+        tasks.spawn_event_listener(dataplane);
         if let Some(records) = dataplane.records() {
-            tasks.set.spawn(nat_next_hops::follow(records, self.sources.links.clone(), to_verify));
+            tasks.set.spawn(nat_next_hops::verify_moved_clients(
+                records,
+                self.sources.links.clone(),
+                to_verify,
+            ));
         }
-        tasks
-            .set
-            .spawn(affinity::follow(self.sessions.clone(), peers.as_ref().map(Arc::downgrade)));
+        tasks.set.spawn(affinity::replicate_sessions(
+            self.sessions.clone(),
+            peers.as_ref().map(Arc::downgrade),
+        ));
         tasks.set.spawn(memory::release_startup_pages());
         let (state, heartbeat) = (Arc::clone(&self.state), self.heartbeat.subscribe());
         let orders = self.election.member().map(|member| member.orders());

@@ -118,7 +118,7 @@ pub(super) struct State {
 
 impl Agent {
     /// Records a main loop heartbeat.
-    pub(super) fn beat(&self) {
+    pub(super) fn record_heartbeat(&self) {
         self.heartbeat.send_replace(Instant::now());
     }
 }

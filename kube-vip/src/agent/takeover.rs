@@ -70,7 +70,7 @@ impl Agent {
         let is_alive =
             |probe: &Probe| matches!(probe, Probe::Answered(it) if it.age < AGENT_TIMEOUT_SECONDS);
         while self.sources.probes.borrow().values().any(is_alive) {
-            self.beat();
+            self.record_heartbeat();
             takeover.read_announcements();
             // Routes are not announced on the link.
             if self.written.routing.is_some() {

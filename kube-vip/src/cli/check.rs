@@ -100,7 +100,7 @@ impl Check {
         if problems.is_empty() {
             return Ok(());
         }
-        Err(output::all(problems.iter().map(|problem| anyhow!("{problem}"))))
+        Err(output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}"))))
     }
 }
 
@@ -159,7 +159,7 @@ fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
     if problems.is_empty() {
         Ok(())
     } else {
-        Err(output::all(problems.into_iter().map(anyhow::Error::msg)))
+        Err(output::print_all_but_last(problems.into_iter().map(anyhow::Error::msg)))
     }
 }
 

@@ -64,18 +64,18 @@ async fn serve(origin: Origin, config: Config) -> Result<()> {
         let (versions, origin) = (Arc::clone(&versions), origin.clone());
         tokio::spawn(helper::answer(stream, move |command| {
             let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);
-            versions.iter().any(|config| lists(config, command))
+            versions.iter().any(|config| is_configured_command(config, command))
                 || origin
                     .load()
                     .ok()
-                    .filter(|it| lists(it, command))
+                    .filter(|it| is_configured_command(it, command))
                     .map(|it| versions.push(it))
                     .is_some()
         }));
     }
 }
 
-fn lists(config: &Config, command: &Command) -> bool {
+fn is_configured_command(config: &Config, command: &Command) -> bool {
     let priority = command.arguments.last().and_then(|it| it.parse().ok()).unwrap_or(0);
     let notifies = |state| {
         config
@@ -97,8 +97,8 @@ mod tests {
         let text = "{interface: eth0, vip: 10.0.0.1, vrrp: {id: 1, notify: logger}}";
         let config = Config::parse(text, "", "host").unwrap();
         let mut command = config.election.vrrp_groups()[0].notifications(State::Fault, 7).remove(0);
-        assert!(lists(&config, &command));
+        assert!(is_configured_command(&config, &command));
         command.arguments[1] = "--file=/etc/shadow".into();
-        assert!(!lists(&config, &command));
+        assert!(!is_configured_command(&config, &command));
     }
 }

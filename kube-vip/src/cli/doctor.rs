@@ -72,12 +72,12 @@ impl Doctor {
     pub(super) fn run(self) -> Result<()> {
         let dir = crate::linux::run_dir();
         if let Some(name) = &self.target {
-            return self.follow(&dir, name)?.print(self.output);
+            return self.diagnose_service(&dir, name)?.print(self.output);
         }
         let mut findings = Vec::new();
         let mut is_examined = false;
         if self.file.is_none() && self.flags.0.is_empty() {
-            for result in ask_all(&dir, &self.instance.names(&dir)) {
+            for result in fetch_all_findings(&dir, &self.instance.names(&dir)) {
                 // An agent that is absent or still starting answers at once, which leaves time for the local checks.
                 is_examined |=
                     !matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)));
@@ -103,7 +103,7 @@ impl Doctor {
     }
 
     /// Asks each instance until one knows the name.
-    fn follow(&self, dir: &Path, name: &str) -> Result<Report> {
+    fn diagnose_service(&self, dir: &Path, name: &str) -> Result<Report> {
         ensure!(
             self.flags.0.is_empty(),
             "following a Service needs the running agent; omit the settings"
@@ -149,7 +149,7 @@ fn kubeconfig() -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("KUBECONFIG")?).find(|path| path.exists())
 }
 
-fn ask_all(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Finding>, RequestError>> {
+fn fetch_all_findings(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Finding>, RequestError>> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = instances
             .iter()

@@ -68,9 +68,9 @@ impl Explain {
                 .filter(|it| mentions(it, &address))
                 .try_for_each(expect_served)?;
         }
-        has_programs(&status)?;
+        ensure_ebpf(&status)?;
         let mut dry_run = DryRun::beside(&instance, packet.client.is_ipv6())
-            .map_err(|error| of_another_build(error, &status))?;
+            .map_err(|error| explain_build_mismatch(error, &status))?;
         let explanation = explain(packet, &status, &mut dry_run)?;
         output::print(match output {
             Format::Text => explanation.to_string(),
@@ -157,7 +157,7 @@ fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
     }
 }
 
-pub(super) fn has_programs(status: &Status) -> anyhow::Result<()> {
+pub(super) fn ensure_ebpf(status: &Status) -> anyhow::Result<()> {
     let Some(data_plane) = &status.data_plane else { return Ok(()) };
     let reason = data_plane.reason.as_deref().unwrap_or("reason unknown");
     match data_plane.kind {
@@ -171,7 +171,7 @@ pub(super) fn has_programs(status: &Status) -> anyhow::Result<()> {
 }
 
 /// On a build mismatch, replaces the error with advice to use the agent's own binary.
-fn of_another_build(error: DryRunError, status: &Status) -> anyhow::Error {
+fn explain_build_mismatch(error: DryRunError, status: &Status) -> anyhow::Error {
     let (theirs, ours, pid) = (&status.version, version::FULL, status.pid);
     if matches!(error, DryRunError::Other) || theirs != ours {
         return anyhow::anyhow!(

@@ -129,7 +129,7 @@ impl Flags {
     }
 
     /// Converts to the manager's flags of the same names.
-    pub(super) fn words(&self) -> settings::Words {
+    pub(super) fn to_manager_flags(&self) -> settings::Words {
         let word =
             |(name, _, text): (&str, Key, String)| (name.trim_start_matches('-').to_owned(), text);
         self.set().into_iter().map(word).collect()
@@ -176,7 +176,7 @@ impl Flags {
 
 impl MonitoringFlags {
     /// Converts to the manager's flags of the same names.
-    pub(super) fn words(&self) -> settings::Words {
+    pub(super) fn to_manager_flags(&self) -> settings::Words {
         let flags = [
             ("prometheusHTTPServer", &self.prometheus_server),
             ("healthCheckPort", &self.health_check_port),
@@ -197,13 +197,13 @@ impl MonitoringFlags {
 
 impl ClusterFlags {
     /// Converts `--kubeConfig` to the manager's `--k8sConfigPath`.
-    pub(super) fn words(&self) -> settings::Words {
+    pub(super) fn to_manager_flags(&self) -> settings::Words {
         let file = self.kube_config.iter().cloned();
         file.map(|file| ("k8sConfigPath".to_owned(), file)).collect()
     }
 
     /// Whether the owner is elected by a Lease.
-    pub(super) fn elects(&self) -> bool {
+    pub(super) fn uses_leader_election(&self) -> bool {
         self.leader_election.as_deref().and_then(words::boolean).unwrap_or(false)
     }
 

@@ -16,7 +16,7 @@ pub(super) struct Instance {
 impl Instance {
     /// The named instance, else the only running one, else the default.
     pub(super) fn name(&self, dir: &Path) -> String {
-        self.name.clone().unwrap_or_else(|| only(status::instances(dir)))
+        self.name.clone().unwrap_or_else(|| sole_or_default(status::instances(dir)))
     }
 
     /// The named instance, else all running ones.
@@ -27,13 +27,13 @@ impl Instance {
     }
 
     /// The named or default instance, whether or not it is running.
-    pub(super) fn named(&self) -> &str {
+    pub(super) fn name_or_default(&self) -> &str {
         self.name.as_deref().unwrap_or(DEFAULT_INSTANCE)
     }
 }
 
 /// Picks the only running instance, else the default. If that is not running, the later error lists the others.
-fn only(mut running: Vec<String>) -> String {
+fn sole_or_default(mut running: Vec<String>) -> String {
     match running.len() {
         1 => running.remove(0),
         _ => DEFAULT_INSTANCE.to_owned(),
@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn the_only_agent_needs_no_name() {
-        let only = |running: &[&str]| only(running.iter().map(|it| (*it).to_owned()).collect());
+        let only =
+            |running: &[&str]| sole_or_default(running.iter().map(|it| (*it).to_owned()).collect());
         assert_eq!(only(&["control-plane"]), "control-plane");
         assert_eq!(only(&["control-plane", "default"]), "default");
         assert_eq!(only(&["control-plane", "services"]), "default");

@@ -132,12 +132,13 @@ impl KeepalivedVip {
                 "KEEPALIVED_NOTIFY is ignored: commands come only from a root-owned configuration file"
             );
         }
-        let mut manager =
-            settings.manager().map_err(|all| output::all(all.iter().map(|it| anyhow!("{it}"))))?;
+        let mut manager = settings
+            .manager()
+            .map_err(|all| output::print_all_but_last(all.iter().map(|it| anyhow!("{it}"))))?;
         manager.health_check_port = Some(self.http_port).filter(|port| *port > 0);
         manager.kubernetes.address =
             self.apiserver_host.filter(|it| !it.is_empty()).or(manager.kubernetes.address);
-        privileges::give_up(!can_pin());
+        privileges::drop_unneeded(!can_pin());
         runtime::run(agent::run_keepalived_vip(manager, options))
     }
 }

@@ -67,12 +67,14 @@ pub(super) fn start(
     }
     match settings.manager() {
         Ok(manager) => run(manager),
-        Err(problems) => Err(output::all(problems.iter().map(|problem| anyhow!("{problem}")))),
+        Err(problems) => {
+            Err(output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}"))))
+        }
     }
 }
 
 /// Drops unneeded privileges and runs the agent.
 fn run(manager: settings::Manager) -> anyhow::Result<()> {
-    privileges::give_up(!can_pin());
+    privileges::drop_unneeded(!can_pin());
     runtime::run(agent::run_manager(manager))
 }

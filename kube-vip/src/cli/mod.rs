@@ -84,7 +84,7 @@ enum Command {
 
 /// Parses the arguments and runs the subcommand.
 pub fn main() -> ExitCode {
-    crate::linux::memory::share();
+    crate::linux::memory::use_single_arena();
     let is_plugin =
         std::env::args_os().next().is_some_and(|it| Path::new(&it).ends_with(kubectl::NAME));
     match if is_plugin { kubectl::Plugin::parse().run() } else { run() } {

@@ -55,13 +55,14 @@ impl Move {
         let instance = instance.name(&dir);
         let before = status::fetch(&dir, &instance)?;
         let vips: Vec<_> = before.vips.iter().map(|it| it.address.to_string()).collect();
-        let found = of(&before, vip)
+        let found = vip_status(&before, vip)
             .with_context(|| format!("unknown VIP {vip}: expected one of {}", vips.join(", ")))?;
         let from = found.owner.clone();
         let began = Instant::now();
         status::order(&dir, &instance, AdminCommand::Move { vip, host: host.clone() })?;
-        let arrived =
-            |status: &Status| of(status, vip).is_some_and(|it| it.owner.as_ref() == Some(&host));
+        let arrived = |status: &Status| {
+            vip_status(status, vip).is_some_and(|it| it.owner.as_ref() == Some(&host))
+        };
         ensure!(
             eventually(&dir, &instance, arrived)?,
             "timed out after {MOVE_TIMEOUT:?} moving {vip} to {host}; run `kube-vip status` on \
@@ -80,7 +81,7 @@ impl Move {
     }
 }
 
-fn of(status: &Status, vip: IpAddr) -> Option<&VipStatus> {
+fn vip_status(status: &Status, vip: IpAddr) -> Option<&VipStatus> {
     status.vips.iter().find(|it| it.address == vip)
 }
 

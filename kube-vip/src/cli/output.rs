@@ -54,7 +54,7 @@ impl Write for Stdout {
 }
 
 /// Prints all of several errors but the last one, which is for the caller to return.
-pub(super) fn all(errors: impl Iterator<Item = anyhow::Error>) -> anyhow::Error {
+pub(super) fn print_all_but_last(errors: impl Iterator<Item = anyhow::Error>) -> anyhow::Error {
     let mut errors: Vec<_> = errors.collect();
     let last = errors.pop();
     errors.iter().for_each(error);

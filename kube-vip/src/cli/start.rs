@@ -83,12 +83,12 @@ impl Start {
                 match std::env::var_os(helper::SOCKET_VARIABLE) {
                     Some(socket) => {
                         let _ = helper::SOCKET.set(socket.into());
-                        privileges::give_up(!can_pin());
+                        privileges::drop_unneeded(!can_pin());
                     }
                     None => tracing::debug!("keeping all capabilities for privilegedCommands"),
                 }
             }
-            None => privileges::give_up_for_host(!can_pin()),
+            None => privileges::drop_unneeded_except_kill(!can_pin()),
         }
         runtime::run(agent::run_file(origin, config, self.keep_on_exit))
     }
@@ -99,13 +99,13 @@ impl Start {
         let is_set = |name| variable(name).is_some_and(|text| !text.is_empty());
         let is_on = |name| variable(name).and_then(|it| words::boolean(&it)).unwrap_or(false);
         let features = is_set("cp_enable") || is_set("svc_enable");
-        let elects = is_on("vip_leaderelection") || self.cluster.elects();
+        let elects = is_on("vip_leaderelection") || self.cluster.uses_leader_election();
         if self.config.is_some() || !(features || elects) {
             return None;
         }
-        let mut flags = self.flags.words();
-        flags.extend(self.watch.words());
-        flags.extend(self.cluster.words());
+        let mut flags = self.flags.to_manager_flags();
+        flags.extend(self.watch.to_manager_flags());
+        flags.extend(self.cluster.to_manager_flags());
         let mut enable = |name: &str| flags.push((name.to_owned(), "true".to_owned()));
         if elects {
             enable("leaderElection");

@@ -83,8 +83,8 @@ impl StatusCommand {
     }
 
     fn check_liveness(&self) -> anyhow::Result<()> {
-        let silence =
-            status::silence(&crate::linux::run_dir(), self.instance.named())?.unwrap_or_default();
+        let silence = status::silence(&crate::linux::run_dir(), self.instance.name_or_default())?
+            .unwrap_or_default();
         let seconds = silence.as_secs();
         ensure!(silence < STALL_TIMEOUT, "the agent's main loop has stalled for {seconds} s");
         Ok(())

@@ -181,8 +181,9 @@ impl Inputs {
             let pods = frontend.pods.iter().flat_map(|pods| pods.balancer.backends.iter());
             let pods = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
             let all = frontend.backends.keys().copied().chain(pods);
-            let wanted =
-                all.filter(|it| it.is_ipv4() == key.0.is_ipv4() && is_wanted(&port.with(*it)));
+            let wanted = all.filter(|it| {
+                it.is_ipv4() == key.0.is_ipv4() && is_wanted(&port.backend_address(*it))
+            });
             targets.extend(wanted.map(|backend| (port, backend)));
         }
         targets

@@ -48,7 +48,10 @@ pub(super) async fn probe(
     let result = match port {
         Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
             match tcp(backend.address, Some(vip.ip())).await {
-                Err(error) if is_silence(&error) && answers(backend.address).await => {
+                Err(error)
+                    if is_unreachable_error(&error)
+                        && accepts_connection(backend.address).await =>
+                {
                     return Err(Fault::IgnoresVip);
                 }
                 result => result,
@@ -66,20 +69,20 @@ pub(super) async fn probe(
         {
             Err(Fault::NoRoute)
         }
-        _ if is_silence(&error) => Err(Fault::Silent),
+        _ if is_unreachable_error(&error) => Err(Fault::Silent),
         // A shortage on this host says nothing about the backend.
         _ => Ok(()),
     }
 }
 
-fn is_silence(error: &io::Error) -> bool {
+fn is_unreachable_error(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::ETIMEDOUT)
     )
 }
 
-async fn answers(address: SocketAddr) -> bool {
+async fn accepts_connection(address: SocketAddr) -> bool {
     matches!(timeout(REPLY_TIMEOUT, connect(address, None)).await, Ok(Ok(_)))
 }
 
@@ -106,7 +109,7 @@ pub(super) async fn behind_proxy(
     verdict: Verdict,
 ) -> Evidence {
     const SAMPLES: usize = 4;
-    if verdict == Verdict::Fails(Fault::NoProxy) && answers(port.address()).await {
+    if verdict == Verdict::Fails(Fault::NoProxy) && accepts_connection(port.address()).await {
         // The proxy works outside netfilter.
         return Verdict::Listens.into();
     }
@@ -123,7 +126,7 @@ pub(super) async fn behind_proxy(
     }
     let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None)).collect();
     let results = by_node.into_values().zip(join_all(probes).await);
-    let silent = results.filter(|(_, result)| result.as_ref().is_err_and(is_silence));
+    let silent = results.filter(|(_, result)| result.as_ref().is_err_and(is_unreachable_error));
     Evidence { unreachable: silent.map(|(pod, _)| pod).collect(), ..verdict.into() }
 }
 

@@ -44,7 +44,7 @@ struct Case<'a> {
 
 impl Case<'_> {
     /// The attempts per client. Netfilter sends each to another backend.
-    fn repeats(&self) -> usize {
+    fn attempts_per_client(&self) -> usize {
         if self.backend.route == Route::Proxy { ATTEMPTS_PER_POD } else { 1 }
     }
 
@@ -90,10 +90,11 @@ impl Tracer<'_> {
         let mut cases: Vec<_> = backends.iter().map(|(port, it)| self.case(*port, *it)).collect();
         let is_blocked =
             |case: &Case<'_>| matches!(case.verdict, Verdict::Fails(Fault::Firewall(_)));
-        self.round(
+        self.trace_round(
             &mut cases,
             |case| {
-                let attempts = |client: &IpAddr| vec![self.direct(case, *client); case.repeats()];
+                let attempts =
+                    |client: &IpAddr| vec![self.direct(case, *client); case.attempts_per_client()];
                 case.clients.iter().flat_map(attempts).collect()
             },
             |case, fates| {
@@ -104,7 +105,8 @@ impl Tracer<'_> {
                         })
                         .cloned()
                 };
-                let fates: Vec<_> = fates.chunks(case.repeats()).filter_map(worst).collect();
+                let fates: Vec<_> =
+                    fates.chunks(case.attempts_per_client()).filter_map(worst).collect();
                 case.is_lost = !fates.iter().any(has_passed)
                     && matches!(fates.first(), Some(Fate::Lost(to)) if case.is_forwarded(*to));
                 Some(match (case.backend.route, self.verdict(case, &fates)) {
@@ -118,7 +120,7 @@ impl Tracer<'_> {
             self.inspect_legacy_rules(&mut cases, v4)?;
         }
         // A firewall may admit only the real clients.
-        self.round(
+        self.trace_round(
             &mut cases,
             |case| {
                 let counters = self.counters.filter(|_| {
@@ -138,7 +140,7 @@ impl Tracer<'_> {
             },
         )?;
         // Filter chains see the same addresses on both paths, so no NetworkPolicy tells them apart.
-        self.round(
+        self.trace_round(
             &mut cases,
             |case| if is_blocked(case) { self.through_proxy(case) } else { Vec::new() },
             |case, fates| {
@@ -161,10 +163,10 @@ impl Tracer<'_> {
         let attempts = |case: &Case<'_>| {
             let client = case.clients.first().filter(|_| is_lost(case));
             client
-                .map(|client| vec![self.direct(case, *client); case.repeats()])
+                .map(|client| vec![self.direct(case, *client); case.attempts_per_client()])
                 .unwrap_or_default()
         };
-        self.round(cases, attempts, |_, _| None)?;
+        self.trace_round(cases, attempts, |_, _| None)?;
         let after =
             legacy_drops(v4).filter(|after| after.len() == before.len()).unwrap_or_default();
         let mut dropped = 0;
@@ -184,7 +186,7 @@ impl Tracer<'_> {
     }
 
     /// Traces the attempts of all cases together, and revises their verdicts.
-    fn round(
+    fn trace_round(
         &self,
         cases: &mut [Case<'_>],
         attempts: impl Fn(&Case<'_>) -> Vec<Attempt>,

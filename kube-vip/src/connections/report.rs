@@ -84,7 +84,7 @@ impl Evidence {
     }
 
     /// What has stopped all probes, or some probes and all clients.
-    pub(super) fn obstacle(&self) -> Option<&Fault> {
+    pub(super) fn blocking_fault(&self) -> Option<&Fault> {
         match &self.verdict {
             Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault) if self.rejects_clients() => {
                 Some(fault)
@@ -130,11 +130,11 @@ impl Port {
     }
 
     pub(crate) fn key(self) -> TransportAddr {
-        self.with(self.address())
+        self.backend_address(self.address())
     }
 
     /// A backend with this frontend's protocol.
-    pub(crate) fn with(self, backend: SocketAddr) -> TransportAddr {
+    pub(crate) fn backend_address(self, backend: SocketAddr) -> TransportAddr {
         (backend.ip(), backend.port(), if self.is_udp() { Protocol::Udp } else { Protocol::Tcp })
     }
 }

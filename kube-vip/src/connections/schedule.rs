@@ -114,7 +114,7 @@ impl Entry {
     }
 
     fn fails(&self) -> bool {
-        self.evidence().is_some_and(|evidence| evidence.obstacle().is_some())
+        self.evidence().is_some_and(|evidence| evidence.blocking_fault().is_some())
     }
 
     pub(super) fn is_alarm(&self) -> bool {
@@ -158,7 +158,7 @@ impl Schedule {
     }
 
     /// Schedules the probes that `reason` calls for. Returns whether their results are there.
-    pub(super) fn want(
+    pub(super) fn request_probes(
         &mut self,
         port: Port,
         backend: Backend,
@@ -214,7 +214,7 @@ impl Schedule {
     }
 
     /// Withdraws the failures of backends that answer clients, which is better evidence than a probe.
-    pub(super) fn acquit(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
+    pub(super) fn clear_failures(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
         for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
             (entry.has_refused, entry.has_answered) = (false, true);
             entry.listener.finish(Ok(()), now);
@@ -227,7 +227,7 @@ impl Schedule {
     }
 
     /// Repeats failed probes, and forgets what is no longer needed.
-    pub(super) fn review(&mut self, inputs: &Inputs, now: Instant) {
+    pub(super) fn retry_and_prune(&mut self, inputs: &Inputs, now: Instant) {
         let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
         let own = ports.into_iter().flat_map(|port| {
             inputs.own_backends(port).map(move |backend| ((port, backend.address), backend))

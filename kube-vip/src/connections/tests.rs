@@ -109,23 +109,23 @@ fn a_long_report_is_cut_to_one_message() {
 fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
     let (inputs, mut schedule, mut now) = (inputs(), Schedule::default(), Instant::now());
     let backend = inputs.backends(port())[&address(0)];
-    schedule.want(port(), backend, Reason::Counts(Sign::Refuses), now);
+    schedule.request_probes(port(), backend, Reason::Counts(Sign::Refuses), now);
     assert!(schedule.verdicts().is_empty());
     for _ in 0..100 {
         assert_eq!(schedule.start_listeners(8).len(), 1);
         schedule.finish_listener((port(), address(0)), Err(Fault::Refused), now);
         now += std::time::Duration::from_secs(2);
-        schedule.review(&inputs, now);
+        schedule.retry_and_prune(&inputs, now);
     }
-    schedule.acquit(|_| true, now);
-    schedule.review(&inputs, now);
+    schedule.clear_failures(|_| true, now);
+    schedule.retry_and_prune(&inputs, now);
     assert!(schedule.verdicts().is_empty());
 }
 
 /// Feeds increments of opened, answered, completed and refused to counters that are about to wrap.
 fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
     let (backend, mut counts, mut raw) =
-        (port().with(address(0)), Counts::default(), Handshakes::default());
+        (port().backend_address(address(0)), Counts::default(), Handshakes::default());
     let mut read = |increments: &[u32; 4]| {
         let fields = [&mut raw.opened, &mut raw.answered, &mut raw.completed, &mut raw.refused];
         fields.into_iter().zip(increments).for_each(|(field, it)| *field = field.wrapping_add(*it));

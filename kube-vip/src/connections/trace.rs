@@ -110,7 +110,7 @@ fn add_rules<'a>(
     number: u32,
     backends: impl Iterator<Item = &'a IpAddr>,
 ) {
-    fn has<'r>(protocol: &'r [u8], offset: u32, number: &'r [u8]) -> [Expression<'r>; 4] {
+    fn match_segment<'r>(protocol: &'r [u8], offset: u32, number: &'r [u8]) -> [Expression<'r>; 4] {
         [
             Load(Meta::Transport, One),
             Compare(One, Comparison::Equal, protocol),
@@ -119,8 +119,11 @@ fn add_rules<'a>(
         ]
     }
     let [number, next] = [number, number.wrapping_add(1)].map(u32::to_be_bytes);
-    let (syn, reply, datagram) =
-        (has(&[TCP], 4, &number), has(&[TCP], 8, &next), has(&[UDP], 8, &number));
+    let (syn, reply, datagram) = (
+        match_segment(&[TCP], 4, &number),
+        match_segment(&[TCP], 8, &next),
+        match_segment(&[UDP], 8, &number),
+    );
     // A killed agent may have left the table.
     batch.add_table(table, false);
     batch.delete_table(table);
@@ -168,7 +171,7 @@ impl Trace<'_> {
         const MAX_EVENTS: usize = 1024;
         let read = |trace: &mut Self| -> Result<()> {
             for _ in (0..MAX_EVENTS).take_while(|_| events.wait(Duration::ZERO)) {
-                events.receive()?.into_iter().for_each(|event| trace.note(event));
+                events.receive()?.into_iter().for_each(|event| trace.record_event(event));
             }
             Ok(())
         };
@@ -215,7 +218,7 @@ impl Trace<'_> {
         self.attempts.get(index).filter(|it: &&Attempt| it.client == client.ip()).map(|_| index)
     }
 
-    fn note(&mut self, event: TraceEvent) {
+    fn record_event(&mut self, event: TraceEvent) {
         let TraceEvent { id, packet, table, chain, rule, is_dropped, is_queued } = event;
         self.packets.extend(packet.map(|packet| (id, packet)));
         let Some(packet) = self.packets.get(&id) else { return };

@@ -37,7 +37,9 @@ impl Verdicts {
                 let Some(&backend) = backend.filter(|it| inputs.prober(*port, it) == host) else {
                     continue;
                 };
-                if let Some(fault) = evidence.obstacle().filter(|_| report.alarms.contains(port)) {
+                if let Some(fault) =
+                    evidence.blocking_fault().filter(|_| report.alarms.contains(port))
+                {
                     *merged.alarms.entry(*port).or_default() |= fault.needs_trace();
                 }
                 let judgement = Judgement::new(backend, host, evidence.clone());
@@ -91,14 +93,21 @@ impl Verdicts {
         let mut frontends = inputs.frontends.clone();
         for port in self.alarms.keys() {
             let planned = inputs.frontends.get(&port.key()).filter(|it| it.delegated.is_none());
-            if let Some(frontend) = planned.and_then(|it| self.avoid(inputs, *port, it)) {
+            if let Some(frontend) =
+                planned.and_then(|it| self.exclude_faulty_backends(inputs, *port, it))
+            {
                 frontends.insert(port.key(), Arc::new(frontend));
             }
         }
         frontends
     }
 
-    fn avoid(&self, inputs: &Inputs, port: Port, planned: &Frontend) -> Option<Frontend> {
+    fn exclude_faulty_backends(
+        &self,
+        inputs: &Inputs,
+        port: Port,
+        planned: &Frontend,
+    ) -> Option<Frontend> {
         let judgements = self.ports.get(&port)?.values();
         let mut backends = planned.served_by().into_owned();
         let delegated = judgements.clone().find_map(|it| match &it.evidence.verdict {

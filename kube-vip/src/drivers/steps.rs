@@ -125,7 +125,7 @@ impl Transition<'_> {
 fn record_added(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
     let is_flushed = |vip: &IpAddr| transition.config.vips.get(vip).is_some_and(|vip| vip.flushed);
     let flushed: Vec<_> = report.added.iter().map(|held| held.address).filter(is_flushed).collect();
-    netfilter::forget(&flushed, |it| {
+    netfilter::delete_connections(&flushed, |it| {
         let mut services = transition.config.egress.services.values();
         let egress =
             services.find(|egress| egress.vips.iter().any(|vip| it.addresses.contains(vip)));

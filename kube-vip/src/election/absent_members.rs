@@ -17,7 +17,7 @@ pub(super) struct Absences(BTreeMap<String, Instant>);
 
 impl Absences {
     /// Records the missing members, and returns those whose timeout has just expired.
-    pub(super) fn note(&mut self, missing: &[String], now: Instant) -> Vec<String> {
+    pub(super) fn update(&mut self, missing: &[String], now: Instant) -> Vec<String> {
         self.0.retain(|name, _| missing.contains(name));
         let mut lasting = Vec::new();
         for name in missing {
@@ -41,7 +41,7 @@ mod tests {
         let mut absences = Absences::default();
         let mut at = |seconds, missing: &[&str]| {
             let missing: Vec<_> = missing.iter().map(|name| (*name).to_owned()).collect();
-            absences.note(&missing, start + Duration::from_secs(seconds)).join(" ")
+            absences.update(&missing, start + Duration::from_secs(seconds)).join(" ")
         };
         assert_eq!(at(0, &["n2", "n3"]), "");
         assert_eq!(at(300, &["n3"]), "");

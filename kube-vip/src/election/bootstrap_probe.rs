@@ -30,7 +30,7 @@ const MAX_PROBED_VIPS: usize = 32;
 pub(super) struct LastClaim(Arc<Mutex<Option<(Instant, Claim)>>>);
 
 impl LastClaim {
-    pub(super) fn note(&self, claim: &Claim) {
+    pub(super) fn record(&self, claim: &Claim) {
         let now = Instant::now();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, claim.clone()));
     }
@@ -42,7 +42,7 @@ impl LastClaim {
 }
 
 /// Creates a probe for VIP owners on the primary interface.
-pub(super) fn on(config: &Config, last_claim: &LastClaim) -> BootstrapProbe {
+pub(super) fn for_config(config: &Config, last_claim: &LastClaim) -> BootstrapProbe {
     let (interface, last_claim) = (config.interface.clone(), last_claim.clone());
     let vips: Arc<[IpAddr]> = config.vips.addresses().take(MAX_PROBED_VIPS).copied().collect();
     BootstrapProbe::new(move || {

@@ -39,7 +39,7 @@ impl Carrier {
 
     /// Whether to leave a Lease because one of its `interfaces` has lost its carrier. This happens once, because the
     /// other hosts may have lost that link too.
-    pub(super) fn hands_over(
+    pub(super) fn should_hand_over(
         &mut self,
         interfaces: &BTreeMap<&str, bool>,
         has_successor: bool,
@@ -61,7 +61,7 @@ impl Carrier {
     }
 
     /// Whether this host may own VIPs now; `others` is whether another one is known to own them.
-    pub(super) fn lets_own(&mut self, linked: bool, others: bool, now: Instant) -> bool {
+    pub(super) fn may_own(&mut self, linked: bool, others: bool, now: Instant) -> bool {
         let was_up = std::mem::replace(&mut self.was_up, linked);
         if linked {
             self.down = None;
@@ -92,7 +92,7 @@ mod tests {
         let (mut carrier, start) = (Carrier::new(unlinked), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         told.iter()
-            .map(|(second, link, others)| carrier.lets_own(*link, *others, at(*second)))
+            .map(|(second, link, others)| carrier.may_own(*link, *others, at(*second)))
             .collect()
     }
 
@@ -131,9 +131,9 @@ mod tests {
     fn changes_in_returns_the_time_to_the_next_transition() {
         let unlinked = LinkDownPolicy { patience: Duration::from_secs(30), alone: true };
         let (mut carrier, now) = (Carrier::new(unlinked), Instant::now());
-        carrier.lets_own(true, false, now);
+        carrier.may_own(true, false, now);
         assert_eq!(carrier.changes_in(now), None);
-        carrier.lets_own(false, false, now);
+        carrier.may_own(false, false, now);
         let after = |seconds| carrier.changes_in(now + Duration::from_secs(seconds));
         let seconds = [after(0), after(30), after(33)].map(|it| it.map(|it| it.as_secs()));
         assert_eq!(seconds, [Some(30), Some(3), None]);

@@ -22,7 +22,7 @@ pub(super) struct LocalServer {
 
 impl LocalServer {
     /// Decides this host's election action from the server's health.
-    pub(super) fn part(
+    pub(super) fn participation(
         &mut self,
         health: Option<&Health>,
         owns: bool,
@@ -55,28 +55,28 @@ mod tests {
         let health = |sure, up| Health { up, sure, since: start, error: None };
         let (up, down) = (health(true, true), health(true, false));
         let mut server = LocalServer::default();
-        assert_eq!(server.part(None, true, at(0)), Participation::Takes);
+        assert_eq!(server.participation(None, true, at(0)), Participation::Takes);
         assert_eq!(
-            server.part(Some(&down), true, at(0)),
+            server.participation(Some(&down), true, at(0)),
             Participation::Waits,
             "it was never there"
         );
-        assert_eq!(server.part(Some(&up), true, at(1)), Participation::Takes);
+        assert_eq!(server.participation(Some(&up), true, at(1)), Participation::Takes);
         assert_eq!(
-            server.part(Some(&health(false, false)), true, at(2)),
+            server.participation(Some(&health(false, false)), true, at(2)),
             Participation::Takes,
             "perhaps"
         );
-        assert_eq!(server.part(Some(&down), true, at(3)), Participation::Leaves);
-        assert_eq!(server.part(Some(&down), false, at(5)), Participation::Leaves);
-        assert_eq!(server.part(Some(&down), false, at(6)), Participation::Waits);
+        assert_eq!(server.participation(Some(&down), true, at(3)), Participation::Leaves);
+        assert_eq!(server.participation(Some(&down), false, at(5)), Participation::Leaves);
+        assert_eq!(server.participation(Some(&down), false, at(6)), Participation::Waits);
         assert_eq!(
-            server.part(Some(&down), true, at(60)),
+            server.participation(Some(&down), true, at(60)),
             Participation::Waits,
             "nobody has taken it"
         );
-        assert_eq!(server.part(Some(&up), true, at(61)), Participation::Takes);
-        assert_eq!(server.part(Some(&down), true, at(62)), Participation::Leaves);
+        assert_eq!(server.participation(Some(&up), true, at(61)), Participation::Takes);
+        assert_eq!(server.participation(Some(&down), true, at(62)), Participation::Leaves);
     }
 
     #[test]
@@ -84,7 +84,7 @@ mod tests {
         let now = Instant::now();
         let health = |up| Health { up, sure: true, since: now, error: None };
         let mut server = LocalServer::default();
-        assert_eq!(server.part(Some(&health(true)), false, now), Participation::Takes);
-        assert_eq!(server.part(Some(&health(false)), false, now), Participation::Waits);
+        assert_eq!(server.participation(Some(&health(true)), false, now), Participation::Takes);
+        assert_eq!(server.participation(Some(&health(false)), false, now), Participation::Waits);
     }
 }

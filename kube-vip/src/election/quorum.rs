@@ -25,7 +25,7 @@ use super::bootstrap_probe::{self, LastClaim};
 use super::carrier::Carrier;
 use super::membership::{change_hosts, describe};
 use super::secret::{self, SecretWatcher};
-use super::watchdog::watch_over;
+use super::watchdog::forward_eligibility;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::{self, Config, Owner, Peer, Quorum, ServicePorts};
 use crate::drivers::dataplane::{Fence, Term};
@@ -109,7 +109,7 @@ impl Member {
             timing: quorum.timing,
             bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
             bootstrap_wait: BOOTSTRAP_WAIT,
-            lookout: bootstrap_probe::on(config, &last_claim),
+            lookout: bootstrap_probe::for_config(config, &last_claim),
         };
         // Revoke leases left by a killed agent, or this one would report them as released while they are still in
         // effect.
@@ -121,7 +121,7 @@ impl Member {
         let orders = watch::Sender::new(Some(node.orders()));
         let post = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
-        let watch = tokio::spawn(watch_over(
+        let watch = tokio::spawn(forward_eligibility(
             eligibility_setter(&node),
             eligible.subscribe(),
             heartbeat.clone(),
@@ -238,7 +238,7 @@ impl Member {
             false => self.unnamed(config).into_iter().map(|peer| peer.id).collect(),
         };
         let Some(absences) = &mut self.absences else { return };
-        let lasting = absences.note(&missing, Instant::now());
+        let lasting = absences.update(&missing, Instant::now());
         let orders: Vec<_> =
             lasting.into_iter().map(|host| AdminCommand::Retire { host }).collect();
         if let (Some(way), false) = (self.orders.borrow().clone(), orders.is_empty()) {
@@ -248,7 +248,7 @@ impl Member {
 
     /// Records another host's claim to a VIP.
     pub fn hear(&self, claim: &Claim) {
-        self.last_claim.note(claim);
+        self.last_claim.record(claim);
     }
 
     /// Restarts the node if it has failed.
@@ -281,8 +281,11 @@ impl Member {
                 }
                 self.post.send_replace(Some(node.post()));
                 let (eligible, heartbeat) = (self.eligible.subscribe(), self.heartbeat.clone());
-                self.watch =
-                    tokio::spawn(watch_over(eligibility_setter(&node), eligible, heartbeat));
+                self.watch = tokio::spawn(forward_eligibility(
+                    eligibility_setter(&node),
+                    eligible,
+                    heartbeat,
+                ));
                 self.node = Some(node);
             }
             Err(error) => tracing::error!("failed to restart the quorum node, retrying: {error:#}"),
@@ -350,7 +353,7 @@ impl Election for Member {
             leads: None,
             first_epoch: 1,
             seed: self.settings.protection.keyring().map(Keyring::seed),
-            notice: self.secret.exposed(),
+            notice: self.secret.exposure_warning(),
             changes_in: self.carrier.changes_in(Instant::now()),
         }
     }
@@ -359,7 +362,7 @@ impl Election for Member {
         let is_anothers = |it: &VipRole| matches!(it, VipRole::Follower { owner: Some(_) });
         let others = self.standings(config).values().any(is_anothers);
         let linked = eligibility.has_carrier(&config.interface);
-        let eligible = self.carrier.lets_own(linked, others, Instant::now())
+        let eligible = self.carrier.may_own(linked, others, Instant::now())
             && eligibility.fenced
             && !eligibility.leaving;
         self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);

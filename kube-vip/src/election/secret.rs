@@ -78,7 +78,7 @@ impl SecretWatcher {
     pub(super) fn set_source(&mut self, source: &SecretSource) {
         if let Some(keyring) = &self.keyring {
             match read(source) {
-                Ok(secrets) => exchange(keyring, secrets),
+                Ok(secrets) => replace_secrets(keyring, secrets),
                 Err(error) => {
                     warn!("failed to reload the secret; keeping the current one: {error:#}");
                 }
@@ -88,7 +88,7 @@ impl SecretWatcher {
     }
 
     /// A warning if other users can read the secret file.
-    pub(super) fn exposed(&self) -> Option<String> {
+    pub(super) fn exposure_warning(&self) -> Option<String> {
         self.exposed.borrow().clone()
     }
 
@@ -98,9 +98,9 @@ impl SecretWatcher {
         }
         self.exposed.send_replace(None);
         if let (SecretSource::File(path), Some(keyring)) = (source, &self.keyring) {
-            note(&self.exposed, exposure(path));
+            set_exposure_warning(&self.exposed, exposure(path));
             let (path, keyring, exposed) = (path.clone(), keyring.clone(), self.exposed.clone());
-            self.task = Some(tokio::spawn(follow(path, keyring, exposed)));
+            self.task = Some(tokio::spawn(watch_file(path, keyring, exposed)));
         }
     }
 }
@@ -113,7 +113,7 @@ impl Drop for SecretWatcher {
     }
 }
 
-async fn follow(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
+async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
     let (mut before, mut told) = (None, None);
     loop {
         sleep(POLL_INTERVAL).await;
@@ -124,12 +124,12 @@ async fn follow(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<S
             (secrets, exposure(&location))
         });
         let Ok((now, open)) = look.await else { continue };
-        note(&exposed, open);
+        set_exposure_warning(&exposed, open);
         let agree = before.as_ref() == Some(&now);
         match &now {
             Ok(secrets) if agree => {
                 told = None;
-                exchange(&keyring, secrets.clone());
+                replace_secrets(&keyring, secrets.clone());
             }
             Err(error) if agree && told.as_ref() != Some(error) => {
                 warn!("failed to reload the secret; keeping the current one: {error}");
@@ -141,7 +141,7 @@ async fn follow(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<S
     }
 }
 
-fn exchange(keyring: &Keyring, secrets: Secrets) {
+fn replace_secrets(keyring: &Keyring, secrets: Secrets) {
     let count = secrets.iter().count();
     if keyring.set(secrets) {
         match count {
@@ -151,7 +151,7 @@ fn exchange(keyring: &Keyring, secrets: Secrets) {
     }
 }
 
-fn note(exposed: &watch::Sender<Option<String>>, now: Option<String>) {
+fn set_exposure_warning(exposed: &watch::Sender<Option<String>>, now: Option<String>) {
     exposed.send_if_modified(|known| {
         let changed = *known != now;
         if let (true, Some(line)) = (changed, &now) {
@@ -181,7 +181,7 @@ mod tests {
         let protection = protection(&source).unwrap();
         let keyring = protection.keyring().unwrap().clone();
         let follower = SecretWatcher::new(&source, &protection);
-        assert!(follower.exposed().is_some(), "mode 0644 in /tmp");
+        assert!(follower.exposure_warning().is_some(), "mode 0644 in /tmp");
         let both = format!("{new}\n{old}\n");
         for (text, counts) in
             [(&both, &both), (&String::new(), &both), (&"x".to_owned(), &both), (&new, &new)]

@@ -15,12 +15,12 @@ pub(super) type Held<'a> = (&'a str, Option<&'a str>);
 
 /// The action of `host` for each Lease shard. Spreads the shards evenly over the eligible hosts (`able`) with minimal
 /// movement.
-pub(super) fn of_shared<'a>(
+pub(super) fn shard_participations<'a>(
     host: &str,
     able: &BTreeSet<&'a str>,
     leases: &[Held<'a>],
 ) -> Vec<Participation> {
-    let even = place(able, leases);
+    let even = target_hosts(able, leases);
     // For each holder, the placement that would apply if it failed.
     let mut heirs: BTreeMap<&str, Vec<Option<&str>>> = BTreeMap::new();
     let mut parts = Vec::new();
@@ -28,18 +28,18 @@ pub(super) fn of_shared<'a>(
         let heir = match *holder {
             Some(holder) if holder != host && *place_of == Some(holder) => {
                 let others = || able.iter().copied().filter(|it| *it != holder).collect();
-                heirs.entry(holder).or_insert_with(|| place(&others(), leases))[at]
+                heirs.entry(holder).or_insert_with(|| target_hosts(&others(), leases))[at]
             }
             _ => *place_of,
         };
-        parts.push(part(host, *holder, heir.is_none_or(|heir| heir == host)));
+        parts.push(participation(host, *holder, heir.is_none_or(|heir| heir == host)));
     }
     parts
 }
 
 /// The action of `host` for a per-Service Lease. `near` are the preferred hosts. Only one host tries to acquire a
 /// free Lease, to avoid conflicting API writes.
-pub(super) fn of_own<'a>(
+pub(super) fn service_lease_participation<'a>(
     host: &str,
     able: &BTreeSet<&'a str>,
     (lease, holder): Held<'a>,
@@ -48,14 +48,14 @@ pub(super) fn of_own<'a>(
     let is_near = |host: &&str| near.is_some_and(|near| near.contains(*host));
     if holder == Some(host) {
         let stays = is_near(&host) || !able.iter().any(is_near);
-        return part(host, holder, stays && able.contains(host) || able.is_empty());
+        return participation(host, holder, stays && able.contains(host) || able.is_empty());
     }
     let others = able.iter().copied().filter(|it| Some(*it) != holder);
     let heir = others.max_by_key(|it| (is_near(it), score(lease, it)));
-    part(host, holder, heir.is_none_or(|heir| heir == host))
+    participation(host, holder, heir.is_none_or(|heir| heir == host))
 }
 
-fn part(host: &str, holder: Option<&str>, takes: bool) -> Participation {
+fn participation(host: &str, holder: Option<&str>, takes: bool) -> Participation {
     match takes {
         true => Participation::Takes,
         false if holder == Some(host) => Participation::Leaves,
@@ -65,7 +65,7 @@ fn part(host: &str, holder: Option<&str>, takes: bool) -> Participation {
 
 /// The target host of each Lease: its holder, unless that holds at least two more than another host. `None` if no
 /// host is eligible.
-fn place<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a str>> {
+fn target_hosts<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a str>> {
     let mut shares: BTreeMap<&str, usize> = able.iter().map(|host| (*host, 0)).collect();
     let mut places = Vec::new();
     for (_, holder) in leases {
@@ -80,7 +80,7 @@ fn place<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a st
             (*place, *has) = (Some(*host), *has + 1);
         }
     }
-    while let Some((most, least)) = uneven(&shares) {
+    while let Some((most, least)) = find_imbalance(&shares) {
         let of_most = places.iter_mut().zip(leases).filter(|(place, _)| **place == Some(most));
         if let Some((place, _)) = of_most.max_by_key(|(_, (lease, _))| score(lease, least)) {
             *place = Some(least);
@@ -92,7 +92,7 @@ fn place<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a st
 }
 
 /// The most and the least loaded host, if they differ by at least two Leases.
-fn uneven<'a>(shares: &BTreeMap<&'a str, usize>) -> Option<(&'a str, &'a str)> {
+fn find_imbalance<'a>(shares: &BTreeMap<&'a str, usize>) -> Option<(&'a str, &'a str)> {
     let (most, has) = shares.iter().max_by_key(|(_, has)| **has)?;
     let (least, lacks) = shares.iter().min_by_key(|(_, has)| **has)?;
     (*has >= lacks + 2).then_some((*most, *least))
@@ -122,7 +122,7 @@ mod tests {
     fn taker(able: &BTreeSet<&'static str>, holders: &Holders, at: usize) -> Option<&'static str> {
         let takes = |host: &&&str| {
             holders[at] != Some(**host)
-                && of_shared(host, able, &held(holders))[at] == Participation::Takes
+                && shard_participations(host, able, &held(holders))[at] == Participation::Takes
         };
         let takers: Vec<_> = able.iter().filter(takes).collect();
         assert!(takers.len() <= 1, "{takers:?} race for {}", LEASES[at]);
@@ -134,7 +134,7 @@ mod tests {
         let before = holders.clone();
         for (at, holder) in before.iter().enumerate() {
             let stays = holder.is_some_and(|host| {
-                of_shared(host, able, &held(&before))[at] != Participation::Leaves
+                shard_participations(host, able, &held(&before))[at] != Participation::Leaves
             });
             if !stays {
                 holders[at] = taker(able, &before, at);
@@ -198,22 +198,31 @@ mod tests {
         let leases = [("a", Some("n1")), ("b", None)];
         let others = BTreeSet::from(["n2"]);
         assert_eq!(
-            of_shared("n1", &others, &leases),
+            shard_participations("n1", &others, &leases),
             [Participation::Leaves, Participation::Waits]
         );
-        assert_eq!(of_shared("n2", &others, &leases), [Participation::Takes, Participation::Takes]);
         assert_eq!(
-            of_shared("n1", &BTreeSet::new(), &leases),
+            shard_participations("n2", &others, &leases),
             [Participation::Takes, Participation::Takes]
         );
-        assert_eq!(of_own("n1", &others, ("a", Some("n1")), None), Participation::Leaves);
-        assert_eq!(of_own("n1", &BTreeSet::new(), ("a", Some("n1")), None), Participation::Takes);
+        assert_eq!(
+            shard_participations("n1", &BTreeSet::new(), &leases),
+            [Participation::Takes, Participation::Takes]
+        );
+        assert_eq!(
+            service_lease_participation("n1", &others, ("a", Some("n1")), None),
+            Participation::Leaves
+        );
+        assert_eq!(
+            service_lease_participation("n1", &BTreeSet::new(), ("a", Some("n1")), None),
+            Participation::Takes
+        );
     }
 
     #[test]
     fn a_service_lease_prefers_a_host_near_the_service() {
         let (able, near) = (BTreeSet::from(["n1", "n2"]), BTreeSet::from(["n2".to_owned()]));
-        let of = |host, near| of_own(host, &able, ("a", Some("n1")), near);
+        let of = |host, near| service_lease_participation(host, &able, ("a", Some("n1")), near);
         assert_eq!(
             [of("n1", Some(&near)), of("n2", Some(&near))],
             [Participation::Leaves, Participation::Takes]
@@ -231,7 +240,8 @@ mod tests {
             for number in 0..300 {
                 let name = format!("kubevip-s{number}");
                 let takes = |host: &&&str| {
-                    of_own(host, &able, (name.as_str(), holder), None) == Participation::Takes
+                    service_lease_participation(host, &able, (name.as_str(), holder), None)
+                        == Participation::Takes
                 };
                 let all: Vec<_> = takers.iter().filter(takes).collect();
                 assert_eq!(all.len(), 1, "{all:?} race for {name}");

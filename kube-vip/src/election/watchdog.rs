@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Forwards this host's eligibility to the election, and overrides it with false while the main loop is stalled.
-pub(super) async fn watch_over(
+pub(super) async fn forward_eligibility(
     set_eligible: impl Fn(bool) + Send,
     mut able: watch::Receiver<bool>,
     heartbeat: watch::Receiver<Instant>,

@@ -26,7 +26,7 @@ impl ErrorEvents {
         Self { reason, action, due: BTreeMap::new() }
     }
 
-    pub(super) fn follow<'a>(
+    pub(super) fn due_events<'a>(
         &mut self,
         config: &Config,
         errors: impl IntoIterator<Item = (&'a Name, &'a String)>,

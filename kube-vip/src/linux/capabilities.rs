@@ -50,7 +50,7 @@ fn is_initial_user_namespace(map: &str) -> bool {
 }
 
 /// Names a missing capability that loading eBPF programs requires, if any.
-pub(crate) fn missing_for_programs() -> Option<&'static str> {
+pub(crate) fn missing_for_ebpf() -> Option<&'static str> {
     const SYS_ADMIN: u64 = 1 << 21;
     const PERFMON: u64 = 1 << 38;
     const BPF: u64 = 1 << 39;

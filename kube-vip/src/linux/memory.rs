@@ -40,7 +40,7 @@ pub(crate) fn cgroup_limit(root: &Path) -> Option<u64> {
 
 /// Makes all threads share one malloc arena, so that they reuse each other's freed memory. Call this before spawning
 /// threads.
-pub(crate) fn share() {
+pub(crate) fn use_single_arena() {
     #[cfg(target_env = "gnu")]
     // SAFETY: `mallopt` takes only integers.
     unsafe {

@@ -301,7 +301,7 @@ impl Events {
     }
 
     /// Returns a queued event without waiting.
-    pub(crate) fn waiting(&mut self) -> Option<Event> {
+    pub(crate) fn try_next(&mut self) -> Option<Event> {
         self.next().now_or_never().flatten()
     }
 }

@@ -22,12 +22,12 @@ const NEEDED: [Capability; 8] = [
 
 /// Drops unneeded capabilities in this thread and those that it spawns. Set `keep_sys_admin` if the kernel may
 /// require `CAP_SYS_ADMIN` despite the narrower ones.
-pub(crate) fn give_up(keep_sys_admin: bool) {
+pub(crate) fn drop_unneeded(keep_sys_admin: bool) {
     keep_only(&needed(keep_sys_admin));
 }
 
-/// Like [`give_up`], but lets commands such as `killall -0` look for other users' processes.
-pub(crate) fn give_up_for_host(keep_sys_admin: bool) {
+/// Like [`drop_unneeded`], but lets commands such as `killall -0` look for other users' processes.
+pub(crate) fn drop_unneeded_except_kill(keep_sys_admin: bool) {
     keep_only(&(&needed(keep_sys_admin) | &[Capability::CAP_KILL].into()));
 }
 
@@ -74,7 +74,7 @@ mod tests {
         let before = caps::read(None, CapSet::Permitted).unwrap();
         // Capabilities are per thread.
         let after = std::thread::spawn(|| {
-            give_up(false);
+            drop_unneeded(false);
             [CapSet::Permitted, CapSet::Effective].map(|set| caps::read(None, set).unwrap())
         });
         let needed: HashSet<_> = NEEDED.into();

@@ -43,13 +43,13 @@ fn is_read_only(path: &Path) -> bool {
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     if [DEFAULT_RUN_DIR, SHARED_MEMORY].iter().any(|usual| Path::new(usual) == dir) {
-        close(dir)
+        restrict_permissions(dir)
     } else {
         Ok(())
     }
 }
 
-fn close(dir: &Path) -> io::Result<()> {
+fn restrict_permissions(dir: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(dir)?;
     // Any user can create directories in `/dev/shm`.
     if !found.is_dir() || found.uid() != geteuid().as_raw() {
@@ -123,7 +123,7 @@ mod tests {
         fs::create_dir(&old).unwrap();
         fs::write(old.join("lock"), "x").unwrap();
         fs::set_permissions(old.join("lock"), Permissions::from_mode(0o644)).unwrap();
-        close(&old).unwrap();
+        restrict_permissions(&old).unwrap();
         open(&old.join("lock")).unwrap();
         assert_eq!((mode(&old), mode(&old.join("lock"))), (0o700, 0o600));
         assert_eq!(fs::read(old.join("lock")).unwrap(), b"x");

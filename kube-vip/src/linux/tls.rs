@@ -41,7 +41,7 @@ impl Settings {
         match &self.made {
             Some((at, config)) if *at == changed => Ok(Arc::clone(config)),
             _ => {
-                let config = Arc::new(make(&self.trust)?);
+                let config = Arc::new(build_config(&self.trust)?);
                 self.made = Some((changed, Arc::clone(&config)));
                 Ok(config)
             }
@@ -49,7 +49,7 @@ impl Settings {
     }
 }
 
-fn make(trust: &Trust) -> Result<ClientConfig, String> {
+fn build_config(trust: &Trust) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Trust::Anybody => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),

@@ -57,7 +57,7 @@ pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Rece
         let names = Arc::clone(&resolvers.names);
         loop {
             let now = wanted.borrow_and_update().clone();
-            resolvers.want(&now);
+            resolvers.sync_tasks(&now);
             tokio::select! {
                 () = names.closed() => return,
                 changed = wanted.changed() => if changed.is_err() { return },
@@ -78,7 +78,7 @@ struct Resolvers {
 
 impl Resolvers {
     /// Starts and stops lookup tasks to match `wanted`.
-    fn want(&mut self, wanted: &Wanted) {
+    fn sync_tasks(&mut self, wanted: &Wanted) {
         for (_, task) in self.tasks.extract_if(.., |name, _| !wanted.contains_key(name)) {
             task.abort();
         }
@@ -99,7 +99,7 @@ impl Resolvers {
                 let of_all = who.as_ref().map(|_| Arc::clone(&self.slots));
                 let slots = [Some(Arc::clone(own)), of_all].into_iter().flatten().collect();
                 let names = Arc::clone(&self.names);
-                tokio::spawn(follow_one(name.clone(), self.mode, names, slots)).abort_handle()
+                tokio::spawn(poll_name(name.clone(), self.mode, names, slots)).abort_handle()
             });
         }
     }
@@ -111,7 +111,7 @@ impl Drop for Resolvers {
     }
 }
 
-async fn follow_one(
+async fn poll_name(
     name: String,
     mode: DnsMode,
     names: Arc<watch::Sender<Names>>,
@@ -127,7 +127,7 @@ async fn follow_one(
             }
             look_up(&name, mode).await
         };
-        let error = answer.map(|addresses| history.note(&addresses, Instant::now())).err();
+        let error = answer.map(|addresses| history.record(&addresses, Instant::now())).err();
         let new = Resolution { addresses: history.addresses(), trouble: error };
         names.send_if_modified(|names| match names.get_mut(&name) {
             Some(place) if *place != new => {
@@ -174,7 +174,7 @@ fn log_change(name: &str, old: &Resolution, new: &Resolution) {
 struct AddressHistory(BTreeMap<IpAddr, Option<Instant>>);
 
 impl AddressHistory {
-    fn note(&mut self, addresses: &[IpAddr], now: Instant) {
+    fn record(&mut self, addresses: &[IpAddr], now: Instant) {
         for (address, left) in &mut self.0 {
             *left = if addresses.contains(address) { None } else { left.or(Some(now)) };
         }
@@ -216,7 +216,7 @@ mod tests {
     fn an_address_is_retained_for_a_while_after_it_leaves_dns() {
         let (mut history, start) = (AddressHistory::default(), Instant::now());
         let mut at = |seconds, now: &[&str]| {
-            history.note(&addresses(now), start + Duration::from_secs(seconds));
+            history.record(&addresses(now), start + Duration::from_secs(seconds));
             history.addresses()
         };
         assert_eq!(at(0, &["10.0.0.9"]), addresses(&["10.0.0.9"]));
@@ -241,7 +241,7 @@ mod tests {
         let who = [Some("many".into()), Some("few".into()), None];
         let many = (0..1000).map(|it| (format!("127.1.{}.{}", it / 250, it % 250), who[0].clone()));
         let few = [("localhost".to_owned(), who[1].clone()), ("127.0.0.1".to_owned(), None)];
-        resolvers.want(&many.chain(few).collect());
+        resolvers.sync_tasks(&many.chain(few).collect());
         let free = |who| resolvers.own_slots[who].available_permits();
         assert_eq!(who.each_ref().map(free), [MAX_LOOKUPS_PER_NAMESPACE; 3]);
         // Occupy all lookup slots of the first namespace.

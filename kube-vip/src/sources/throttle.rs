@@ -13,7 +13,7 @@ const PAUSE_FACTOR: u32 = 20;
 const MAX_TIME_PER_ENTRY: Duration = Duration::from_micros(250);
 
 /// The pause after dumping `entries` links, addresses or routes.
-pub(super) fn after(took: Duration, entries: usize) -> Duration {
+pub(super) fn pause_after(took: Duration, entries: usize) -> Duration {
     let work = took.min(MAX_TIME_PER_ENTRY.saturating_mul(entries.try_into().unwrap_or(u32::MAX)));
     DEBOUNCE.max(work * PAUSE_FACTOR)
 }
@@ -25,8 +25,8 @@ mod tests {
     #[test]
     fn the_pause_scales_with_work_and_excludes_lock_waits() {
         let ms = Duration::from_millis;
-        assert_eq!(after(ms(0), 8), ms(10));
-        assert_eq!(after(ms(250), 8), ms(40));
-        assert_eq!(after(ms(250), 10_000), ms(5000));
+        assert_eq!(pause_after(ms(0), 8), ms(10));
+        assert_eq!(pause_after(ms(250), 8), ms(40));
+        assert_eq!(pause_after(ms(250), 10_000), ms(5000));
     }
 }

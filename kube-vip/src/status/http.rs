@@ -173,7 +173,7 @@ async fn serve(socket: TcpListener, endpoints: Endpoints, source: Source) {
 
 async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
     let endpoints = match endpoints {
-        Endpoints::Public if ends(&stream).is_some_and(is_one_host) => Endpoints::All,
+        Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_one_host) => Endpoints::All,
         endpoints => endpoints,
     };
     let asked = Arc::new(Notify::new());
@@ -203,7 +203,7 @@ async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idl
     }
 }
 
-fn ends(stream: &TcpStream) -> Option<[IpAddr; 2]> {
+fn local_and_peer_ip(stream: &TcpStream) -> Option<[IpAddr; 2]> {
     Some([stream.local_addr().ok()?.ip(), stream.peer_addr().ok()?.ip()])
 }
 
@@ -233,10 +233,10 @@ impl Source {
         }
         match (request.uri().path(), endpoints) {
             // kube-keepalived-vip's manifests probe `/health`.
-            ("/healthz" | "/health", _) => self.verdict(|verdict| verdict.broken, None).await,
+            ("/healthz" | "/health", _) => self.health_page(|verdict| verdict.broken, None).await,
             ("/readyz", _) => {
                 let busy = "the agent is busy with a change";
-                self.verdict(|verdict| verdict.broken.or(verdict.unready), Some(busy)).await
+                self.health_page(|verdict| verdict.broken.or(verdict.unready), Some(busy)).await
             }
             ("/metrics", Endpoints::All) => self.metrics(true).await,
             ("/metrics", Endpoints::Public) => self.metrics(false).await,
@@ -268,7 +268,7 @@ impl Source {
         }
         let search = ui::search(request.uri().query());
         match self
-            .ask(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT)
+            .query(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT)
             .await
             .map(|it| serde_json::to_string(&it))
         {
@@ -279,7 +279,7 @@ impl Source {
     }
 
     async fn metrics(&self, details: bool) -> Page {
-        let status = self.ask(HttpQuery::Status, STATUS_TIMEOUT).await;
+        let status = self.query(HttpQuery::Status, STATUS_TIMEOUT).await;
         match status.map(|it| metrics::page(&it, details)) {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -289,12 +289,16 @@ impl Source {
 
     /// Serves a health endpoint. `wrong` selects the relevant failure. `busy` is the failure to report, if any, when
     /// the query times out.
-    async fn verdict(&self, wrong: fn(AgentHealth) -> Option<String>, busy: Option<&str>) -> Page {
+    async fn health_page(
+        &self,
+        wrong: fn(AgentHealth) -> Option<String>,
+        busy: Option<&str>,
+    ) -> Page {
         let silent = self.beat.borrow().elapsed();
         let wrong = if silent > self.stall_timeout {
             Some(format!("the agent's main loop has stalled for {} s", silent.as_secs()))
         } else {
-            match self.ask(HttpQuery::Verdict, VERDICT_TIMEOUT).await {
+            match self.query(HttpQuery::Verdict, VERDICT_TIMEOUT).await {
                 Some(verdict) => wrong(verdict),
                 None => busy.map(str::to_owned),
             }
@@ -308,7 +312,7 @@ impl Source {
     }
 
     /// Queries the agent. Returns `None` on timeout.
-    async fn ask<T>(
+    async fn query<T>(
         &self,
         query: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
         limit: Duration,

@@ -73,7 +73,7 @@ impl AgentSocket {
         run_dir::make(dir)?;
         // Bind under a temporary name and rename, so that clients cannot connect before the mode is set.
         let unnamed = dir.join(format!(".{}.sock", std::process::id()));
-        remove_if_there(&unnamed)?;
+        remove_if_exists(&unnamed)?;
         let listener = UnixListener::bind(&unnamed)?;
         fs::set_permissions(&unnamed, fs::Permissions::from_mode(0o600))?;
         let identity = identity(&unnamed)?;
@@ -204,7 +204,7 @@ fn identity(path: &Path) -> io::Result<(u64, u64)> {
     fs::symlink_metadata(path).map(|meta| (meta.dev(), meta.ino()))
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -255,7 +255,7 @@ pub fn fetch_service(
     instance: &str,
     service: Option<&str>,
 ) -> Result<Status, RequestError> {
-    match ask(dir, instance, &status_request(service), IO_TIMEOUT)? {
+    match send_request(dir, instance, &status_request(service), IO_TIMEOUT)? {
         Answer::Status(status) => Ok(*status),
         answer => Err(unexpected_response(dir, instance, answer)),
     }
@@ -279,7 +279,7 @@ fn status_request(service: Option<&str>) -> Request {
 
 /// Returns the time since the instance's last main loop heartbeat; `None` if no agent is listening.
 pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestError> {
-    match ask(dir, instance, &Request::Silence, IO_TIMEOUT) {
+    match send_request(dir, instance, &Request::Silence, IO_TIMEOUT) {
         Ok(Answer::Silence(time)) => Ok(Some(time)),
         Err(RequestError::NoAgent { .. }) => Ok(None),
         Ok(answer) => Err(unexpected_response(dir, instance, answer)),
@@ -289,7 +289,7 @@ pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestEr
 
 /// Sends an admin command to the quorum leader through a local instance.
 pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), RequestError> {
-    match ask(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
+    match send_request(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
         Answer::Ordered(result) => Ok(result?),
         answer => Err(unexpected_response(dir, instance, answer)),
     }
@@ -297,7 +297,7 @@ pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), Requ
 
 /// Lets an instance examine its host, network and cluster.
 pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>, RequestError> {
-    match ask(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
+    match send_request(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
         Answer::Findings(findings) => Ok(findings),
         answer => Err(unexpected_response(dir, instance, answer)),
     }
@@ -326,7 +326,7 @@ fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestErr
     }
 }
 
-fn ask(
+fn send_request(
     dir: &Path,
     instance: &str,
     request: &Request,
@@ -355,7 +355,9 @@ fn round_trip<T>(
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(RequestError::Forbidden(path));
         }
-        Err(_) => return Err(RequestError::NoAgent { path, others: others(dir, instance) }),
+        Err(_) => {
+            return Err(RequestError::NoAgent { path, others: other_instances(dir, instance) });
+        }
     };
     let mut send = || {
         stream.set_read_timeout(Some(timeout))?;
@@ -377,12 +379,12 @@ fn round_trip<T>(
 
 /// The instances that run on this host, by name.
 pub fn instances(dir: &Path) -> Vec<String> {
-    let mut all = others(dir, "");
+    let mut all = other_instances(dir, "");
     all.retain(|name| std::os::unix::net::UnixStream::connect(path(dir, name)).is_ok());
     all
 }
 
-fn others(dir: &Path, instance: &str) -> Vec<String> {
+fn other_instances(dir: &Path, instance: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let mut names: Vec<String> = entries
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())

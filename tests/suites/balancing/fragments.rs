@@ -111,7 +111,7 @@ fn vips() -> [IpAddr; 2] {
 const PATH_MTU: &str = "1300";
 
 /// Lowers the MTU of the router's route to the client below the client's link MTU.
-fn narrow(lab: &Lab) -> Result<()> {
+fn lower_path_mtu(lab: &Lab) -> Result<()> {
     let (core, client) = (lab.host("core"), lab.host("c1"));
     for address in [format!("{}/32", client.v4()), format!("{}/128", client.v6())] {
         core.run(&["ip", "route", "add", &address, "dev", "eth1", "mtu", PATH_MTU])?;
@@ -122,7 +122,7 @@ fn narrow(lab: &Lab) -> Result<()> {
 #[test]
 fn backends_learn_the_path_mtu() -> Result<()> {
     let lab = Lab::new(&Topology::routed(&[&NODES, &["c1"]])?)?;
-    narrow(&lab)?;
+    lower_path_mtu(&lab)?;
     let balancers = web(&lab);
     let setup = Setup { adapt: |config| config.vips = vips().to_vec(), ..Setup::default() };
     Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
@@ -148,7 +148,7 @@ fn backends_learn_the_path_mtu() -> Result<()> {
     })
 }
 
-fn hears_that_nobody_listens(client: &Host) -> Result<()> {
+fn expect_port_unreachable(client: &Host) -> Result<()> {
     for vip in VIPS {
         // The kernel limits ICMP errors to a burst of six, then one per second.
         for _ in 0..5 {
@@ -167,7 +167,7 @@ fn clients_get_port_unreachable_from_a_backend() -> Result<()> {
     let balancers = |lab: &Lab| {
         vec![Balancer::new("dns", Transport::Udp, 53, backends(lab.nodes(), BACKEND_PORT + 1))]
     };
-    Cluster::run(2, balancers, |cluster| hears_that_nobody_listens(cluster.host("c1")))
+    Cluster::run(2, balancers, |cluster| expect_port_unreachable(cluster.host("c1")))
 }
 
 #[test]
@@ -175,14 +175,13 @@ fn clients_get_port_unreachable_from_a_host_without_agent() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
     let closed = backends([lab.host("x1")], BACKEND_PORT + 1);
     let balancers = vec![Balancer::new("dns", Transport::Udp, 53, closed)];
-    Cluster::start(lab, &balancers)?
-        .explain(|cluster| hears_that_nobody_listens(cluster.host("c1")))
+    Cluster::start(lab, &balancers)?.explain(|cluster| expect_port_unreachable(cluster.host("c1")))
 }
 
 #[test]
 fn a_host_without_agent_learns_the_path_mtu() -> Result<()> {
     let lab = Lab::new(&Topology::routed(&[&["n1", "x1"], &["c1"]])?)?;
-    narrow(&lab)?;
+    lower_path_mtu(&lab)?;
     let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
     let balancers =
         vec![Balancer::new("web", Transport::Tcp, 80, backends([lab.host("x1")], BACKEND_PORT))];

@@ -30,19 +30,19 @@ fn on(host: &Host, port: u16) -> [SocketAddr; 2] {
 }
 
 /// The backends of a node, as an agent's status has them, in all frontends.
-fn of(status: &Value, node: &str) -> Vec<Value> {
+fn backends_on(status: &Value, node: &str) -> Vec<Value> {
     let all = status["frontends"].as_array().into_iter().flatten();
     let all = all.flat_map(|frontend| frontend["backends"].as_array().into_iter().flatten());
     all.filter(|backend| backend["node"] == node).cloned().collect()
 }
 
 /// Waits until every agent reports the backends of `node` as up or down.
-fn all_say(cluster: &mut Cluster, node: &str, up: bool) -> Result<Vec<Value>> {
+fn wait_for_health(cluster: &mut Cluster, node: &str, up: bool) -> Result<Vec<Value>> {
     let state = if up { "ready" } else { "not ready" };
     let mut seen = Vec::new();
     for agent in cluster.agents.all() {
         let status = agent.wait_until(&format!("the backends of {node} {state}"), |status| {
-            let backends = of(status, node);
+            let backends = backends_on(status, node);
             let agrees = |one: &Value| one["health"]["up"] == up && one["state"] == state;
             !backends.is_empty() && backends.iter().all(agrees)
         })?;
@@ -52,8 +52,8 @@ fn all_say(cluster: &mut Cluster, node: &str, up: bool) -> Result<Vec<Value>> {
 }
 
 /// Asserts that every agent reports `error` for the backends of `node`.
-fn because(statuses: &[Value], node: &str, error: &str) -> Result<()> {
-    for backend in statuses.iter().flat_map(|status| of(status, node)) {
+fn expect_health_error(statuses: &[Value], node: &str, error: &str) -> Result<()> {
+    for backend in statuses.iter().flat_map(|status| backends_on(status, node)) {
         let health = &backend["health"];
         let output = health["error"].as_str().is_some_and(|output| output.contains(error));
         ensure!(output && backend["reason"] == health["error"], "no {error:?}: {backend:#}");
@@ -80,8 +80,8 @@ fn a_stopped_server_is_excluded_until_it_recovers() -> Result<()> {
         |cluster| {
             served_by(cluster, &["n1", "n2", "n3"])?;
             drop(cluster.servers.remove(1));
-            let statuses = all_say(cluster, "n2", false)?;
-            because(&statuses, "n2", "connect: connection refused")?;
+            let statuses = wait_for_health(cluster, "n2", false)?;
+            expect_health_error(&statuses, "n2", "connect: connection refused")?;
             for agent in cluster.agents.all() {
                 let log = agent.log();
                 let output = "backend is down: connecting to 10.77.0.12:8080 failed 3 times";
@@ -92,8 +92,10 @@ fn a_stopped_server_is_excluded_until_it_recovers() -> Result<()> {
             held.expect_all(300)?;
             let n2 = cluster.host("n2").clone();
             cluster.servers.push(Server::on_port(&n2, BACKEND_PORT)?);
-            let statuses = all_say(cluster, "n2", true)?;
-            ensure!(statuses.iter().flat_map(|s| of(s, "n2")).all(|b| b["reason"].is_null()));
+            let statuses = wait_for_health(cluster, "n2", true)?;
+            ensure!(
+                statuses.iter().flat_map(|s| backends_on(s, "n2")).all(|b| b["reason"].is_null())
+            );
             served_by(cluster, &["n1", "n2", "n3"])?;
             ensure!(held.held.len() == 300);
             Ok(())
@@ -190,11 +192,11 @@ fn a_firewalled_server_is_excluded() -> Result<()> {
                  add chain inet wall in { type filter hook input priority 0; }\n\
                  add rule inet wall in tcp dport 8080 drop\n",
             )?;
-            let statuses = all_say(cluster, "n3", false)?;
-            because(&statuses, "n3", "connect: timeout after 300ms")?;
+            let statuses = wait_for_health(cluster, "n3", false)?;
+            expect_health_error(&statuses, "n3", "connect: timeout after 300ms")?;
             served_by(cluster, &["n1", "n2"])?;
             cluster.host("n3").shell("nft delete table inet wall")?;
-            all_say(cluster, "n3", true)?;
+            wait_for_health(cluster, "n3", true)?;
             served_by(cluster, &["n1", "n2", "n3"])
         },
     )
@@ -221,22 +223,22 @@ fn https_requires_a_trusted_certificate_and_a_good_status() -> Result<()> {
         drop(third.take());
         let n3 = cluster.host("n3").clone();
         let liar = Web::with_tls(&n3, &on(&n3, WEB_PORT), &other)?;
-        let statuses = all_say(cluster, "n3", false)?;
-        because(&statuses, "n3", "tls: invalid peer certificate")?;
+        let statuses = wait_for_health(cluster, "n3", false)?;
+        expect_health_error(&statuses, "n3", "tls: invalid peer certificate")?;
         served_by(cluster, &["n1", "n2"])?;
         webs[1].answer(503);
-        let statuses = all_say(cluster, "n2", false)?;
-        because(&statuses, "n2", "http: status 503")?;
+        let statuses = wait_for_health(cluster, "n2", false)?;
+        expect_health_error(&statuses, "n2", "http: status 503")?;
         served_by(cluster, &["n1"])?;
         drop(liar);
         let _honest = Web::with_tls(&n3, &on(&n3, WEB_PORT), &ours)?;
-        all_say(cluster, "n3", true)?;
+        wait_for_health(cluster, "n3", true)?;
         served_by(cluster, &["n1", "n3"])?;
         // The CA file is reloaded when it changes.
         std::fs::write(&file, other.pem())?;
         for agent in cluster.agents.all() {
             agent.wait_until("n1's certificate to be rejected", |status| {
-                of(status, "n1").iter().all(|one| {
+                backends_on(status, "n1").iter().all(|one| {
                     let error = one["health"]["error"].as_str();
                     error.is_some_and(|error| error.contains("invalid peer certificate"))
                 })
@@ -266,7 +268,7 @@ fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
                     });
                     kept.count() == 2
                 })?;
-                for backend in ["n1", "n2"].iter().flat_map(|name| of(&status, name)) {
+                for backend in ["n1", "n2"].iter().flat_map(|name| backends_on(&status, name)) {
                     ensure!(backend["state"] == "ready" && backend["health"]["up"] == false);
                     ensure!(backend["share"] == 0.5, "{backend}");
                 }
@@ -289,7 +291,7 @@ fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
                     agent.rewrite(&config)?;
                     agent.wait_until("all are down and left out", |status| {
                         ["n1", "n2"].iter().all(|name| {
-                            let backends = of(status, name);
+                            let backends = backends_on(status, name);
                             backends.iter().all(|one| one["state"] == "not ready")
                         })
                     })?;
@@ -305,7 +307,7 @@ fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
             let nodes = cluster.lab.nodes().cloned().collect::<Vec<_>>();
             for node in &nodes {
                 cluster.servers.push(Server::on_port(node, BACKEND_PORT)?);
-                all_say(cluster, node.name(), true)?;
+                wait_for_health(cluster, node.name(), true)?;
             }
             served_by(cluster, &["n1", "n2"])
         },
@@ -327,7 +329,7 @@ fn a_failed_host_is_excluded_quickly() -> Result<()> {
         let gone = Instant::now();
         let reported = |agent: &mut Agent| {
             agent.wait_until("n3 is out", |status| {
-                let backends = of(status, "n3");
+                let backends = backends_on(status, "n3");
                 backends.len() == 4 && backends.iter().all(|one| one["way"] == "none")
             })
         };
@@ -342,7 +344,7 @@ fn a_failed_host_is_excluded_quickly() -> Result<()> {
         cluster.lab.plug_in("n3")?;
         for node in ["n1", "n2"] {
             cluster.agents.on(node).wait_until("n3 is back", |status| {
-                of(status, "n3").iter().all(|one| one["way"] == "peer")
+                backends_on(status, "n3").iter().all(|one| one["way"] == "peer")
             })?;
         }
         served_by(cluster, &["n1", "n2", "n3"])
@@ -364,18 +366,18 @@ fn health_checks_bypass_the_balancer() -> Result<()> {
             ensure!(status["clients"]["way"] == "led", "{}", status["clients"]);
         }
         drop(cluster.servers.remove(1));
-        all_say(cluster, "n2", false)?;
+        wait_for_health(cluster, "n2", false)?;
         // The backend must stay down: a load-balanced check would sometimes reach n1's server.
         for _ in 0..20 {
             std::thread::sleep(Duration::from_millis(100));
             for agent in cluster.agents.all() {
-                let backends = of(&agent.status()?, "n2");
+                let backends = backends_on(&agent.status()?, "n2");
                 ensure!(backends.iter().all(|one| one["health"]["up"] == false), "{backends:?}");
             }
         }
         let n2 = cluster.host("n2").clone();
         cluster.servers.push(Server::on_port(&n2, BACKEND_PORT)?);
-        all_say(cluster, "n2", true)?;
+        wait_for_health(cluster, "n2", true)?;
         Ok(())
     })
 }

@@ -121,7 +121,7 @@ fn balancers(lab: &Lab) -> Vec<Balancer> {
 }
 
 /// Balancers for the nodes' addresses, which are the same in every lab.
-fn usual() -> Result<Vec<Balancer>> {
+fn default_balancers() -> Result<Vec<Balancer>> {
     Ok(balancers(&Lab::bridge(3, 0)?))
 }
 
@@ -131,7 +131,7 @@ fn held(client: &Client, vip: IpAddr, count: usize) -> Result<Vec<(BackendReply,
     Ok(report.held)
 }
 
-fn go_on(connections: &mut [(BackendReply, Connection)]) -> Result<()> {
+fn expect_connections_alive(connections: &mut [(BackendReply, Connection)]) -> Result<()> {
     for (who, connection) in connections {
         let now = connection.who().with_context(|| format!("{who:?}"))?;
         ensure!(now == *who, "{who:?} became {now:?}");
@@ -229,7 +229,7 @@ fn hosts_balance_at_their_own_addresses_too() -> Result<()> {
 
 #[test]
 fn old_and_new_connections_work_while_backends_change() -> Result<()> {
-    Site::start(&usual()?, &without_programs())?.explain(|site| {
+    Site::start(&default_balancers()?, &without_programs())?.explain(|site| {
         let mut open = Vec::new();
         for vip in VIPS {
             open.extend(held(&site.client, vip, 60)?);
@@ -245,12 +245,12 @@ fn old_and_new_connections_work_while_backends_change() -> Result<()> {
         let opening = std::thread::spawn(move || watched.connect(burst));
         for _ in 0..6 {
             site.rewrite(&without_n3)?;
-            go_on(&mut open)?;
+            expect_connections_alive(&mut open)?;
             for agent in site.agents.values() {
                 agent.rewrite(&Config::of(&site.lab, agent.host(), &draining))?;
             }
             std::thread::sleep(Duration::from_millis(700));
-            go_on(&mut open)?;
+            expect_connections_alive(&mut open)?;
         }
         let report = opening.join().map_err(|_| anyhow::anyhow!("the client panicked"))??;
         println!("{report}");
@@ -266,7 +266,7 @@ fn old_and_new_connections_work_while_backends_change() -> Result<()> {
 #[test]
 fn dead_backends_get_no_new_connections_and_all_down_refuses_clients() -> Result<()> {
     let check = "healthCheck: {type: tcp, period: 300ms, timeout: 300ms, fall: 2, rise: 2}";
-    let mut all = usual()?;
+    let mut all = default_balancers()?;
     all.truncate(2);
     let all: Vec<_> =
         all.into_iter().map(|balancer| balancer.with(check).with("allDown: refuse")).collect();
@@ -330,7 +330,7 @@ fn an_owner_with_an_expired_lease_accepts_no_new_client() -> Result<()> {
                 ensure!(answer == Attempt::Silence, "{vip} from {}: {answer:?}", from.name());
             }
         }
-        go_on(&mut open)?;
+        expect_connections_alive(&mut open)?;
         site.n1().process().thaw()?;
         for vip in VIPS {
             eventually(TIMEOUT, "an answer again", || {
@@ -349,7 +349,7 @@ fn tables(host: &Host) -> Result<usize> {
 
 #[test]
 fn the_next_agent_takes_over_with_either_data_plane_without_duplicates() -> Result<()> {
-    let all = usual()?;
+    let all = default_balancers()?;
     Site::start(&all, &without_programs())?.explain(|site| {
         let owner = site.lab.host("n1").clone();
         let mut open = Vec::new();
@@ -365,7 +365,7 @@ fn the_next_agent_takes_over_with_either_data_plane_without_duplicates() -> Resu
                 site.client.connect(Burst::new((vip, 80), 500))?.expect_all(500)?;
             }
             site.wait_held()?;
-            go_on(&mut open)?;
+            expect_connections_alive(&mut open)?;
             ensure!(tables(&owner)? == 2, "{}", owner.run(&["nft", "list", "tables"])?);
         }
         // Switch to eBPF, then back to nftables.
@@ -408,7 +408,7 @@ fn the_next_agent_takes_over_with_either_data_plane_without_duplicates() -> Resu
 
 #[test]
 fn a_connection_that_began_before_the_host_owned_the_vip_gets_through() -> Result<()> {
-    Site::start(&usual()?, &without_programs())?.explain(|site| {
+    Site::start(&default_balancers()?, &without_programs())?.explain(|site| {
         let [owner, client] = ["n1", "c1"].map(|name| site.lab.host(name).clone());
         ensure!(site.n1().stop()?.success());
         // Enable conntrack, as any firewall would.

@@ -44,7 +44,7 @@ impl NatCluster {
 }
 
 /// Waits until `host` has replicated all flows to its peers.
-fn told(cluster: &mut Cluster, host: &str) -> Result<()> {
+fn wait_for_replication(cluster: &mut Cluster, host: &str) -> Result<()> {
     let status = cluster.agents.on(host).wait_until("replication to catch up", |status| {
         let hosts = status["replication"]["hosts"].as_array().cloned().unwrap_or_default();
         let knows = |host: &serde_json::Value| {
@@ -65,7 +65,7 @@ fn broken((who, connection): &mut Held) -> Option<String> {
     }
 }
 
-fn all_go_on(held: &mut [Held]) -> Result<()> {
+fn expect_connections_alive(held: &mut [Held]) -> Result<()> {
     let failed: Vec<_> = held.iter_mut().filter_map(broken).collect();
     let first = failed.first();
     ensure!(failed.is_empty(), "{} of {} broke: {first:?}", failed.len(), held.len());
@@ -92,7 +92,7 @@ fn through(
     let lost = cluster.lab.owner_of(VIPS[0])?;
     for vip in VIPS {
         let owner = cluster.lab.owner_of(vip)?;
-        told(cluster, &owner)?;
+        wait_for_replication(cluster, &owner)?;
     }
     let began = Instant::now();
     let transferring = |(number, mut connection): (usize, Connection)| {
@@ -117,13 +117,13 @@ fn through(
     // On a loaded machine the VIP may be moving again.
     let next = eventually(SETTLE_TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
     ensure!(next != lost, "{lost} still answers");
-    all_go_on(&mut held)?;
+    expect_connections_alive(&mut held)?;
     println!("{} connections through {lost} went on through {next}", held.len());
     // New connections must not reuse the NAT ports of replicated flows.
     for vip in VIPS {
         cluster.client.connect(Burst::new((vip, 80), count))?.expect_all(count)?;
     }
-    all_go_on(&mut held)
+    expect_connections_alive(&mut held)
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn a_udp_flow_keeps_its_source_port_after_failover() -> Result<()> {
         let ports = 5000..5100;
         let before: Vec<_> =
             ports.clone().map(|port| ask(cluster, VIPS[0], port)).collect::<Result<_>>()?;
-        told(cluster, &lost)?;
+        wait_for_replication(cluster, &lost)?;
         cluster.host(&lost).run(&["ip", "link", "set", "eth0", "down"])?;
         cluster.lab.owner_other_than(&lost, VIPS[0])?;
         for (port, before) in ports.zip(before) {
@@ -205,14 +205,15 @@ fn a_fresh_owner_receives_the_previous_owners_nat_flows() -> Result<()> {
             let owner = current_owner(cluster)?;
             let status = cluster.agents.on(&owner).stop()?;
             ensure!(status.success(), "{owner} ended with {status}");
-            all_go_on(&mut held).with_context(|| format!("round {round}, after {owner} ended"))?;
+            expect_connections_alive(&mut held)
+                .with_context(|| format!("round {round}, after {owner} ended"))?;
             let agent = cluster.agents.on(&owner);
             agent.restart()?;
             agent.wait_until("replicated flows", |status| {
                 status["replication"]["translations"].as_u64().unwrap_or(0) >= COUNT as u64
             })?;
             let next = current_owner(cluster)?;
-            told(cluster, &next)?;
+            wait_for_replication(cluster, &next)?;
         }
         Ok(())
     })
@@ -307,7 +308,7 @@ fn only_the_host_that_loses_its_maps_breaks_connections_during_table_changes() -
             }
             thread::sleep(until.saturating_duration_since(Instant::now()));
         }
-        all_go_on(&mut held)?;
+        expect_connections_alive(&mut held)?;
         let (led, chances) = (counter(cluster, "stray_led")?, counter(cluster, "second_chance")?);
         println!(
             "{changes} changes, {forgets} lost its maps: all {} others went on; {led} segments redirected, \
@@ -338,15 +339,15 @@ fn unreplicated_nat_connections_are_reset_promptly_by_a_new_owner() -> Result<()
         let agent = cluster.agents.on(other);
         agent.restart()?;
         agent.wait_ready()?;
-        all_go_on(&mut translated)?;
-        told(cluster, &keeper)?;
+        expect_connections_alive(&mut translated)?;
+        wait_for_replication(cluster, &keeper)?;
 
         cluster.agents.on(other).cli(&["move", &vip.to_string(), other])?;
         eventually(SETTLE_TIMEOUT, "the move", || {
             ensure!(cluster.lab.owner_of(vip)? == other);
             Ok(())
         })?;
-        all_go_on(&mut others)?;
+        expect_connections_alive(&mut others)?;
         let began = Instant::now();
         for held in &mut translated {
             let error = broken(held).context("its server answers its own host")?;
@@ -397,6 +398,6 @@ fn a_reused_client_port_is_not_mistaken_for_its_old_connection() -> Result<()> {
             ensure!(cluster.lab.owner_of(vip)? == other);
             Ok(())
         })?;
-        all_go_on(&mut held)
+        expect_connections_alive(&mut held)
     })
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::{Agent, ApiServer, Attempt, ROUTED_VIPS as VIPS, Routed, eventually, frr_for_nodes};
 use nix::sys::signal::Signal;
 
-use super::{Node, TIMEOUT, explain, launch, says};
+use super::{Node, TIMEOUT, contains_text, explain, launch};
 
 #[test]
 fn one_session_carries_both_families_and_follows_the_health_check() -> Result<()> {
@@ -54,7 +54,7 @@ fn one_session_carries_both_families_and_follows_the_health_check() -> Result<()
 
         first.web.answer(503);
         VIPS.iter().try_for_each(|vip| router.expect_paths(*vip, [n2]))?;
-        ensure!(says(
+        ensure!(contains_text(
             &first.agent.status()?["vips"][0]["route"],
             "API server fails its health check"
         ));
@@ -112,12 +112,12 @@ fn with_an_election_only_the_holder_of_the_lease_announces() -> Result<()> {
     let more = [("vip_leaderelection", "true"), ("k8s_config_file", &kubeconfig)];
     let [n1, n2] = ["n1", "n2"].map(|it| lab.host(it));
     let first = Node::start(n1, &more)?;
-    router.expect_paths(VIPS[0], [n1]).map_err(|error| first.explanation(&error))?;
+    router.expect_paths(VIPS[0], [n1]).map_err(|error| first.with_diagnostics(&error))?;
     explain([first, Node::start(n2, &more)?], |[first, second]| {
         second.router(0, |it| it["state"] == "established")?;
-        second
-            .agent
-            .wait_until("its reason", |it| says(&it["vips"][0]["route"], "only its owner"))?;
+        second.agent.wait_until("its reason", |it| {
+            contains_text(&it["vips"][0]["route"], "only its owner")
+        })?;
         VIPS.iter().try_for_each(|vip| router.expect_paths(*vip, [n1]))?;
         ensure!(!n2.run(&["ip", "address"])?.contains("10.99.0.1"));
         ensure!(first.agent.stop()?.success());

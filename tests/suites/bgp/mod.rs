@@ -46,10 +46,10 @@ impl Node {
             let router = self.agent.status()?["routing"]["routers"][number].clone();
             if is_so(&router) { Ok(router) } else { Err(anyhow!("{router}")) }
         });
-        found.map_err(|error| self.explanation(&error))
+        found.map_err(|error| self.with_diagnostics(&error))
     }
 
-    pub(crate) fn explanation(&self, error: &anyhow::Error) -> anyhow::Error {
+    pub(crate) fn with_diagnostics(&self, error: &anyhow::Error) -> anyhow::Error {
         let status = self.agent.cli(&["status", "-o", "wide"]).unwrap_or_default();
         anyhow!("{error:#}\n== {} ==\n{}\n{status}", self.agent.host().name(), self.agent.log())
     }
@@ -61,10 +61,10 @@ pub(crate) fn explain<const N: usize>(
     test: impl FnOnce(&mut [Node; N]) -> Result<()>,
 ) -> Result<()> {
     test(&mut nodes)
-        .map_err(|error| nodes.iter().fold(error, |error, node| node.explanation(&error)))
+        .map_err(|error| nodes.iter().fold(error, |error, node| node.with_diagnostics(&error)))
 }
 
 /// Whether a status value contains `words`.
-pub(crate) fn says(value: &Value, words: &str) -> bool {
+pub(crate) fn contains_text(value: &Value, words: &str) -> bool {
     value.to_string().contains(words)
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use anyhow::{Result, ensure};
 use lab::{ROUTED_VIPS as VIPS, Routed, Router, Server, eventually, frr_for_nodes};
 
-use super::{Node, TIMEOUT, explain, says};
+use super::{Node, TIMEOUT, contains_text, explain};
 
 const INTO_KERNEL: &str =
     "protocol kernel { ipv4 { export all; }; } protocol kernel { ipv6 { export all; }; }";
@@ -142,7 +142,7 @@ fn an_unnumbered_link_carries_both_families_to_frr() -> Result<()> {
         [Node::start(node, &[("bgp_peers", "unnumbered:eth1::s3cret::::true;;;")])?],
         |[only]| {
             only.router(0, |it| it["announced"] == 2 && it["asn"] == 65100 && it["bfd"] == "up")?;
-            ensure!(says(&only.agent.status()?["uplinks"], "eth1"));
+            ensure!(contains_text(&only.agent.status()?["uplinks"], "eth1"));
             for vip in VIPS {
                 eventually(TIMEOUT, "a route over the link", || {
                     let route = core.run(&["ip", "route", "get", &vip.to_string()])?;
@@ -180,9 +180,11 @@ fn each_bad_router_is_named_and_costs_no_other_session() -> Result<()> {
             (1, "or the password is wrong"),
             (3, "no message from the router for 10 s"),
         ] {
-            only.router(number, |it| says(&it["last_error"], words))?;
+            only.router(number, |it| contains_text(&it["last_error"], words))?;
         }
-        only.router(5, |it| says(&it["last_error"], "the router is in AS 65200, not 65201"))?;
+        only.router(5, |it| {
+            contains_text(&it["last_error"], "the router is in AS 65200, not 65201")
+        })?;
         only.router(0, |it| it["announced"] == 2 && it["last_error"].is_null())?;
         ensure!(!only.agent.log().contains("s3cret"));
         Ok(())
@@ -207,7 +209,7 @@ fn a_hundred_thousand_routes_from_a_router_cost_no_memory() -> Result<()> {
     let router = Router::bird(lab.host("core"), &config)?;
     explain([Node::start(lab.host("n1"), &[("bgp_peers", "10.77.1.1:65100")])?], |[only]| {
         only.router(0, |it| {
-            it["announced"] == 1 && says(&it["obstacles"], "has not activated IPv6")
+            it["announced"] == 1 && contains_text(&it["obstacles"], "has not activated IPv6")
         })?;
         let before = only.agent.process().anonymous()?;
         router.birdc("enable many")?;

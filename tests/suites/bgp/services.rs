@@ -8,7 +8,7 @@ use lab::{Attempt, Burst, Launch, ROUTED_VIPS as VIPS, Routed, Server, eventuall
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{TIMEOUT, says};
+use super::{TIMEOUT, contains_text};
 use crate::services::restart::{expect_saved, restart_from_saved_state};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -77,7 +77,7 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
         let agent = routed.cluster.agent("n2");
         agent.process().kill()?;
         agent.restart()?;
-        agent.wait_until("drained", |it| it["ready"] == true && says(&it["vips"][0]["route"], "this node is drained"))?;
+        agent.wait_until("drained", |it| it["ready"] == true && contains_text(&it["vips"][0]["route"], "this node is drained"))?;
         ensure!(agent.cli(&["drain", "--undo"]).is_err());
         routed.expect_paths(&VIPS, &["n1", "n3"])?;
         routed.cluster.expect_all_pods(VIPS[0])?;
@@ -104,7 +104,7 @@ fn a_local_service_keeps_a_path_through_a_rolling_update() -> Result<()> {
         let spec = "externalTrafficPolicy: Local, ipFamilyPolicy: PreferDualStack";
         routed.cluster.serve_with("web", "web", &annotated(BOTH), spec)?;
         routed.expect_paths(&VIPS, &["n1"])?;
-        ensure!(says(
+        ensure!(contains_text(
             &routed.cluster.status_of("n2")?["vips"][0]["route"],
             "no endpoint on this node"
         ));
@@ -193,7 +193,7 @@ fn routers_come_from_annotations_and_a_secret_while_the_agents_run() -> Result<(
     Routed::start(3, &more)?.explain(|routed| {
         routed.cluster.run_pod("n1", "web")?;
         routed.cluster.serve("web", "web", &annotated(BOTH))?;
-        let waits = |it: &Value| it["ready"] == false && says(&it["notices"], "annotation metal.example/peer-ip");
+        let waits = |it: &Value| it["ready"] == false && contains_text(&it["notices"], "annotation metal.example/peer-ip");
         routed.cluster.agent("n1").wait_until("what it waits for", waits)?;
         let annotations = json!({
             "metal.example/node-asn": "65007",
@@ -215,8 +215,8 @@ fn routers_come_from_annotations_and_a_secret_while_the_agents_run() -> Result<(
         annotate(routed, "n2", &json!({ "labels": { "rack": "a" } }))?;
         routed.expect_paths(&VIPS, &["n1", "n2"])?;
         secret(routed, "10.77.1.1:AS65100:s3cret")?;
-        let status = routed.cluster.agent("n2").wait_until("the mistake", |it| says(&it["notices"], "router 1: AS:"))?;
-        ensure!(status["routing"]["routers"][0]["announced"] == 2 && !says(&status, "s3cret"), "{status}");
+        let status = routed.cluster.agent("n2").wait_until("the mistake", |it| contains_text(&it["notices"], "router 1: AS:"))?;
+        ensure!(status["routing"]["routers"][0]["announced"] == 2 && !contains_text(&status, "s3cret"), "{status}");
         secret(routed, "10.77.1.1:65100:s3cret:::nodes=rack!=a")?;
         routed.expect_paths(&VIPS, &["n1", "n3"])?;
         let first = routed.cluster.status_of("n1")?["routing"]["routers"].take();

@@ -18,7 +18,7 @@ fn config(lab: &Lab, name: &str) -> Config {
 }
 
 /// Waits until the agent reports a quorum error that contains all of `named`.
-fn troubled(agent: &mut Agent, named: &[&str]) -> Result<()> {
+fn wait_for_quorum_error(agent: &mut Agent, named: &[&str]) -> Result<()> {
     let reported =
         |status: &Value| status["quorum"]["trouble"].as_str().unwrap_or_default().to_owned();
     let status = agent.wait_until(&format!("{named:?}"), |status| {
@@ -32,7 +32,7 @@ fn troubled(agent: &mut Agent, named: &[&str]) -> Result<()> {
 }
 
 /// Restarts n3 with a changed file, and asserts that other hosts own the VIPs.
-fn comes_back(
+fn restart_with_mismatch(
     cluster: &mut Cluster,
     change: impl FnOnce(String) -> String,
     named: &[&str],
@@ -44,7 +44,7 @@ fn comes_back(
     ensure!(agent.stop()?.success());
     agent.rewrite_with(&changed)?;
     agent.restart()?;
-    troubled(agent, named)?;
+    wait_for_quorum_error(agent, named)?;
     for vip in VIPS {
         let name = cluster.lab.owner_of(vip)?;
         ensure!(name != "n3", "n3 owns {vip}");
@@ -56,11 +56,23 @@ fn comes_back(
 fn a_mismatched_secret_or_lease_is_reported_and_affects_no_other_host() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let other = SECRET.replace('p', "q");
-        comes_back(cluster, |text| text.replace(SECRET, &other), &["does not know the secret"])?;
+        restart_with_mismatch(
+            cluster,
+            |text| text.replace(SECRET, &other),
+            &["does not know the secret"],
+        )?;
         let lease = "quorum: {lease: 400ms, ";
-        comes_back(cluster, |text| text.replace("quorum: {", lease), &["lease of 180ms", "400ms"])?;
+        restart_with_mismatch(
+            cluster,
+            |text| text.replace("quorum: {", lease),
+            &["lease of 180ms", "400ms"],
+        )?;
         let open = format!("secret: {SECRET}");
-        comes_back(cluster, |text| text.replace(&open, "insecurePeers: true"), &["secret"])
+        restart_with_mismatch(
+            cluster,
+            |text| text.replace(&open, "insecurePeers: true"),
+            &["secret"],
+        )
     })
 }
 
@@ -136,7 +148,7 @@ fn state_of_another_cluster_is_named_and_changes_nothing() -> Result<()> {
     }
     third.rewrite(&config(&lab, "n3"))?;
     third.restart()?;
-    troubled(&mut third, &["belongs to cluster", "empty the state directory"])?;
+    wait_for_quorum_error(&mut third, &["belongs to cluster", "empty the state directory"])?;
     for vip in VIPS {
         ensure!(lab.owner_of(vip)? != "n3");
     }

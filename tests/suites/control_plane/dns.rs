@@ -15,7 +15,7 @@ fn at(number: u8) -> IpAddr {
     IpAddr::from([10, 77, 0, number])
 }
 
-fn lead(lab: &Lab, names: &[(&str, IpAddr)]) -> Result<()> {
+fn set_dns_records(lab: &Lab, names: &[(&str, IpAddr)]) -> Result<()> {
     lab.nodes().try_for_each(|node| node.lead(names))
 }
 
@@ -31,7 +31,7 @@ fn the_control_plane_vip_follows_its_dns_name() -> Result<()> {
     let client = lab.host("c1");
     let server = ApiServer::start(lab.host("n1"))?;
     lab.nodes().try_for_each(|node| server.register(node, true))?;
-    lead(&lab, &[])?;
+    set_dns_records(&lab, &[])?;
     let more = [("address", NAME), ("dns_mode", "dual"), ("vip_subnet", "")];
     let launch = |node| managing(node, &server.kubeconfig(), &more);
     let start = |node| Agent::start_as(node, "", &launch(node));
@@ -44,16 +44,16 @@ fn the_control_plane_vip_follows_its_dns_name() -> Result<()> {
             ensure!(log.contains("failed to resolve kube.lab"), "{log}");
             Ok(())
         })?;
-        lead(&lab, &VIPS.map(|vip| (NAME, vip)))?;
+        set_dns_records(&lab, &VIPS.map(|vip| (NAME, vip)))?;
         let old = answers(client, VIPS[0])?;
         ensure!(answers(client, VIPS[1])? == old, "two owners");
 
         // Clients that cached the old address can still reach it.
-        lead(&lab, &[(NAME, at(140)), (NAME, VIPS[1])])?;
+        set_dns_records(&lab, &[(NAME, at(140)), (NAME, VIPS[1])])?;
         ensure!(answers(client, at(140))? == old, "another node has the new address");
         ensure!(owner(client, VIPS[0])? == old, "the old address has gone at once");
 
-        lead(&lab, &[])?;
+        set_dns_records(&lab, &[])?;
         std::thread::sleep(REFRESH_WAIT);
         ensure!(owner(client, at(140))? == old, "the address has gone with the name");
         agents.iter_mut().try_for_each(|agent| {
@@ -75,7 +75,7 @@ fn a_service_follows_its_dns_name_and_an_unresolved_one_affects_no_other() -> Re
     Services::start(&[])?.explain(|cluster| {
         let named = |name: &str| format!("annotations: {{kube-vip.io/loadbalancerIPs: {name}}}");
         let web = |address: IpAddr| (NAME, address);
-        lead(&cluster.lab, &[web(at(140))])?;
+        set_dns_records(&cluster.lab, &[web(at(140))])?;
         cluster.run_pod("n1", "web")?;
         cluster.run_pod("n2", "web")?;
         cluster.serve("lost", "web", &named("nowhere.lab"))?;
@@ -84,12 +84,12 @@ fn a_service_follows_its_dns_name_and_an_unresolved_one_affects_no_other() -> Re
         cluster.expect_ingress("web", &["10.77.0.140"])?;
         cluster.expect_event("lost", "NameNotFound", "nowhere.lab")?;
 
-        lead(&cluster.lab, &[web(at(141))])?;
+        set_dns_records(&cluster.lab, &[web(at(141))])?;
         cluster.expect_all_pods(at(141))?;
         cluster.expect_all_pods(at(140))?;
 
         // The last resolved address stays in use, even for agents that start now.
-        lead(&cluster.lab, &[])?;
+        set_dns_records(&cluster.lab, &[])?;
         std::thread::sleep(REFRESH_WAIT);
         cluster.expect_all_pods(at(141))?;
         let owner = cluster.lab.owner_of(at(141))?;

@@ -118,7 +118,7 @@ fn a_new_owner_announces_in_every_form_at_once_in_a_burst_and_then_at_the_interv
 }
 
 /// The hardware address a host has for a neighbour.
-fn believes(host: &Host, address: IpAddr) -> Result<String> {
+fn neighbour_mac(host: &Host, address: IpAddr) -> Result<String> {
     let text = host.run(&["ip", "-j", "neigh", "show", "to", &address.to_string()])?;
     let entries: serde_json::Value = serde_json::from_str(&text)?;
     Ok(entries[0]["lladdr"].as_str().unwrap_or_default().to_owned())
@@ -137,7 +137,7 @@ fn an_announcement_corrects_a_stale_neighbour_entry() -> Result<()> {
     let held = held.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     for vip in VIPS {
         eventually(BURST, "the new owner in the client's table", || {
-            let found = believes(client, vip)?;
+            let found = neighbour_mac(client, vip)?;
             ensure!(found == lab.host("n1").mac().to_string(), "{vip} is believed at {found:?}");
             Ok(())
         })?;

@@ -36,7 +36,7 @@ fn api_server_faults_cause_only_bounded_vip_outages() -> Result<()> {
         })?;
         for answers in FAULTS {
             let name = format!("{answers:?} for a moment, for all");
-            let unanswered = plane.stage(&name, |plane| for_a_moment(plane, answers))?;
+            let unanswered = plane.stage(&name, |plane| short_api_fault(plane, answers))?;
             ensure!(unanswered < Duration::from_secs(1), "{name}: {unanswered:?}");
         }
         for answers in FAULTS.into_iter().filter(|answers| *answers != LATE) {
@@ -51,13 +51,13 @@ fn api_server_faults_cause_only_bounded_vip_outages() -> Result<()> {
             plane.set_gates(ApiProxyMode::True);
             Ok(())
         })?;
-        plane.stage("no answers for long, for all", no_answers_for_long)?;
-        plane.stage("SIGTERM without an API", ended_without_an_api)?;
+        plane.stage("no answers for long, for all", long_api_outage)?;
+        plane.stage("SIGTERM without an API", shutdown_during_api_outage)?;
         Ok(())
     })
 }
 
-fn for_a_moment(plane: &mut ControlPlane, answers: ApiProxyMode) -> Result<()> {
+fn short_api_fault(plane: &mut ControlPlane, answers: ApiProxyMode) -> Result<()> {
     let owner = plane.owner()?;
     plane.set_gates(answers);
     std::thread::sleep(SHORT_OUTAGE);
@@ -80,7 +80,7 @@ fn for_the_owner(plane: &mut ControlPlane, answers: ApiProxyMode) -> Result<()> 
 }
 
 /// `KUBE_VIP_API_AWAY` sets the duration of the API outage in seconds.
-fn no_answers_for_long(plane: &mut ControlPlane) -> Result<()> {
+fn long_api_outage(plane: &mut ControlPlane) -> Result<()> {
     let away = std::env::var("KUBE_VIP_API_AWAY").ok().and_then(|text| text.parse().ok());
     let away = away.map_or(4 * LEASE_DURATION, Duration::from_secs);
     let owner = plane.owner()?;
@@ -92,7 +92,7 @@ fn no_answers_for_long(plane: &mut ControlPlane) -> Result<()> {
     Ok(())
 }
 
-fn ended_without_an_api(plane: &mut ControlPlane) -> Result<()> {
+fn shutdown_during_api_outage(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     let other = plane.others(&owner).remove(0);
     for name in [&other, &owner] {
@@ -117,10 +117,10 @@ fn ended_without_an_api(plane: &mut ControlPlane) -> Result<()> {
 fn edited_api_objects_leave_one_owner() -> Result<()> {
     ControlPlane::start(&BALANCED)?.explain(|plane| {
         plane.stage("the Lease is deleted", the_lease_is_deleted)?;
-        plane.stage("a stranger takes the Lease", a_stranger_takes_the_lease)?;
-        plane.stage("the Lease is edited to nonsense", the_lease_is_nonsense)?;
-        plane.stage("the token is another one", the_token_is_another_one)?;
-        plane.stage("too few rights", too_few_rights)?;
+        plane.stage("a stranger takes the Lease", foreign_lease_holder)?;
+        plane.stage("the Lease is edited to nonsense", malformed_lease)?;
+        plane.stage("the token is another one", token_rotation)?;
+        plane.stage("too few rights", missing_permissions)?;
         plane.stage("etcd knows less than before", etcd_is_restored)?;
         Ok(())
     })
@@ -144,7 +144,7 @@ fn edit(plane: &ControlPlane, spec: &str) -> Result<()> {
     plane.administer(&words).map(drop)
 }
 
-fn a_stranger_takes_the_lease(plane: &mut ControlPlane) -> Result<()> {
+fn foreign_lease_holder(plane: &mut ControlPlane) -> Result<()> {
     plane.owner()?;
     let started = Instant::now();
     edit(plane, r#"{"holderIdentity":"stranger","leaseDurationSeconds":5}"#)?;
@@ -159,7 +159,7 @@ fn a_stranger_takes_the_lease(plane: &mut ControlPlane) -> Result<()> {
 }
 
 /// Uses only values that pass API validation, which rejects negative numbers.
-fn the_lease_is_nonsense(plane: &mut ControlPlane) -> Result<()> {
+fn malformed_lease(plane: &mut ControlPlane) -> Result<()> {
     for spec in [
         "null",
         r#"{"holderIdentity":"","leaseDurationSeconds":null,"renewTime":null,"acquireTime":null}"#,
@@ -174,7 +174,7 @@ fn the_lease_is_nonsense(plane: &mut ControlPlane) -> Result<()> {
     Ok(())
 }
 
-fn the_token_is_another_one(plane: &mut ControlPlane) -> Result<()> {
+fn token_rotation(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     plane.give_token("second")?;
     plane.ask(|server| server.revoke("first"))?;
@@ -184,7 +184,7 @@ fn the_token_is_another_one(plane: &mut ControlPlane) -> Result<()> {
     Ok(())
 }
 
-fn too_few_rights(plane: &mut ControlPlane) -> Result<()> {
+fn missing_permissions(plane: &mut ControlPlane) -> Result<()> {
     let rights = plane.rights()?;
     let without = |resource: &str| rights.replace(&format!("  - {resource}\n"), "  - others\n");
     let owner = plane.owner()?;

@@ -108,7 +108,7 @@ fn claims(frame: &Captured, host: &Host, vip: IpAddr) -> bool {
         }
 }
 
-fn strength(agent: &Agent) -> Result<String> {
+fn fence_strength(agent: &Agent) -> Result<String> {
     Ok(agent.status()?["fence"]["strength"].as_str().context("no fence in the status")?.to_owned())
 }
 
@@ -136,7 +136,7 @@ fn freeze_and_thaw(hosts: &mut Hosts, name: &str) -> Result<()> {
 fn a_frozen_owner_without_ebpf_is_fenced_and_resumes_as_follower() -> Result<()> {
     Hosts::start(&[], &[])?.explain(|hosts| {
         for name in ["n1", "n2"] {
-            ensure!(strength(hosts.on(name)?)? == "nftables");
+            ensure!(fence_strength(hosts.on(name)?)? == "nftables");
             freeze_and_thaw(hosts, name)?;
         }
         Ok(())
@@ -190,8 +190,8 @@ fn without_ebpf_a_killed_owner_is_replaced_and_a_stopped_one_hands_over() -> Res
 #[test]
 fn vips_move_between_ebpf_and_nftables_hosts() -> Result<()> {
     Hosts::start(&["n1"], &[])?.explain(|hosts| {
-        ensure!(strength(hosts.on("n1")?)? == "programs");
-        ensure!(strength(hosts.on("n2")?)? == "nftables");
+        ensure!(fence_strength(hosts.on("n1")?)? == "programs");
+        ensure!(fence_strength(hosts.on("n2")?)? == "nftables");
         for name in ["n1", "n2"] {
             freeze_and_thaw(hosts, name)?;
         }

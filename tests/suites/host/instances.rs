@@ -74,7 +74,7 @@ impl Instance {
     }
 
     /// Asserts that held connections still reach their original backends.
-    fn goes_on(&mut self) -> Result<()> {
+    fn expect_connections_alive(&mut self) -> Result<()> {
         for (who, connection) in &mut self.held {
             let now = connection.who().with_context(|| format!("{}: {who:?}", self.name))?;
             ensure!(now == *who, "{}: {who:?} became {now:?}", self.name);
@@ -123,19 +123,19 @@ fn two_instances(lab: &Lab, hook: &str) -> Result<()> {
                 goes.held.clear();
                 std::thread::sleep(Duration::from_millis(200));
                 ensure!(goes.on(node).stop()?.success(), "{what}: the agent failed");
-                stays.goes_on().with_context(|| what.clone())?;
+                stays.expect_connections_alive().with_context(|| what.clone())?;
                 stays.serves(&client).with_context(|| what.clone())?;
                 goes.on(node).restart()?;
                 goes.serves(&client).with_context(|| format!("{what}, and returns"))?;
-                stays.goes_on().with_context(|| format!("{what}, and returns"))?;
+                stays.expect_connections_alive().with_context(|| format!("{what}, and returns"))?;
 
                 // A killed instance keeps its own connections too.
                 goes.hold(&client, lab.host("c1"))?;
                 goes.on(node).process().kill()?;
                 goes.on(node).restart()?;
                 goes.on(node).wait_ready()?;
-                goes.goes_on()?;
-                stays.goes_on()?;
+                goes.expect_connections_alive()?;
+                stays.expect_connections_alive()?;
                 goes.serves(&client)?;
                 stays.serves(&client)?;
             }

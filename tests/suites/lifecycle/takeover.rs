@@ -286,7 +286,7 @@ fn lock_of(host: &Host, vip: IpAddr) -> Result<bool> {
 }
 
 /// Configures these VIPs on both nodes, and waits until they are applied.
-fn take_up(cluster: &mut Cluster, vips: &[IpAddr]) -> Result<()> {
+fn configure_vips(cluster: &mut Cluster, vips: &[IpAddr]) -> Result<()> {
     let balancers = web(&cluster.lab);
     for agent in cluster.agents.all() {
         let mut config = Config::of(&cluster.lab, agent.host(), &balancers);
@@ -339,7 +339,7 @@ fn a_reload_adds_and_removes_vips() -> Result<()> {
         let mut held = cluster.client.connect(Burst::new((VIPS[0], 80), 50).hold())?;
         held.expect_all(50)?;
         let all = [VIPS, more].concat();
-        take_up(cluster, &all)?;
+        configure_vips(cluster, &all)?;
         let balancers = web(&cluster.lab);
         cluster.agents.all().iter_mut().try_for_each(|it| it.wait_for(&balancers).map(drop))?;
         serves(cluster, &all)?;
@@ -347,7 +347,7 @@ fn a_reload_adds_and_removes_vips() -> Result<()> {
             ensure!(connection.who()? == *who, "a change beside it moved {who:?}");
         }
 
-        take_up(cluster, &more)?;
+        configure_vips(cluster, &more)?;
         serves(cluster, &more)?;
         for vip in VIPS {
             eventually(lab::TIMEOUT, "the address gone", || {
@@ -358,7 +358,7 @@ fn a_reload_adds_and_removes_vips() -> Result<()> {
             })?;
         }
         // Add a removed VIP back alongside the remaining ones.
-        take_up(cluster, &all[1..])?;
+        configure_vips(cluster, &all[1..])?;
         serves(cluster, &all[1..])?;
         ensure!(cluster.agents.on("n1").stop()?.success());
         before.expect_same(&cluster.host("n1").snapshot()?)

@@ -36,7 +36,7 @@ fn addresses_follow_their_services_without_bpf() -> Result<()> {
 fn leases_policies_and_statuses_work_as_with_the_go_program() -> Result<()> {
     start()?.cases(&[
         ("only a Service that asks for it has a Lease of its own", lease_on_demand),
-        ("a policy that changes back and forth disturbs nobody", wavering_policy),
+        ("a policy that changes back and forth disturbs nobody", flapping_policy),
         ("tracked connections are forgotten when an address is taken", flushed_conntrack),
         ("a status is written once and says that packets keep the address", status_written_once),
         ("an API that refuses statuses keeps no Service from being served", refused_statuses),
@@ -94,7 +94,7 @@ fn all_answered(cluster: &Services, address: IpAddr) -> Result<()> {
     cluster.client.connect(Burst::new(SocketAddr::new(address, 80), 100))?.expect_all(100)
 }
 
-fn nobody(cluster: &Services, address: IpAddr) -> Result<()> {
+fn wait_for_no_owner(cluster: &Services, address: IpAddr) -> Result<()> {
     eventually(TIMEOUT, &format!("no owner of {address}"), || {
         let owners = who_has(cluster.lab.host("c1"), address)?;
         ensure!(owners.is_empty(), "{owners:?}");
@@ -131,7 +131,7 @@ fn shared_address(cluster: &mut Services) -> Result<()> {
     std::thread::sleep(STABLE_PERIOD);
     at_port(81)?;
     delete(cluster, "second")?;
-    nobody(cluster, address)
+    wait_for_no_owner(cluster, address)
 }
 
 /// kube-proxy drops Local traffic on a node without a Pod, so the Service needs its own Lease, as with Go.
@@ -149,11 +149,11 @@ fn vanishing_endpoints(cluster: &mut Services) -> Result<()> {
         cluster.serve_with(&name, &name, &annotations, &spec)?;
         served(cluster, address)?;
         cluster.set_ready(&pod, false)?;
-        nobody(cluster, address)?;
+        wait_for_no_owner(cluster, address)?;
         cluster.set_ready(&pod, true)?;
         served(cluster, address)?;
         cluster.end_pod(&pod)?;
-        nobody(cluster, address)?;
+        wait_for_no_owner(cluster, address)?;
         cluster.expect_status(&name, &[&address.to_string()])?;
         delete(cluster, &name)?;
     }
@@ -173,11 +173,11 @@ fn changed_type(cluster: &mut Services) -> Result<()> {
         ))
     };
     of_type("ClusterIP")?;
-    nobody(cluster, address)?;
+    wait_for_no_owner(cluster, address)?;
     of_type("LoadBalancer")?;
     served(cluster, address)?;
     delete(cluster, "typed")?;
-    nobody(cluster, address)
+    wait_for_no_owner(cluster, address)
 }
 
 fn changed_address(cluster: &mut Services) -> Result<()> {
@@ -187,9 +187,9 @@ fn changed_address(cluster: &mut Services) -> Result<()> {
     served(cluster, old)?;
     serve(cluster, "moving", new, "")?;
     served(cluster, new)?;
-    nobody(cluster, old)?;
+    wait_for_no_owner(cluster, old)?;
     delete(cluster, "moving")?;
-    nobody(cluster, new)
+    wait_for_no_owner(cluster, new)
 }
 
 fn other_classes(cluster: &mut Services) -> Result<()> {
@@ -200,8 +200,8 @@ fn other_classes(cluster: &mut Services) -> Result<()> {
     serve_with(cluster, "ours", ours, "", "loadBalancerClass: kube-vip.io/kube-vip-class")?;
     served(cluster, ours)?;
     std::thread::sleep(STABLE_PERIOD);
-    nobody(cluster, other)?;
-    nobody(cluster, ignored)?;
+    wait_for_no_owner(cluster, other)?;
+    wait_for_no_owner(cluster, ignored)?;
     ["other", "ignored", "ours"].iter().try_for_each(|name| delete(cluster, name))
 }
 
@@ -224,7 +224,7 @@ fn lease_on_demand(cluster: &mut Services) -> Result<()> {
     ensure!(owners[0] == owners[1], "{owners:?}");
     ensure!(holder(cluster, "default/leases/pair")? == owners[0]);
     delete(cluster, "left")?;
-    nobody(cluster, pair[0])?;
+    wait_for_no_owner(cluster, pair[0])?;
     ensure!(served(cluster, pair[1])? == owners[0], "the other one has moved");
     ["common", "own", "right"].iter().try_for_each(|name| delete(cluster, name))
 }
@@ -248,14 +248,14 @@ fn flapping_pods(cluster: &mut Services) -> Result<()> {
         all_answered(cluster, address)?;
     }
     flap(cluster, &pods, false)?;
-    nobody(cluster, address)?;
+    wait_for_no_owner(cluster, address)?;
     flap(cluster, &pods, true)?;
     served(cluster, address)?;
     pods.iter().try_for_each(|pod| cluster.end_pod(pod))?;
     delete(cluster, "flapping")
 }
 
-fn wavering_policy(cluster: &mut Services) -> Result<()> {
+fn flapping_policy(cluster: &mut Services) -> Result<()> {
     run_pods(cluster)?;
     if !has_bpf() {
         // Any node may hold the shared Lease, and kube-proxy needs a Pod there.

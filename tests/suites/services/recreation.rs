@@ -67,8 +67,8 @@ fn a_replacement_service_is_served_at_the_same_address() -> Result<()> {
         cluster.run_pod("n1", "web")?;
         retyped(cluster).context("a Service that becomes a load balancer")?;
         renamed(cluster).context("a Service that is renamed")?;
-        deployed_anew(cluster).context("an application that is redeployed")?;
-        while_nobody_looks(cluster).context("changes while no agent runs")?;
+        redeployed(cluster).context("an application that is redeployed")?;
+        changed_while_agents_are_stopped(cluster).context("changes while no agent runs")?;
         cluster.admin.delete(&format!("{SERVICES}/web"))?;
         expect_gone(cluster, SECOND)?;
         expect_answered(cluster, CONTROL_PLANE_VIP)
@@ -106,7 +106,7 @@ fn renamed(cluster: &mut Services) -> Result<()> {
 }
 
 /// Repeatedly redeploys a TCP and a UDP Service that share an address.
-fn deployed_anew(cluster: &mut Services) -> Result<()> {
+fn redeployed(cluster: &mut Services) -> Result<()> {
     let client = cluster.lab.host("c1").clone();
     for round in 0..3 {
         for (name, protocol) in [("web", "TCP"), ("voice", "UDP")] {
@@ -137,7 +137,7 @@ fn deployed_anew(cluster: &mut Services) -> Result<()> {
 }
 
 /// Changes Services while all agents are stopped, so that their leftover state is stale.
-fn while_nobody_looks(cluster: &mut Services) -> Result<()> {
+fn changed_while_agents_are_stopped(cluster: &mut Services) -> Result<()> {
     let with = |address| service("web", "LoadBalancer", address, &port("TCP", 80)).to_string();
     cluster.admin.apply(&with(FIRST))?;
     expect_served(cluster, FIRST, 80)?;

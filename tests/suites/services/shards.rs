@@ -56,7 +56,7 @@ fn expect_shares(cluster: &Services, leases: u32, shares: &[(&str, usize)]) -> R
 }
 
 /// Connects to all addresses while `happens` runs; no connection may fail.
-fn while_clients_come(cluster: &Services, happens: impl FnOnce() -> Result<()>) -> Result<usize> {
+fn with_client_traffic(cluster: &Services, happens: impl FnOnce() -> Result<()>) -> Result<usize> {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let clients = scope.spawn(|| {
@@ -147,7 +147,7 @@ fn a_cordoned_node_hands_its_addresses_over_without_a_lost_request() -> Result<(
         NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
         serve(cluster)?;
         expect_shares(cluster, 6, &[("n1", 2), ("n2", 2), ("n3", 2)])?;
-        let connections = while_clients_come(cluster, || {
+        let connections = with_client_traffic(cluster, || {
             set_cordoned(cluster, "n1", true)?;
             expect_shares(cluster, 6, &[("n2", 3), ("n3", 3)])?;
             set_cordoned(cluster, "n2", true)?;

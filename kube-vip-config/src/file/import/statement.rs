@@ -112,7 +112,7 @@ impl Statement {
         self.notes.borrow_mut().insert((Level::Different, text.to_string()));
     }
 
-    pub(super) fn breaks(&self, text: impl Display) {
+    pub(super) fn report_breaking(&self, text: impl Display) {
         self.notes.borrow_mut().insert((Level::Breaking, text.to_string()));
     }
 

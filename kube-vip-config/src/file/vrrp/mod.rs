@@ -68,7 +68,7 @@ pub(super) fn read(
         top.missing("vrrp", &format!("expected 1 to {MAX_GROUPS} groups, e.g. `vrrp: {{id: 51}}`"));
         return Default::default();
     }
-    let primary = top.words("interface").into_iter().next().map(|it| it.value);
+    let primary = top.string_list("interface").into_iter().next().map(|it| it.value);
     let (mut groups, mut interfaces) = (Vec::new(), BTreeMap::new());
     let (mut unassigned, mut ids) = (BTreeSet::from_iter(vips), BTreeSet::new());
     for (node, path) in nodes {

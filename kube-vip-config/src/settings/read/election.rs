@@ -24,7 +24,7 @@ impl Reader<'_> {
     }
 
     pub(super) fn preferred_node(&mut self, plane: &ControlPlane) -> Option<PreferredNode> {
-        let name = self.some("cp_preferred_node").map(|name| name.trim().to_lowercase());
+        let name = self.non_empty("cp_preferred_node").map(|name| name.trim().to_lowercase());
         let failback = Some(self.seconds("cp_failback_seconds")).filter(|it| !it.is_zero());
         if name.is_some() && (plane.agreement != ElectionBackend::Lease || !plane.elected) {
             self.refuse(
@@ -47,7 +47,7 @@ impl Reader<'_> {
             let message = "missing; set the etcd endpoints, e.g. https://10.0.0.1:2379";
             self.refuse("etcdEndpoints", message);
         }
-        let file = |name| self.some(name).map(PathBuf::from);
+        let file = |name| self.non_empty(name).map(PathBuf::from);
         let (certificate, key) = (file("etcdCert"), file("etcdKey"));
         let authority = file("etcdCACert");
         if certificate.is_some() != key.is_some() {
@@ -81,10 +81,11 @@ impl Reader<'_> {
                 }
             },
         };
-        let secret_object = self.some("vip_secretname").map(|text| match text.split_once('/') {
-            Some((namespace, name)) => (Some(namespace.to_owned()), name.to_owned()),
-            None => (None, text),
-        });
+        let secret_object =
+            self.non_empty("vip_secretname").map(|text| match text.split_once('/') {
+                Some((namespace, name)) => (Some(namespace.to_owned()), name.to_owned()),
+                None => (None, text),
+            });
         let first = s.is_on("vip_startleader");
         Raft { first, peers, secret, secret_object, state_dir }
     }
@@ -103,7 +104,7 @@ impl Reader<'_> {
             interval: Duration::from_millis(
                 words::milliseconds(s.text("vrrp_interval")).unwrap_or(0),
             ),
-            password: self.some("vrrp_password").map(|text| Password::new(&text)),
+            password: self.non_empty("vrrp_password").map(|text| Password::new(&text)),
             preempt_delay: s.is_on("vrrp_preempt").then_some(Duration::ZERO),
             ..Group::new(s.number("vrrp_id"), vips.to_vec())
         };

@@ -84,7 +84,7 @@ impl Reader<'_> {
         if control_plane.is_none() && services.is_none() {
             self.refuse("cp_enable", "no feature is enabled; set --controlplane or --services");
         }
-        self.times();
+        self.validate_lease_timers();
         let node = s.text("vip_nodename");
         let node = if node.is_empty() { host_name() } else { node.to_owned() };
         let interval: u64 = s.number("vip_arpRate");
@@ -98,8 +98,8 @@ impl Reader<'_> {
             wireguard_namespace: (mode == Mode::WireGuard).then(|| s.text("cp_namespace").into()),
             attaches: has_bgp && s.is_on("bgp_attach_ip_to_interface"),
             global_scope: s.is_on("vip_interfaceloglobal"),
-            interface: self.some("vip_interface"),
-            unlinked: self.unlinked(),
+            interface: self.non_empty("vip_interface"),
+            unlinked: self.link_down_policy(),
             dns_mode: self.dns_mode(),
             dhcp: self.dhcp(),
             keeps_address: s.is_on("vip_preserve_on_leadership_loss"),
@@ -107,13 +107,13 @@ impl Reader<'_> {
             keeps_data_plane: s.is_on("vip_keeponexit"),
             conflict_detection: s.is_on("vip_conflictdetection"),
             outlier_detection: s.is_on("vip_outlierdetection"),
-            cgroup_root: self.some("vip_cgrouproot").map(PathBuf::from),
+            cgroup_root: self.non_empty("vip_cgrouproot").map(PathBuf::from),
             xdp_mode: self.xdp_mode(),
             label_node: s.is_on("enable_node_labeling"),
             announce_interval: Duration::from_millis(if interval < 500 { 3000 } else { interval }),
             kubernetes: Kubernetes {
                 config: s.text("k8s_config_file").into(),
-                address: self.some("kubernetes_addr"),
+                address: self.non_empty("kubernetes_addr"),
                 detect: s.is_on("cp_detect"),
             },
             peer_port: self.peer_port(services.is_some()),
@@ -131,7 +131,7 @@ impl Reader<'_> {
         self.problems.push(Problem { place, message: message.into() });
     }
 
-    fn some(&self, name: &str) -> Option<String> {
+    fn non_empty(&self, name: &str) -> Option<String> {
         Some(self.settings.text(name).to_owned()).filter(|text| !text.is_empty())
     }
 
@@ -139,7 +139,7 @@ impl Reader<'_> {
         Duration::from_secs(self.settings.number(name))
     }
 
-    fn unlinked(&self) -> LinkDownPolicy {
+    fn link_down_policy(&self) -> LinkDownPolicy {
         let waits = self.settings.is_on("vip_loseleadership");
         let timeout = self.seconds("vip_loseleadership_timeout_seconds");
         LinkDownPolicy {
@@ -197,7 +197,7 @@ impl Reader<'_> {
     }
 
     fn prometheus_server(&mut self) -> Option<SocketAddr> {
-        let text = self.some("prometheus_server")?;
+        let text = self.non_empty("prometheus_server")?;
         let address = listen_address(&text);
         if address.is_none() {
             let shown = quote(&text);
@@ -327,7 +327,7 @@ impl Reader<'_> {
     }
 
     /// Validates the Lease timers: an owner must have time to retry, and must give up before others take over.
-    fn times(&mut self) {
+    fn validate_lease_timers(&mut self) {
         let [lease, renew, retry] = ["vip_leaseduration", "vip_renewdeadline", "vip_retryperiod"]
             .map(|name| self.settings.number::<u64>(name));
         if retry == 0 {
@@ -353,7 +353,7 @@ impl Reader<'_> {
 
     fn health(&mut self) -> Option<HealthCheck> {
         let name = "control_plane_health_check_address";
-        let url = self.some(name)?;
+        let url = self.non_empty(name)?;
         if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
             let message = format!(
                 "{} is invalid: expected a URL starting with http:// or https://",
@@ -366,7 +366,7 @@ impl Reader<'_> {
             period: self.seconds("control_plane_health_check_period_seconds"),
             timeout: self.seconds("control_plane_health_check_timeout_seconds"),
             failures: self.settings.number("control_plane_health_check_failure_threshold"),
-            ca: self.some("control_plane_health_check_ca_path").map(PathBuf::from),
+            ca: self.non_empty("control_plane_health_check_ca_path").map(PathBuf::from),
         })
     }
 
@@ -405,7 +405,7 @@ impl Reader<'_> {
             leases: if elect_each || !elected { 1 } else { s.number("svc_leases") },
             elect_each,
             elect_on_demand: s.is_on("per_service_election_on_demand"),
-            namespace: self.some("svc_namespace"),
+            namespace: self.non_empty("svc_namespace"),
             interface: VipInterface::read(s.text("vip_servicesinterface")),
             networks: self.networks("svc_allowed_networks"),
             interfaces: self.names("svc_allowed_interfaces"),
@@ -421,7 +421,7 @@ impl Reader<'_> {
             dhcp_limit: self.dhcp_limit(),
             upnp: s.is_on("enable_upnp"),
             egress: self.egress(),
-            mirror: self.some("mirror_dest_interface"),
+            mirror: self.non_empty("mirror_dest_interface"),
             prefixes: self.prefixes(),
             metallb: s.is_on("metallb_enable").then(|| s.text("metallb_namespace").to_owned()),
             pools: s.allocates().then(|| Name {

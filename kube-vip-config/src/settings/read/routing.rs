@@ -33,14 +33,15 @@ impl Reader<'_> {
         // Go kube-vip manifests may list a peer in both `bgp_peers` and `bgp_peeraddress`.
         let single = self.single_router().filter(|new| !routers.iter().any(|it| it.is_at(new)));
         routers.extend(single.map(|router| other_family.apply(router)));
-        let (annotations, secret) = (self.some("annotation"), self.some("bgp_secretname"));
-        let is_named = is_listed || self.some("bgp_peeraddress").is_some();
+        let (annotations, secret) =
+            (self.non_empty("annotation"), self.non_empty("bgp_secretname"));
+        let is_named = is_listed || self.non_empty("bgp_peeraddress").is_some();
         if !is_named && annotations.is_none() && secret.is_none() {
             let message =
                 "missing; add a BGP peer, e.g. 10.0.0.1:65000, or set bgp_secretname or annotation";
             self.refuse("bgp_peers", message);
         }
-        let router_interface = self.some("bgp_routerinterface");
+        let router_interface = self.non_empty("bgp_routerinterface");
         Bgp {
             speaker: self.speaker(),
             router_interface,
@@ -69,7 +70,7 @@ impl Reader<'_> {
         }
         let source_address =
             self.optional("bgp_sourceip", |it| parse::<IpAddr>(it, "an IP address"));
-        let source_interface = self.some("bgp_sourceif");
+        let source_interface = self.non_empty("bgp_sourceif");
         if source_address.is_some() && source_interface.is_some() {
             self.refuse("bgp_sourceif", "conflicts with bgp_sourceip; remove one of them");
         }
@@ -118,6 +119,6 @@ impl Reader<'_> {
         name: &str,
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
-        read(&self.some(name)?).map_err(|message| self.refuse(name, message)).ok()
+        read(&self.non_empty(name)?).map_err(|message| self.refuse(name, message)).ok()
     }
 }

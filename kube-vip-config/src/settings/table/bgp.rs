@@ -7,7 +7,7 @@ const TABLE_ON: &str = "vip_routingtable";
 const NO_ZEBRA: State = State::Needless("routes reach FRR through --table, not through zebra");
 
 /// A setting that holds an AS number.
-const fn system(name: &'static str) -> Setting {
+const fn as_number_setting(name: &'static str) -> Setting {
     setting(name, Kind::Number(0, u32::MAX as i64), "65000")
 }
 
@@ -24,7 +24,7 @@ pub(super) const BGP: Group = Group {
         text("bgp_routerinterface")
             .does("Interface whose first IPv4 address is the router ID, unless bgp_routerid is set")
             .of(BGP_ON),
-        system("bgp_as")
+        as_number_setting("bgp_as")
             .flag("localAS")
             .key("bgpConfig.as")
             .does("Local AS number")
@@ -42,7 +42,7 @@ pub(super) const BGP: Group = Group {
             .does("Secret (NAME or NAMESPACE/NAME) whose `peers` key lists more BGP peers")
             .of(BGP_ON),
         text("bgp_peeraddress").flag("peerAddress").does("Address of a single BGP peer").of(BGP_ON),
-        system("bgp_peeras").flag("peerAS").does("AS number of --peerAddress").of(BGP_ON),
+        as_number_setting("bgp_peeras").flag("peerAS").does("AS number of --peerAddress").of(BGP_ON),
         text("bgp_peerpass").flag("peerPass").does("TCP MD5 password of --peerAddress").of(BGP_ON).secret(),
         switch("bgp_multihop").flag("multihop").does("Use eBGP multihop for --peerAddress").of(BGP_ON),
         text("bgp_sourceip")

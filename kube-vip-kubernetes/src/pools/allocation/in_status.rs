@@ -84,7 +84,8 @@ impl Addresses<'_> {
 
     fn assign(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
         let Some(wanted) = request(service)? else {
-            return self.give_named(&candidates(self.policy, namespace, service)?, service);
+            return self
+                .allocate_from_named_pools(&candidates(self.policy, namespace, service)?, service);
         };
         self.check(&wanted, namespace, service)?;
         wanted.iter().for_each(|address| self.take(*address, service, false));

@@ -46,7 +46,7 @@ pub(super) fn allocate<'a>(
     let (mut waiting, mut given) = (Vec::new(), Vec::new());
     for (name, service) in services {
         let ours = is_ours(service);
-        let moved = service.assignment.moved().filter(|_| ours && service.stays);
+        let moved = service.assignment.with_changed_request().filter(|_| ours && service.stays);
         let assignment = moved.as_ref().unwrap_or(&service.assignment);
         let is_waiting = ours
             && service.stays
@@ -56,20 +56,20 @@ pub(super) fn allocate<'a>(
             waiting.push((name, service));
             continue;
         }
-        let shares = ours && pools.shares(&name.namespace);
-        let own: Vec<IpAddr> = assignment.own().collect();
+        let shares = ours && pools.allows_sharing(&name.namespace);
+        let own: Vec<IpAddr> = assignment.specified_addresses().collect();
         // Leased addresses, and those of other load balancers, are only in the status.
         let in_status = own.is_empty() || own.iter().any(IpAddr::is_unspecified);
         let held = own.iter().chain(service.ingress_ips.iter().filter(|_| in_status));
         held.for_each(|address| addresses.take(*address, service, shares));
         let wanted = if !service.stays {
-            assignment.released()
+            assignment.without_finalizer()
         } else if ours {
             let filled = assignment.request().cloned().filter(|_| assignment.addresses.is_none());
             let addresses = assignment.addresses.clone().or_else(|| filled.clone());
             let from_pool = filled.or_else(|| assignment.from_pool.clone());
-            let wanted = AddressFields { addresses, from_pool, ..assignment.labelled() };
-            if wanted.written().is_some() {
+            let wanted = AddressFields { addresses, from_pool, ..assignment.with_label() };
+            if wanted.allocated_addresses().is_some() {
                 given.push((name, service, wanted.clone()));
             }
             Some(wanted).filter(|wanted| *wanted != service.assignment)
@@ -89,7 +89,7 @@ pub(super) fn allocate<'a>(
     waiting
         .sort_by_key(|(name, service)| (service.ingress_ips.is_empty(), &service.created, *name));
     for (name, service) in waiting {
-        match addresses.give(&name.namespace, service) {
+        match addresses.allocate_addresses(&name.namespace, service) {
             Ok(given) => {
                 let interface = pools.interface(&name.namespace);
                 let assignment = addresses.record(service, &service.assignment, &given, interface);
@@ -162,7 +162,7 @@ impl<'a> Addresses<'a> {
         interface: Option<&str>,
     ) -> AddressFields {
         let is_named = addresses.iter().any(|it| self.policy.pool_of(*it).is_some());
-        let mut given = fields.given(addresses, interface.filter(|_| !is_named));
+        let mut given = fields.with_addresses(addresses, interface.filter(|_| !is_named));
         if is_named || service.is_from_metallb {
             given.address.clone_from(&fields.address);
         }
@@ -176,7 +176,7 @@ impl<'a> Addresses<'a> {
         service: &Service,
         assignment: &AddressFields,
     ) -> Result<Option<AddressFields>, Problem> {
-        let own: Vec<IpAddr> = assignment.own().collect();
+        let own: Vec<IpAddr> = assignment.specified_addresses().collect();
         let current = own.first().and_then(|it| Some(self.policy.pool_of(*it)?.0));
         if self.uses_named_pools(service)
             && service.pool.as_deref().is_some_and(|it| Some(it) != current)
@@ -185,7 +185,7 @@ impl<'a> Addresses<'a> {
                 let why = "its address is not in the requested pool; remove spec.loadBalancerIP, or the annotation loadBalancerIPs";
                 return Err(Problem::Refused(why.to_owned()));
             }
-            let new = self.give(namespace, service)?;
+            let new = self.allocate_addresses(namespace, service)?;
             return Ok(Some(self.record(service, assignment, &new, None)));
         }
         let has = |family: &Family| own.iter().any(|address| Family::of(*address) == *family);
@@ -193,7 +193,7 @@ impl<'a> Addresses<'a> {
         if !lacks.is_empty() && !own.is_empty() && assignment.requested.is_none() {
             let service =
                 Service { families: lacks, pool: current.map(str::to_owned), ..service.clone() };
-            return match self.give(namespace, &service) {
+            return match self.allocate_addresses(namespace, &service) {
                 Ok(more) => {
                     Ok(Some(self.record(&service, assignment, &[own, more].concat(), None)))
                 }
@@ -223,25 +223,30 @@ impl<'a> Addresses<'a> {
     }
 
     /// Allocates one address per IP family of the Service. A subset suffices unless it requires dual-stack.
-    fn give(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
+    fn allocate_addresses(
+        &mut self,
+        namespace: &str,
+        service: &Service,
+    ) -> Result<Vec<IpAddr>, Problem> {
         if !self.uses_named_pools(service) {
-            return self.give_by_namespace(namespace, service);
+            return self.allocate_from_namespace_pool(namespace, service);
         }
         let mut pools = named::candidates(self.policy, namespace, service)?;
         if service.pool.is_some() || matches!(self.pools.of(namespace), Err(Problem::Missing(_))) {
-            return self.give_named(&pools, service);
+            return self.allocate_from_named_pools(&pools, service);
         }
         pools.retain(|(_, pool)| pool.is_dedicated() || named::is_current(pool, service));
-        self.give_named(&pools, service).or_else(|_| self.give_by_namespace(namespace, service))
+        self.allocate_from_named_pools(&pools, service)
+            .or_else(|_| self.allocate_from_namespace_pool(namespace, service))
     }
 
-    fn give_by_namespace(
+    fn allocate_from_namespace_pool(
         &mut self,
         namespace: &str,
         service: &Service,
     ) -> Result<Vec<IpAddr>, Problem> {
         let (key, pool) = self.pools.of(namespace)?;
-        let shares = self.pools.shares(namespace);
+        let shares = self.pools.allows_sharing(namespace);
         let (mut given, mut problem) = (Vec::new(), None);
         for family in &service.families {
             match pool.dhcp(*family).or_else(|| self.find((key, pool), *family, service, shares)) {
@@ -268,7 +273,7 @@ impl<'a> Addresses<'a> {
         service: &Service,
         shares: bool,
     ) -> Option<IpAddr> {
-        let descends = self.pools.descends();
+        let descends = self.pools.is_descending();
         let Self { taken, free, .. } = self;
         let fits = |address: &IpAddr| {
             pool.contains(*address)

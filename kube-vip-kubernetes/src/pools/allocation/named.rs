@@ -61,7 +61,7 @@ pub(super) fn is_current(pool: &NamedPool, service: &Service) -> bool {
 impl<'a> Addresses<'a> {
     /// Takes addresses from the first pool that has all of the Service's IP families. Unless it requires them all,
     /// falls back to one with its primary family, then to any.
-    pub(super) fn give_named(
+    pub(super) fn allocate_from_named_pools(
         &mut self,
         pools: &[Named<'a>],
         service: &Service,

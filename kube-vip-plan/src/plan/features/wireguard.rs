@@ -188,7 +188,7 @@ pub(in crate::plan) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
 }
 
 /// The path to a backend on another host.
-pub(in crate::plan) fn way(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
+pub(in crate::plan) fn forwarding_path(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
     match nat::preserves_client_ip(balancer) {
         true => ForwardingPath::None(
             "it is on another node, and externalTrafficPolicy is Local".to_owned(),

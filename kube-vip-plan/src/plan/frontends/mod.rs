@@ -59,7 +59,7 @@ pub(super) fn plan(
     let is_left_to_proxy = by_nftables(view) && view.config.wireguard.is_none();
     if !is_left_to_proxy
         && let (Some(last), Some(changes)) = (same, changes)
-        && let Some(changed) = changes.places(&last, view)
+        && let Some(changed) = changes.affected_ports(&last, view)
     {
         let ports = changed.iter().filter_map(|address| Some((address, view.ports.get(address)?)));
         let mut now: Part = ports.filter_map(of_service).collect();
@@ -209,7 +209,7 @@ pub(super) fn of_service(
 
 /// A Service port with this host's own paths to its Pods.
 fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
-    let (v4, paths) = (vip.is_ipv4(), topology.ways(balancer, vip));
+    let (v4, paths) = (vip.is_ipv4(), topology.node_paths(balancer, vip));
     let is_usual = |it: &config::Backend| {
         let is_known = it.node.as_deref().is_some_and(|node| paths.contains_key(node));
         is_known && !topology.hosts.contains(&it.address) && !topology.is_virtual(&it.address)

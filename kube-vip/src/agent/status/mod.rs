@@ -43,17 +43,17 @@ pub(super) fn of(state: &State) -> Status {
         vips: vips(state, planned.vips.iter()),
         services: services::services(state, state.config.services.values()),
         frontends: frontends(state, planned.frontends.iter()),
-        ..head(state)
+        ..summary(state)
     }
 }
 
 /// Builds the status without the lists that grow with the number of Services.
-fn head(state: &State) -> Status {
-    head_for(state, None)
+fn summary(state: &State) -> Status {
+    summary_for(state, None)
 }
 
-/// Like [`head`], but features report only on the selected Services.
-fn head_for(state: &State, selection: Option<&BTreeSet<String>>) -> Status {
+/// Like [`summary`], but features report only on the selected Services.
+fn summary_for(state: &State, selection: Option<&BTreeSet<String>>) -> Status {
     let mut status = without_features(state);
     let applied = Applied { selection, ..state.applied() };
     state.drivers.features.iter().for_each(|feature| feature.report(&applied, &mut status));
@@ -124,8 +124,8 @@ fn without_features(state: &State) -> Status {
             .chain(forwarding_error(state))
             .chain(stale)
             .chain(unfenced(state))
-            .chain(unguarded(state))
-            .chain(left_to_host(state))
+            .chain(service_security_notice(state))
+            .chain(unbalanced_port_notices(state))
             .chain(state.desired.dataplane.frontends.iter().filter_map(all_down))
             .chain(state.desired.proxies.iter().filter_map(proxy_down))
             .chain(reverse_path::notices(config.interfaces()))
@@ -135,7 +135,7 @@ fn without_features(state: &State) -> Status {
 }
 
 /// Evaluates liveness and readiness, including whether the eBPF programs are still attached.
-pub(super) fn verdict(state: &State) -> AgentHealth {
+pub(super) fn agent_health(state: &State) -> AgentHealth {
     let no_interface = |name: &&String| !state.view.links.contains_key(*name);
     let missing = state.config.interfaces().find(no_interface);
     let missing = missing.map(|name| format!("{name}: no such interface"));
@@ -204,13 +204,13 @@ fn fence(state: &State) -> FenceStatus {
 }
 
 /// A note if neither eBPF programs nor nftables enforce `enable_service_security`.
-fn unguarded(state: &State) -> Option<String> {
+fn service_security_notice(state: &State) -> Option<String> {
     let Balancer::Nobody(reason) = state.drivers.dataplane.balancer() else { return None };
     let is_wanted = state.config.vips.records().any(|vip| vip.guarded);
     is_wanted.then(|| format!("failed to enforce enable_service_security: {reason}"))
 }
 
-fn left_to_host(state: &State) -> impl Iterator<Item = String> {
+fn unbalanced_port_notices(state: &State) -> impl Iterator<Item = String> {
     let balancers = state.config.load_balancers.iter();
     balancers.filter(|it| plan::is_left_to_host(it, &state.view.health)).map(|it| {
         format!(

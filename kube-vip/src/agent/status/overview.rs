@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::services::services;
-use super::{frontends, head, lease_error, vips};
+use super::{frontends, lease_error, summary, vips};
 use crate::agent::state::State;
 use crate::config::Protocol;
 use crate::plan::{ForwardingPath, Frontend};
@@ -26,7 +26,7 @@ pub(in super::super) fn overview(state: &State, search: &str) -> Overview {
     let listed: BTreeSet<_> = frontends.iter().map(|it| it.address).collect();
     let addresses = planned.vips.iter().filter(|(it, _)| listed.contains(it) || has_address(it));
     Overview {
-        status: Status { vips: vips(state, addresses.take(MAX_ROWS)), frontends, ..head(state) },
+        status: Status { vips: vips(state, addresses.take(MAX_ROWS)), frontends, ..summary(state) },
         findings: Finding::rank(findings(state)),
         total_vips: state.config.vips.len(),
         total_frontends: planned.frontends.len(),
@@ -68,7 +68,7 @@ pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
                     planned.frontends.iter().filter(|(_, it)| is_degraded(it)).take(MAX_ROWS),
                 ),
             ),
-            ..head(state)
+            ..summary(state)
         });
     found.extend(
         state

@@ -8,7 +8,7 @@ use kube_vip_base::CowMap;
 use tokio::sync::Mutex;
 
 use super::services::{ports, services};
-use super::{frontends, head, head_for, vips};
+use super::{frontends, summary, summary_for, vips};
 use crate::agent::state::State;
 use crate::config::Service;
 use crate::status::{LongStatus, Parts, Status};
@@ -53,7 +53,7 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
             ports.iter().filter_map(|it| Some((it, planned.frontends.get(it)?))),
         ),
         services: services(state, found.into_iter()),
-        ..head_for(state, Some(&names))
+        ..summary_for(state, Some(&names))
     })
 }
 
@@ -69,7 +69,7 @@ pub(in super::super) fn of_balancer(state: &State, name: &str) -> Option<Status>
     let frontends = frontends(state, planned.frontends.iter().filter(|(_, it)| it.name == *name));
     let used =
         planned.vips.iter().filter(|(vip, _)| frontends.iter().any(|it| it.address == **vip));
-    Some(Status { vips: vips(state, used), frontends, ..head(state) })
+    Some(Status { vips: vips(state, used), frontends, ..summary(state) })
 }
 
 /// Returns a chunked status, or `None` if the lists are short. Entries are taken from `now`; counters are read as
@@ -77,7 +77,7 @@ pub(in super::super) fn of_balancer(state: &State, name: &str) -> Option<Status>
 pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Option<LongStatus> {
     let (all, planned) = (&now.config.services, &now.desired.dataplane);
     (all.len().max(planned.frontends.len()) > CHUNK_SIZE).then(|| LongStatus {
-        head: head(now),
+        head: summary(now),
         vips: parts(state, &planned.vips, |state, part| vips(state, part.iter().copied())),
         services: parts(state, all, |state, part| services(state, part.iter().map(|it| it.1))),
         frontends: parts(state, &planned.frontends, |state, part| {

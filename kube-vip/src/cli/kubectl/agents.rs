@@ -80,11 +80,11 @@ impl Cluster {
         Ok(sample(agents))
     }
 
-    pub(super) fn ask(&self, agents: &[Agent], words: &[&str]) -> Answers<String> {
+    pub(super) fn query(&self, agents: &[Agent], words: &[&str]) -> Answers<String> {
         self.collect(agents, &|agent| self.exec(agent, words))
     }
 
-    pub(super) fn ask_json<T: DeserializeOwned + Send>(
+    pub(super) fn query_json<T: DeserializeOwned + Send>(
         &self,
         agents: &[Agent],
         words: &[&str],

@@ -59,7 +59,7 @@ enum Command {
 impl Plugin {
     pub(super) fn run(self) -> Result<()> {
         let (cluster, agents) = (&self.cluster, self.cluster.agents()?);
-        let statuses = || cluster.ask_json::<Status>(&agents, &["status"]);
+        let statuses = || cluster.query_json::<Status>(&agents, &["status"]);
         match &self.command {
             Command::Status => {
                 let Answers { values, mut failures } = statuses();
@@ -69,14 +69,14 @@ impl Plugin {
             Command::Doctor { service: Some(service) } => {
                 // Any agent that serves it has its peers probe too. Only a Pod's node knows its counts.
                 let Answers { values, failures } =
-                    cluster.ask_json::<Report>(&agents, &["doctor", service]);
+                    cluster.query_json::<Report>(&agents, &["doctor", service]);
                 let worst = values.into_values().min_by_key(|report| {
                     (report.findings.is_empty(), report.findings.first().map(|it| it.severity))
                 });
                 worst.unwrap_or(Report { steps: Vec::new(), findings: failures }).print(self.output)
             }
             Command::Doctor { service: None } => {
-                let Answers { values, mut failures } = cluster.ask_json(&agents, &["doctor"]);
+                let Answers { values, mut failures } = cluster.query_json(&agents, &["doctor"]);
                 failures.extend(merge::findings(values));
                 failures.extend(merge::disagreements(&statuses().values));
                 Report { steps: Vec::new(), findings: Finding::rank(failures) }.print(self.output)
@@ -84,10 +84,10 @@ impl Plugin {
             Command::Explain { protocol, client, vip } => {
                 let words = ["explain", protocol, client, vip];
                 if matches!(self.output, Format::Json) {
-                    let Answers { values, failures } = cluster.ask_json::<Value>(&agents, &words);
+                    let Answers { values, failures } = cluster.query_json::<Value>(&agents, &words);
                     return self.print("", &json!(values), failures);
                 }
-                let Answers { values, failures } = cluster.ask(&agents, &words);
+                let Answers { values, failures } = cluster.query(&agents, &words);
                 let lines = values.values().flat_map(|text| text.lines().chain([""]));
                 self.print(
                     &lines.map(|line| printable(line) + "\n").collect::<String>(),

@@ -211,9 +211,9 @@ impl Install {
         let implied = ["services", "pools"].into_iter().chain((!has_mode).then_some("arp"));
         common.flags.0.extend(implied.map(|flag| (flag.to_owned(), "true".to_owned())));
         let settings = load(&common.flags);
-        settings
-            .manager()
-            .map_err(|all| output::all(all.iter().map(|problem| anyhow!("{problem}"))))?;
+        settings.manager().map_err(|all| {
+            output::print_all_but_last(all.iter().map(|problem| anyhow!("{problem}")))
+        })?;
         // Node rules need the permissions for per-Service Leases.
         common.flags.0.push(("perServiceElectionOnDemand".to_owned(), "true".to_owned()));
         let options = Options { in_cluster: true, ..common.options() };
@@ -273,7 +273,7 @@ fn valid(settings: Settings) -> anyhow::Result<Settings> {
     if settings.problems.is_empty() {
         return Ok(settings);
     }
-    Err(output::all(settings.problems.iter().map(|problem| anyhow!("{problem}"))))
+    Err(output::print_all_but_last(settings.problems.iter().map(|problem| anyhow!("{problem}"))))
 }
 
 /// Prints startup errors as warnings, because the manifest may be meant for Go kube-vip.

@@ -121,7 +121,7 @@ impl Monitor {
                 .finding(&inputs, port, backend)
                 .filter(|it| it.severity != Severity::Note);
         }
-        let traffic = self.shared.counts().traffic(&port.with(backend))?;
+        let traffic = self.shared.counts().traffic(&port.backend_address(backend))?;
         traffic_finding(inputs.name(port), backend, traffic, false)
     }
 

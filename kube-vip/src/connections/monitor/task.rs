@@ -111,14 +111,14 @@ impl Task {
                 }
                 Some(Ok((target, result))) = self.listeners.join_next() => {
                     if self.schedule.finish_listener(target, result, Instant::now()) {
-                        self.shared.counts().end_streak(&target.0.with(target.1));
+                        self.shared.counts().end_streak(&target.0.backend_address(target.1));
                     }
                 }
                 Some(Ok(verdicts)) = self.traces.join_next() => {
                     self.next_trace = Instant::now() + TRACE_PAUSE;
                     for (target, verdict) in verdicts {
                         if self.schedule.finish_trace(target, verdict, Instant::now()) {
-                            self.shared.counts().end_streak(&target.0.with(target.1));
+                            self.shared.counts().end_streak(&target.0.backend_address(target.1));
                         }
                     }
                 }
@@ -162,7 +162,10 @@ impl Task {
             backend
         };
         let mut signs = self.shared.counts().update(reading, resolve, is_audit, now);
-        self.schedule.acquit(|(port, it)| signs.get(&port.with(it)) == Some(&Sign::Answers), now);
+        self.schedule.clear_failures(
+            |(port, it)| signs.get(&port.backend_address(it)) == Some(&Sign::Answers),
+            now,
+        );
         signs.retain(|_, sign| *sign != Sign::Answers);
         if signs.is_empty() {
             return;
@@ -171,8 +174,8 @@ impl Task {
         let targets = inputs.targets(|backend| signs.contains_key(backend));
         for port in BTreeSet::from_iter(targets.into_iter().map(|(port, _)| port)) {
             for backend in inputs.own_backends(port) {
-                if let Some(sign) = signs.get(&port.with(backend.address)) {
-                    self.schedule.want(port, backend, Reason::Counts(*sign), now);
+                if let Some(sign) = signs.get(&port.backend_address(backend.address)) {
+                    self.schedule.request_probes(port, backend, Reason::Counts(*sign), now);
                 }
             }
         }
@@ -206,7 +209,8 @@ impl Task {
         });
         let (mut is_complete, mut faults) = (true, Vec::new());
         for (port, pod) in samples.take(FORWARDING_SAMPLES) {
-            is_complete &= self.schedule.want(port, pod, Reason::Forwarding, Instant::now());
+            is_complete &=
+                self.schedule.request_probes(port, pod, Reason::Forwarding, Instant::now());
             faults.push(self.schedule.get(port, &pod).and_then(|entry| firewall(entry.verdict())));
         }
         if is_complete {
@@ -221,8 +225,9 @@ impl Task {
         let (inputs, now) = (self.inputs(), Instant::now());
         self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
         let (requested, finished) = self.serve_requests(&inputs, now);
-        self.schedule.set_traffic(|(port, it)| self.shared.counts().traffic(&port.with(it)));
-        self.schedule.review(&inputs, now);
+        self.schedule
+            .set_traffic(|(port, it)| self.shared.counts().traffic(&port.backend_address(it)));
+        self.schedule.retry_and_prune(&inputs, now);
         let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
         let mut report = Report {
             verdicts: self.schedule.verdicts(),
@@ -248,7 +253,7 @@ impl Task {
             let witnesses: Vec<_> =
                 inputs.own_backends(port).filter(|it| !is_alarm(it)).take(WITNESSES).collect();
             for backend in witnesses {
-                self.schedule.want(port, backend, Reason::Alarm { traces }, now);
+                self.schedule.request_probes(port, backend, Reason::Alarm { traces }, now);
             }
         }
         report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
@@ -268,7 +273,8 @@ impl Task {
             let mut is_finished = true;
             for port in ports {
                 for backend in inputs.own_backends(*port).take(MAX_TRACED_BACKENDS / ports.len()) {
-                    is_finished &= self.schedule.want(*port, backend, Reason::Request(since), now);
+                    is_finished &=
+                        self.schedule.request_probes(*port, backend, Reason::Request(since), now);
                 }
             }
             requested.extend(ports);

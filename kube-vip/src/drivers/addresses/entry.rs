@@ -45,7 +45,7 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
 }
 
 /// Gives an IPv4 address on `lo` the host's scope, so that an interface without an address does not borrow it as its source.
-pub(super) fn confine(message: &mut AddressMessage) {
+pub(super) fn set_host_scope_on_loopback(message: &mut AddressMessage) {
     if message.header.index == LOOPBACK && message.header.family == AddressFamily::Inet {
         message.header.scope = AddressScope::Host;
     }
@@ -111,7 +111,7 @@ impl Entry {
     }
 
     /// The remaining lifetime in seconds; `u32::MAX` if permanent.
-    pub(super) fn valid(&self) -> u32 {
+    pub(super) fn valid_lifetime(&self) -> u32 {
         self.valid
     }
 

@@ -176,7 +176,7 @@ impl Addresses {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
         let places = index_entries(&entries);
-        let leading = self.leading(&entries);
+        let leading = self.interfaces_with_vip_first(&entries);
         let (mut missing, mut interfaces) = (Vec::new(), BTreeMap::new());
         for wanted in desired.iter() {
             let name = wanted.interface.as_str();
@@ -195,7 +195,7 @@ impl Addresses {
                     NLM_F_CREATE | NLM_F_REPLACE
                 }
                 Some(entry) if !self.owns(entry) => {
-                    self.note_foreign(wanted, report);
+                    self.record_foreign(wanted, report);
                     continue;
                 }
                 Some(entry) if self.is_up_to_date(entry) && !leading.contains(&index) => continue,
@@ -324,7 +324,7 @@ impl Addresses {
 
     /// The interfaces on which one of our VIPs precedes the node's own IPv4 address. The kubelet and CNI plugins
     /// treat the first address as the node's.
-    fn leading(&self, entries: &[Entry]) -> BTreeSet<u32> {
+    fn interfaces_with_vip_first(&self, entries: &[Entry]) -> BTreeSet<u32> {
         let mut first = BTreeMap::new();
         let mut leading = BTreeSet::new();
         for entry in entries.iter().filter(|entry| entry.address().is_ipv4()) {
@@ -338,7 +338,7 @@ impl Addresses {
 
     fn is_up_to_date(&self, entry: &Entry) -> bool {
         let marks_kept = self.added.get(&(entry.index(), entry.address())) == Some(&true);
-        let lasts = match entry.valid() {
+        let lasts = match entry.valid_lifetime() {
             u32::MAX => !self.limited,
             left => self.limited && left > REFRESH_THRESHOLD,
         };
@@ -355,13 +355,13 @@ impl Addresses {
         let valid = if self.limited { LIFETIME } else { u32::MAX };
         let mut message = entry::message(index, wanted.address, self.tag, valid);
         if !self.global_scope {
-            entry::confine(&mut message);
+            entry::set_host_scope_on_loopback(&mut message);
         }
         let action = format!("add {} to {}", wanted.address, wanted.interface);
         requests.change(&action, RouteNetlinkMessage::NewAddress(message), flags).await
     }
 
-    fn note_foreign(&mut self, wanted: &HeldAddress, report: &mut Report) {
+    fn record_foreign(&mut self, wanted: &HeldAddress, report: &mut Report) {
         report.foreign.push(wanted.clone());
         if self.foreign.insert(wanted.clone()) {
             let HeldAddress { interface, address } = wanted;

@@ -45,7 +45,7 @@ impl Backstop {
 
     /// Restarts the rules' lifetime.
     pub(super) fn refresh(&self) {
-        self.rules.settle();
+        self.rules.flush();
     }
 
     pub(super) fn close(&self) {

@@ -115,7 +115,7 @@ impl Driver {
         match opened {
             Ok((kernel, fence)) => {
                 if kernel.pins.is_some() {
-                    hidden_pins::note(instance);
+                    hidden_pins::write_record(instance);
                 }
                 let (leftover, own_clients) =
                     (Some(instance.to_owned()), LocalClientRules::of(instance));
@@ -123,19 +123,19 @@ impl Driver {
             }
             Err(error) => {
                 let mut reason = chain(&error);
-                if let Some(missing) = capabilities::missing_for_programs() {
+                if let Some(missing) = capabilities::missing_for_ebpf() {
                     debug!("{reason}");
                     missing.clone_into(&mut reason);
                 } else if ["(os error 1)", "(os error 13)"].iter().any(|it| reason.contains(it)) {
                     reason = format!("{}: {reason}", capabilities::FORBIDDEN);
                 }
-                Self::without_programs(instance, reason)
+                Self::without_ebpf(instance, reason)
             }
         }
     }
 
     /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`.
-    pub(crate) fn without_programs(instance: &str, reason: String) -> Self {
+    pub(crate) fn without_ebpf(instance: &str, reason: String) -> Self {
         clear(instance);
         let nft = NftDataPlane::open(instance);
         let instead = match nft.unbalanced() {
@@ -326,12 +326,12 @@ impl Driver {
             return Ok(Changes::default());
         };
         let mut addresses = kernel.map_sync.changed_vips(desired);
-        addresses.extend(self.fence.take_lapsed());
+        addresses.extend(self.fence.take_withdrawn());
         // End lost leases first, so that this host stops answering before anything else changes.
         for (vip, index) in kernel.map_sync.lost_leases(&addresses, desired) {
             self.fence.give_up(&vip, index)?;
         }
-        let leases = kernel.map_sync.number_leases_of(&addresses, desired)?;
+        let leases = kernel.map_sync.assign_lease_indices(&addresses, desired)?;
         for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
             self.fence.give_up(vip, *index)?;
         }
@@ -344,7 +344,7 @@ impl Driver {
         };
         self.interfaces.apply(context, desired)?;
         if let Some(instance) = self.leftover.take() {
-            if let Err(error) = nftables::remove_left(&instance) {
+            if let Err(error) = nftables::remove_leftovers(&instance) {
                 warn!(%error, "failed to remove the nftables rules of a previous agent");
             }
             if kernel.pins.is_none() && self.own_clients.lifetime.is_some() {
@@ -378,7 +378,7 @@ impl Driver {
         // A restart would not help a reply device, which may carry no reply at all.
         self.attachments().filter(|(_, at)| at.role == Role::Uplink).find_map(|(name, at)| {
             let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex: at.uplink.index };
-            if let Some(lost) = at.lost(&target) {
+            if let Some(lost) = at.detached_program(&target) {
                 return Some(format!("{name}: another process has detached the {lost}"));
             }
             let reason = || at.reason.as_deref().unwrap_or("programs are missing");

@@ -92,20 +92,20 @@ pub enum LeaseError {
 impl Fence {
     /// Creates the eBPF fence. `again` is a second descriptor of `leases`.
     pub fn new(leases: Array<MapData, Lease>, again: OwnedFd) -> Self {
-        Self::around(Leases::Map(leases, again))
+        Self::with_leases(Leases::Map(leases, again))
     }
 
     /// Creates the nftables fence.
-    pub(super) fn of_rules(nft_fence: NftFence) -> Self {
-        Self::around(Leases::Rules(nft_fence))
+    pub(super) fn from_nftables(nft_fence: NftFence) -> Self {
+        Self::with_leases(Leases::Rules(nft_fence))
     }
 
     /// Creates a fence that enforces nothing.
     pub fn none() -> Self {
-        Self::around(Leases::None)
+        Self::with_leases(Leases::None)
     }
 
-    fn around(leases: Leases) -> Self {
+    fn with_leases(leases: Leases) -> Self {
         Self {
             inner: Arc::new(Mutex::new(Inner {
                 leases,
@@ -180,7 +180,7 @@ impl Fence {
 
     /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
     /// withdrawal, it must be reactivated although the plan is unchanged.
-    pub(super) fn take_lapsed(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn take_withdrawn(&self) -> BTreeSet<IpAddr> {
         std::mem::take(&mut self.lock().lapsed)
     }
 

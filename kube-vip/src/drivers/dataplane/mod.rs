@@ -11,7 +11,7 @@ mod fence_kind;
 
 pub(crate) use ebpf::handshakes::HandshakeCounters;
 pub(crate) use ebpf::pins::can_pin;
-pub(crate) use nftables::{remove_left as remove_rules, remove_tunnel_fence, trace_table};
+pub(crate) use nftables::{remove_leftovers as remove_rules, remove_tunnel_fence, trace_table};
 pub(crate) use sysctl::parameters::Sysctls;
 
 pub use driver::{Balancer, Driver, DriverError};

@@ -27,7 +27,7 @@ impl CaughtUp {
     }
 
     /// Records a greeting from a peer.
-    pub(super) fn greeted(&self, by: &str) {
+    pub(super) fn record_greeting(&self, by: &str) {
         let mut greetings = self.greetings();
         match greetings.get_mut(by) {
             Some(count) => *count = count.saturating_add(1),
@@ -41,7 +41,7 @@ impl CaughtUp {
     }
 
     /// Whether the initial sync from any of `hosts` is still pending.
-    pub(super) fn awaits<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> bool {
+    pub(super) fn is_sync_pending<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> bool {
         let greetings = self.greetings();
         self.began.elapsed() < SYNC_TIMEOUT
             && hosts.any(|host| greetings.get(host).is_none_or(|count| *count < 2))
@@ -55,15 +55,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_second_hello_marks_a_peer_as_caught_up() {
         let caught_up = CaughtUp::new();
-        let awaits = |hosts: &[&str]| caught_up.awaits(hosts.iter().copied());
+        let awaits = |hosts: &[&str]| caught_up.is_sync_pending(hosts.iter().copied());
         assert!(!awaits(&[]), "nobody owns anything");
         assert!(awaits(&["n1"]));
-        caught_up.greeted("n1");
+        caught_up.record_greeting("n1");
         assert!(awaits(&["n1"]), "it has only found this host");
         caught_up.refused("n1");
-        caught_up.greeted("n1");
+        caught_up.record_greeting("n1");
         assert!(awaits(&["n1"]), "it tells everything again");
-        caught_up.greeted("n1");
+        caught_up.record_greeting("n1");
         assert!(!awaits(&["n1"]));
         assert!(awaits(&["n1", "n2"]));
         tokio::time::advance(SYNC_TIMEOUT).await;

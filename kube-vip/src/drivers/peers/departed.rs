@@ -34,7 +34,7 @@ impl Departed {
     }
 
     /// Records removed frontends, and returns the scans that the change requires.
-    pub(super) fn note(&mut self, before: &MapSnapshot, now: &MapSnapshot) -> Effects {
+    pub(super) fn record_changes(&mut self, before: &MapSnapshot, now: &MapSnapshot) -> Effects {
         let bit = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
         let (mut returns, mut strays) = (self.began.elapsed() < STARTUP_GRACE, false);
         for change in before.frontends.changes(&now.frontends) {
@@ -83,7 +83,7 @@ mod tests {
         let (mut departed, mut before) = (Departed::new(), MapSnapshot::default());
         let mut after = |owner, ports: &[(u16, u64)]| {
             let now = snapshot(owner, ports);
-            let Effects { strays, takeover } = departed.note(&before, &now);
+            let Effects { strays, takeover } = departed.record_changes(&before, &now);
             before = now;
             (strays, takeover)
         };

@@ -82,7 +82,7 @@ impl Discovery {
             mesh = self.listen(&receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
-        let card = self.card(&mesh, claim_key.clone());
+        let card = self.annotation(&mesh, claim_key.clone());
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
         let annotation =
             Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
@@ -94,17 +94,17 @@ impl Discovery {
             let is_own = |text: &&String| {
                 serde_json::from_str(text).is_ok_and(|it: PeerAnnotation| it.key == mesh.key())
             };
-            mesh.know(self.others(&known, shown.filter(is_own).unwrap_or(&card)));
+            mesh.know(self.discovered_peers(&known, shown.filter(is_own).unwrap_or(&card)));
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
-                Ok(()) = self.addresses.changed() => annotation.set(self.card(&mesh, claim_key.clone())),
+                Ok(()) = self.addresses.changed() => annotation.set(self.annotation(&mesh, claim_key.clone())),
                 _ = &mut ended => break,
             }
         }
         annotation.stop(SHUTDOWN_TIMEOUT).await;
     }
 
-    fn card(&self, mesh: &Mesh, claims: Option<String>) -> String {
+    fn annotation(&self, mesh: &Mesh, claims: Option<String>) -> String {
         let (port, leases, addresses) = (self.port, self.leases, self.addresses.borrow().clone());
         serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses, claims })
             .expect("the annotation serializes to JSON")
@@ -112,7 +112,7 @@ impl Discovery {
 
     /// The discovered peers. Empty until the API shows this agent's `own` annotation, without which peers would
     /// reject it.
-    fn others(&self, nodes: &Nodes, own: &str) -> Vec<Host> {
+    fn discovered_peers(&self, nodes: &Nodes, own: &str) -> Vec<Host> {
         let card = |node: &Node| node.peers.get(self.key).cloned();
         if nodes.get(&self.node).and_then(card).as_deref() != Some(own) {
             return Vec::new();
@@ -209,7 +209,7 @@ mod tests {
             nodes: watch::channel(None).1,
             leases: 1,
         };
-        let found = |nodes: &Nodes| of(PEER).others(nodes, "own");
+        let found = |nodes: &Nodes| of(PEER).discovered_peers(nodes, "own");
         let mut nodes: Nodes = [
             ("n1", node("10.0.0.1", None)),
             ("n2", node("10.0.0.2", Some(&card))),
@@ -224,7 +224,11 @@ mod tests {
         let addresses = vec!["10.0.0.2:10001".parse().unwrap()];
         let known = Host { name: "n2".to_owned(), key, addresses };
         assert_eq!(found(&nodes), [known]);
-        assert_eq!(of(SERVICES_PEER).others(&nodes, "own"), [], "they serve something else");
+        assert_eq!(
+            of(SERVICES_PEER).discovered_peers(&nodes, "own"),
+            [],
+            "they serve something else"
+        );
     }
 
     #[test]

@@ -32,11 +32,11 @@ impl Receiver for Inbox {
 }
 
 /// Re-evaluates quarantined records after each change of owners or backends.
-pub(super) async fn review(shared: Arc<Shared>) {
+pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
     let mut snapshot = shared.snapshot.subscribe();
     loop {
         let shared = Arc::clone(&shared);
-        let _ = spawn_blocking(move || shared.review()).await;
+        let _ = spawn_blocking(move || shared.recheck_quarantines()).await;
         if snapshot.changed().await.is_err() {
             return;
         }
@@ -52,9 +52,9 @@ impl Shared {
             self.caught_up.refused(from);
         }
         let outcome = match Message::decode(body) {
-            Ok(message) => {
-                self.take(from, message, quarantine).unwrap_or_else(|error| unwritten(from, &error))
-            }
+            Ok(message) => self
+                .handle_message(from, message, quarantine)
+                .unwrap_or_else(|error| log_write_error(from, &error)),
             Err(error) => {
                 tracing::warn!(from, %error, "failed to decode a replication message");
                 Outcome::Unsupported
@@ -67,17 +67,19 @@ impl Shared {
         Response { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
     }
 
-    fn review(&self) {
+    fn recheck_quarantines(&self) {
         for (from, quarantine) in self.quarantines().iter_mut() {
-            let records = quarantine.review(|role| self.authority().grants(from.into(), role));
-            let outcome = self.write(from, records).unwrap_or_else(|error| unwritten(from, &error));
+            let records =
+                quarantine.release_authorized(|role| self.authority().grants(from.into(), role));
+            let outcome =
+                self.write(from, records).unwrap_or_else(|error| log_write_error(from, &error));
             if outcome == Outcome::RetryLater {
                 quarantine.request_resync();
             }
         }
     }
 
-    fn take(
+    fn handle_message(
         &self,
         from: &str,
         message: Message,
@@ -86,7 +88,7 @@ impl Shared {
         let snapshot = self.snapshot();
         let records = match message {
             Message::Greeting => {
-                self.caught_up.greeted(from);
+                self.caught_up.record_greeting(from);
                 return Ok(Outcome::Accepted);
             }
             Message::Bulletin(body) => {
@@ -148,7 +150,7 @@ impl Shared {
         let Some(node) = snapshot.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
         let Some(records) = &self.records else { return Ok(false) };
         let (put, newer) = records.offer_stray(&recorded(received, Records::now()), *node)?;
-        self.correct(from, newer.into_iter().collect());
+        self.send_corrections(from, newer.into_iter().collect());
         Ok(put == Put::Written)
     }
 
@@ -173,7 +175,7 @@ impl Shared {
             let Some(node) = self.snapshot().nodes.get(from).copied() else {
                 return Ok(Outcome::RetryLater);
             };
-            self.correct(from, records.put_strays(&strays, node)?);
+            self.send_corrections(from, records.put_strays(&strays, node)?);
             count(&self.counters.strays, strays.len());
         }
         Ok(Outcome::Accepted)
@@ -193,11 +195,11 @@ impl Shared {
     }
 
     /// Sends a peer the newer local flows that reuse the 5-tuples of its stray flows.
-    fn correct(&self, host: &str, newer: Vec<Recorded>) {
+    fn send_corrections(&self, host: &str, newer: Vec<Recorded>) {
         if !newer.is_empty()
             && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == host)
         {
-            outbox.correct(newer);
+            outbox.queue_corrections(newer);
         }
     }
 }
@@ -206,7 +208,7 @@ fn count(counter: &AtomicU64, records: usize) {
     counter.fetch_add(records as u64, Ordering::Relaxed);
 }
 
-fn unwritten(from: &str, error: &SysError) -> Outcome {
+fn log_write_error(from: &str, error: &SysError) -> Outcome {
     tracing::warn!(from, "failed to write replicated flows to the eBPF maps: {error:#}");
     Outcome::RetryLater
 }

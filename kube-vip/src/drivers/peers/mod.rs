@@ -157,7 +157,7 @@ impl Peers {
             tasks.spawn(ring_buffer::run(Arc::clone(&shared), changes));
             tasks.spawn(ring_buffer::count(Arc::clone(&shared)));
             tasks.spawn(strays::run(Arc::clone(&shared)));
-            tasks.spawn(inbox::review(Arc::clone(&shared)));
+            tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
         }
         tasks.spawn(manage_senders(Arc::clone(&shared)));
         Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
@@ -192,7 +192,7 @@ impl Peers {
 
     /// Sends new session affinity entries to all peers.
     pub fn tell_sessions(&self) {
-        self.shared.tell_sessions();
+        self.shared.broadcast_sessions();
     }
 
     /// The handler for incoming replication messages.
@@ -225,10 +225,10 @@ impl Peers {
         let before = self.shared.snapshot.send_replace(Arc::clone(&snapshot));
         drop(authority);
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
-        let Effects { strays, takeover } = departed.note(&before, &snapshot);
+        let Effects { strays, takeover } = departed.record_changes(&before, &snapshot);
         if takeover {
             // The previous owner may not have replicated all flows to all peers.
-            self.shared.each(Outbox::sweep);
+            self.shared.for_each_outbox(Outbox::sweep);
         }
         if strays {
             self.shared.moved.notify_one();
@@ -238,7 +238,7 @@ impl Peers {
     /// Whether the initial NAT flow sync from any of `owners` is pending. False after a timeout, since some peers
     /// never sync.
     pub fn awaits<'a>(&self, owners: impl Iterator<Item = &'a str>) -> bool {
-        self.shared.caught_up.awaits(owners)
+        self.shared.caught_up.is_sync_pending(owners)
     }
 
     pub fn report(&self) -> Report {
@@ -273,7 +273,7 @@ impl Shared {
         Arc::clone(&self.snapshot.borrow())
     }
 
-    fn post(&self) -> Option<Messenger> {
+    fn messenger(&self) -> Option<Messenger> {
         self.post.borrow().clone()
     }
 
@@ -289,14 +289,14 @@ impl Shared {
         self.outboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell_sessions(&self) {
+    fn broadcast_sessions(&self) {
         let changes = self.sessions.news();
         if !changes.is_empty() {
-            self.each(|outbox| outbox.sessions(&changes));
+            self.for_each_outbox(|outbox| outbox.sessions(&changes));
         }
     }
 
-    fn each(&self, mut work: impl FnMut(&Outbox)) {
+    fn for_each_outbox(&self, mut work: impl FnMut(&Outbox)) {
         self.outboxes().values().for_each(|(_, outbox)| work(outbox));
     }
 }
@@ -306,7 +306,7 @@ async fn manage_senders(shared: Arc<Shared>) {
     let mut senders = JoinSet::new();
     let mut under_way = BTreeMap::new();
     loop {
-        let hosts = shared.post().map(|post| post.hosts()).unwrap_or_default();
+        let hosts = shared.messenger().map(|post| post.hosts()).unwrap_or_default();
         under_way.retain(|node, handle: &mut tokio::task::AbortHandle| {
             let stays = hosts.contains_key(node);
             if !stays {

@@ -108,7 +108,7 @@ impl Outbox {
     }
 
     /// Queues flows for which the peer has outdated records.
-    pub(super) fn correct(&self, records: Vec<Recorded>) {
+    pub(super) fn queue_corrections(&self, records: Vec<Recorded>) {
         self.lock().strays.extend(records);
         self.work.notify_one();
     }
@@ -124,7 +124,7 @@ impl Outbox {
     }
 
     /// Stops sending session affinity entries, which the peer does not support.
-    pub(super) fn leave_sessions_out(&self) {
+    pub(super) fn disable_sessions(&self) {
         let mut inner = self.lock();
         inner.sessions.clear();
         inner.knows_no_sessions = true;
@@ -179,7 +179,7 @@ impl Outbox {
     }
 
     /// Records an accepted message. Returns true if the peer's incarnation ID is new.
-    pub(super) fn taken(&self, life: u64, translations: usize, strays: usize) -> bool {
+    pub(super) fn record_accepted(&self, life: u64, translations: usize, strays: usize) -> bool {
         let mut inner = self.lock();
         inner.translations += translations as u64;
         inner.strays_sent += strays as u64;
@@ -199,7 +199,7 @@ impl Outbox {
     }
 
     /// Marks the peer as unreachable: clears the queue and schedules a full sync.
-    pub(super) fn lost(&self) {
+    pub(super) fn mark_unreachable(&self) {
         let mut inner = self.lock();
         inner.changes.clear();
         inner.strays.clear();
@@ -216,7 +216,7 @@ impl Outbox {
     }
 
     /// Whether the host has answered the last message.
-    pub(super) fn is_reached(&self) -> bool {
+    pub(super) fn is_reachable(&self) -> bool {
         self.lock().reached
     }
 
@@ -260,7 +260,7 @@ mod tests {
 
     fn reached() -> Outbox {
         let outbox = Outbox::default();
-        assert!(outbox.taken(1, 0, 0), "the first time");
+        assert!(outbox.record_accepted(1, 0, 0), "the first time");
         outbox
     }
 
@@ -291,12 +291,12 @@ mod tests {
         assert!(!outbox.is_settled());
         tokio::time::advance(Duration::from_millis(2)).await;
         assert_eq!(outbox.progress().lag, Duration::from_millis(7));
-        assert!(!outbox.taken(1, 1, 0), "the same agent");
+        assert!(!outbox.record_accepted(1, 1, 0), "the same agent");
         tokio::time::advance(Duration::from_millis(3)).await;
         let progress = outbox.progress();
         assert_eq!((progress.behind, progress.lag), (1, Duration::from_millis(10)));
         outbox.next(1);
-        outbox.taken(1, 1, 0);
+        outbox.record_accepted(1, 1, 0);
         assert!(outbox.is_settled());
         tokio::time::advance(Duration::from_secs(1)).await;
         let progress = outbox.progress();
@@ -308,12 +308,12 @@ mod tests {
     async fn a_lost_or_lagging_peer_gets_a_full_sync() {
         let outbox = reached();
         outbox.changed(&[key(1)], Instant::now());
-        outbox.lost();
+        outbox.mark_unreachable();
         assert!(outbox.is_settled(), "nothing helps a host that is gone");
         outbox.changed(&[key(2)], Instant::now());
         assert_eq!(outbox.next(9), Some(Next::Sweep(Sweep::All)));
         assert_eq!(outbox.next(9), None);
-        assert!(outbox.taken(1, 0, 0), "perhaps another agent");
+        assert!(outbox.record_accepted(1, 0, 0), "perhaps another agent");
         outbox.swept();
         let many: Vec<_> = (0..=u16::MAX).map(key).collect();
         outbox.changed(&many, Instant::now());

@@ -109,7 +109,7 @@ impl Quarantine {
     }
 
     /// Releases the records of all roles that the peer now has.
-    pub(super) fn review(&mut self, is_granted: impl Fn(Role) -> bool) -> Vec<Record> {
+    pub(super) fn release_authorized(&mut self, is_granted: impl Fn(Role) -> bool) -> Vec<Record> {
         self.expire();
         if std::mem::take(&mut self.overflowed) {
             self.queues.retain(|_, queue| !queue.records.is_empty());

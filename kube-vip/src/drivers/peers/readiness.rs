@@ -47,14 +47,14 @@ impl Shared {
         let mut reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
         if *reported != unready {
             if let Some(unready) = &unready {
-                self.each(|outbox| outbox.report_excluded(unready.clone()));
+                self.for_each_outbox(|outbox| outbox.report_excluded(unready.clone()));
             }
             *reported = unready;
         }
     }
 
     /// The current list of excluded backends, for a newly connected peer.
-    pub(super) fn left_out(&self) -> Option<BTreeSet<String>> {
+    pub(super) fn excluded_backends(&self) -> Option<BTreeSet<String>> {
         self.unready.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

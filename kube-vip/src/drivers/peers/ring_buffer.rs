@@ -19,11 +19,11 @@ const OVERFLOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Forwards ring buffer events to the peers' outboxes.
 pub(super) async fn run(shared: Arc<Shared>, changes: [RingBuf<MapData>; 2]) {
-    let [v4, v6] = changes.map(|ring| follow(Arc::clone(&shared), ring));
+    let [v4, v6] = changes.map(|ring| read_events(Arc::clone(&shared), ring));
     tokio::join!(v4, v6);
 }
 
-async fn follow(shared: Arc<Shared>, ring: RingBuf<MapData>) {
+async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
     let mut ring: AsyncFd<_> = match poll(ring) {
         Ok(ring) => ring,
         Err(error) => {
@@ -44,9 +44,9 @@ async fn follow(shared: Arc<Shared>, ring: RingBuf<MapData>) {
         ready.clear_ready();
         // Session affinity events are replicated separately.
         keys.retain(|key| !shared.sessions.follow_up(key));
-        shared.tell_sessions();
+        shared.broadcast_sessions();
         if !keys.is_empty() {
-            shared.each(|outbox| outbox.changed(&keys, noticed));
+            shared.for_each_outbox(|outbox| outbox.changed(&keys, noticed));
         }
     }
 }
@@ -59,7 +59,7 @@ pub(super) async fn count(shared: Arc<Shared>) {
         sleep(OVERFLOW_CHECK_INTERVAL).await;
         let now = records.untold();
         if std::mem::replace(&mut known, now) != now {
-            shared.each(Outbox::sweep);
+            shared.for_each_outbox(Outbox::sweep);
         }
     }
 }

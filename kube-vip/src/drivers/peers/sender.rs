@@ -42,7 +42,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
     let pace = shared.pace.subscribe();
     let mut sender =
         PeerSender { shared, node, outbox, pace, sweep: None, began: 0, free: Instant::now() };
-    sender.rest(delay).await;
+    sender.wait_before_connect(delay).await;
     let mut refresh = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
@@ -51,12 +51,12 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
             && let Err(pause) = sender.send_message(message).await
         {
             sender.sweep = None;
-            sender.outbox.lost();
+            sender.outbox.mark_unreachable();
             sleep(pause).await;
             let factor = sender.pace.borrow_and_update().usual_factor();
-            sender.rest(RETRY_DELAY * (factor - 1)).await;
+            sender.wait_before_connect(RETRY_DELAY * (factor - 1)).await;
         }
-        if !sender.outbox.is_reached() {
+        if !sender.outbox.is_reachable() {
             message = Some(Message::Greeting);
             continue;
         }
@@ -100,7 +100,7 @@ struct PeerSender {
 
 impl PeerSender {
     /// Waits before connecting, unless stray flows need the peer.
-    async fn rest(&self, time: Duration) {
+    async fn wait_before_connect(&self, time: Duration) {
         let deadline = Instant::now() + time;
         while !self.outbox.has_strays() && Instant::now() < deadline {
             let _ = timeout_at(deadline, self.outbox.work.notified()).await;
@@ -194,7 +194,7 @@ impl PeerSender {
         };
         self.free =
             Instant::now() + EACH_TRANSLATION * translations as u32 + EACH_STRAY * strays as u32;
-        let post = self.shared.post().ok_or(RETRY_DELAY)?;
+        let post = self.shared.messenger().ok_or(RETRY_DELAY)?;
         let tells_sessions = matches!(message, Message::Sessions(_));
         let answer = post.send(self.node, message.encode(), RPC_TIMEOUT).await;
         let answer = answer.map_err(|error| {
@@ -204,18 +204,18 @@ impl PeerSender {
         })?;
         match Response::decode(&answer) {
             Some(Response { outcome: Outcome::Accepted, life }) => {
-                if self.outbox.taken(life, translations, strays) {
+                if self.outbox.record_accepted(life, translations, strays) {
                     self.outbox.sweep();
                     self.outbox.sessions(&self.shared.sessions.delivered());
                     self.shared.moved.notify_one();
-                    if let Some(unready) = self.shared.left_out() {
+                    if let Some(unready) = self.shared.excluded_backends() {
                         self.outbox.report_excluded(unready);
                     }
                 }
                 Ok(())
             }
             Some(Response { outcome: Outcome::Unsupported, .. }) if tells_sessions => {
-                self.outbox.leave_sessions_out();
+                self.outbox.disable_sessions();
                 Ok(())
             }
             Some(Response { outcome: Outcome::RetryLater, .. }) => Err(RETRY_DELAY),

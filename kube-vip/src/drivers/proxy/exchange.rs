@@ -77,7 +77,7 @@ impl ProxyError {
 
 impl Exchange {
     /// Proxies a request. An upgraded connection continues as a task in `tunnels`.
-    pub(super) async fn pass(
+    pub(super) async fn proxy_request(
         &self,
         request: Request<Incoming>,
         tunnels: &Mutex<JoinSet<()>>,
@@ -109,14 +109,14 @@ impl Exchange {
         if let Some(answer) = request::handle_max_forwards(&mut request) {
             return Ok(answer);
         }
-        let _unanswered = self.interim.follow(&mut request);
+        let _unanswered = self.interim.forward_for(&mut request);
         let protocol = headers::upgrade(request.headers());
         let client_side = protocol.is_some().then(|| hyper::upgrade::on(&mut request));
         let (mut parts, body) = request.into_parts();
-        readdress(&mut parts, self.client, protocol);
+        rewrite_headers(&mut parts, self.client, protocol);
 
         let mut response = self.send(parts, body, proxy).await?;
-        if !request::is_plain(response.headers()) {
+        if !request::has_supported_transfer_coding(response.headers()) {
             // The request had no `TE` header, so only chunked coding is allowed.
             return Err(ProxyError::Broken);
         }
@@ -188,7 +188,7 @@ impl Exchange {
                     break;
                 }
                 // The backend closed the idle pooled connection; retry on a new one.
-                opened = self.pool.fresh(backend, trust).await;
+                opened = self.pool.new_connection(backend, trust).await;
             }
         }
         Err(failure)
@@ -211,7 +211,7 @@ impl Exchange {
         match answer {
             Ok(response) => {
                 if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                    self.pool.keep(backend, sender);
+                    self.pool.return_to_pool(backend, sender);
                 }
                 Ok(response)
             }
@@ -226,14 +226,14 @@ impl Exchange {
     fn round_robin<'a>(&self, proxy: &'a Proxy) -> impl Iterator<Item = &'a HttpBackend> + use<'a> {
         let turn = self.pool.turn.fetch_add(1, Ordering::Relaxed);
         let shares: Vec<_> = proxy.upstreams.iter().map(Upstream::share).collect();
-        let all = proxy.upstreams.iter().cycle().skip(first(&shares, turn));
+        let all = proxy.upstreams.iter().cycle().skip(weighted_index(&shares, turn));
         let able = all.take(shares.len()).filter(|upstream| upstream.share() > 0);
         able.map(|upstream| &upstream.backend)
     }
 }
 
 /// Rewrites a client's request headers for forwarding, preserving an upgrade to `protocol`.
-pub(super) fn readdress(parts: &mut Parts, client: IpAddr, protocol: Option<HeaderValue>) {
+pub(super) fn rewrite_headers(parts: &mut Parts, client: IpAddr, protocol: Option<HeaderValue>) {
     let host = host(parts);
     headers::strip(&mut parts.headers);
     // The proxy sends `100 Continue` itself.
@@ -274,7 +274,7 @@ fn address_to(request: &mut Request<Body>, backend: &HttpBackend) -> Result<(), 
 struct Target(String);
 
 /// The index of the backend that weighted round-robin selects for request number `turn`.
-fn first(shares: &[u16], turn: usize) -> usize {
+fn weighted_index(shares: &[u16], turn: usize) -> usize {
     let sum: usize = shares.iter().map(|share| usize::from(*share)).sum();
     let mut left = turn % sum.max(1);
     for (index, share) in shares.iter().enumerate() {
@@ -292,8 +292,8 @@ mod tests {
 
     #[test]
     fn round_robin_follows_weights() {
-        let firsts: Vec<_> = (0..8).map(|turn| first(&[1, 0, 2, 1], turn)).collect();
+        let firsts: Vec<_> = (0..8).map(|turn| weighted_index(&[1, 0, 2, 1], turn)).collect();
         assert_eq!(firsts, [0, 2, 2, 3, 0, 2, 2, 3]);
-        assert_eq!((first(&[], 7), first(&[0, 0], 3)), (0, 0));
+        assert_eq!((weighted_index(&[], 7), weighted_index(&[0, 0], 3)), (0, 0));
     }
 }

@@ -18,7 +18,7 @@ pub fn http(bytes: &[u8]) {
     let protocol = headers::upgrade(request.headers());
     let (mut parts, ()) = request.into_parts();
     let asked = parts.headers.clone();
-    exchange::readdress(&mut parts, CLIENT, protocol.clone());
+    exchange::rewrite_headers(&mut parts, CLIENT, protocol.clone());
 
     let passed = &parts.headers;
     let is_change = |name: &HeaderName| [header::CONNECTION, header::UPGRADE].contains(name);

@@ -49,7 +49,7 @@ impl Drop for PendingRequest {
 
 impl Interim {
     /// Forwards the backend's interim responses to `request` until the guard is dropped.
-    pub(super) fn follow<B>(&self, request: &mut Request<B>) -> PendingRequest {
+    pub(super) fn forward_for<B>(&self, request: &mut Request<B>) -> PendingRequest {
         let unanswered = PendingRequest(self.clone());
         // HTTP/1.0 clients must not receive 1xx responses (RFC 9110 §15.2).
         if request.version() < Version::HTTP_11 {

@@ -170,7 +170,7 @@ async fn connection(stream: TcpStream, exchange: Exchange) {
     let stream = Connection::new(TokioIo::new(stream), exchange.interim.clone());
     let handle = service_fn(|request| {
         let (exchange, tunnels) = (Arc::clone(&exchange), Arc::clone(&tunnels));
-        async move { exchange.pass(request, &tunnels).await }
+        async move { exchange.proxy_request(request, &tunnels).await }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -22,14 +22,14 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<(), ProxyError> {
     if request.method() == Method::CONNECT {
         return Err(ProxyError::Refused("CONNECT is not supported"));
     }
-    match is_plain(headers) {
+    match has_supported_transfer_coding(headers) {
         true => Ok(()),
         false => Err(ProxyError::Coding),
     }
 }
 
 /// Whether a message uses no transfer coding other than chunked.
-pub(super) fn is_plain(headers: &HeaderMap) -> bool {
+pub(super) fn has_supported_transfer_coding(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::TRANSFER_ENCODING).iter();
     let codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let mut codings = codings.map(<[u8]>::trim_ascii).filter(|coding| !coding.is_empty());
@@ -50,7 +50,7 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<ProxyRe
     let left = request.headers().get(header::MAX_FORWARDS)?.to_str().ok()?.parse::<u32>().ok()?;
     let Some(left) = left.checked_sub(1) else {
         return Some(match *request.method() {
-            Method::TRACE => traced(request),
+            Method::TRACE => trace_response(request),
             _ => Response::new(Either::Right(Full::default())),
         });
     };
@@ -59,7 +59,7 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<ProxyRe
 }
 
 /// Echoes a TRACE request without its credentials (RFC 9110 §9.3.8).
-fn traced<B>(request: &Request<B>) -> ProxyResponse {
+fn trace_response<B>(request: &Request<B>) -> ProxyResponse {
     const SECRET: [header::HeaderName; 3] =
         [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
     let mut text = format!("TRACE {} {:?}\r\n", request.uri(), request.version()).into_bytes();

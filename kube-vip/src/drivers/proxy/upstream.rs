@@ -67,11 +67,11 @@ impl Pool {
                 return Ok(Connection { sender, used: true });
             }
         }
-        self.fresh(backend, trust).await
+        self.new_connection(backend, trust).await
     }
 
     /// Opens a new connection, bypassing the pool.
-    pub(super) async fn fresh(
+    pub(super) async fn new_connection(
         &self,
         backend: &HttpBackend,
         trust: Option<&Trust>,
@@ -82,7 +82,11 @@ impl Pool {
     }
 
     /// Returns a connection to the pool once its response is complete.
-    pub(super) fn keep(self: &Arc<Self>, backend: &HttpBackend, mut sender: SendRequest<Body>) {
+    pub(super) fn return_to_pool(
+        self: &Arc<Self>,
+        backend: &HttpBackend,
+        mut sender: SendRequest<Body>,
+    ) {
         let (pool, backend) = (Arc::clone(self), backend.clone());
         tokio::spawn(async move {
             if sender.ready().await.is_err() {

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::ElectionStore;
 use super::writer::{Tenure, Writer};
 use crate::election::carrier::Carrier;
-use crate::election::watchdog::watch_over;
+use crate::election::watchdog::forward_eligibility;
 use crate::view::VipRole;
 
 /// Interval between checks for holders with a different `svc_leases`.
@@ -65,7 +65,7 @@ impl Candidate {
         let elector = Arc::new(elector);
         let eligible = watch::Sender::new(is_eligible);
         let told = Arc::clone(&elector);
-        let watch = watch_over(
+        let watch = forward_eligibility(
             move |eligible| told.set_eligible(eligible),
             eligible.subscribe(),
             heartbeat,
@@ -87,7 +87,7 @@ impl Candidate {
         Self { name, standing: state, elector, writer, tenure, eligible, tasks, carrier }
     }
 
-    pub(super) fn standing(&self) -> VipRole {
+    pub(super) fn role(&self) -> VipRole {
         match &*self.standing.borrow() {
             lease::Standing::Owner { .. } if !self.tenure.borrow().open => {
                 VipRole::Follower { owner: None }
@@ -103,7 +103,7 @@ impl Candidate {
 
     /// The Lease's holder, which may be this host.
     pub(super) fn holder(&self) -> Option<String> {
-        match self.standing() {
+        match self.role() {
             _ if self.owns() => Some(self.name.clone()),
             VipRole::Owner { .. } => None,
             VipRole::Follower { owner } => owner.map(|owner| owner.to_string()),
@@ -152,7 +152,7 @@ impl Candidate {
         self.elector.set_reserve(reserve);
     }
 
-    pub(super) fn set_part(&self, part: Participation) {
+    pub(super) fn set_participation(&self, part: Participation) {
         self.elector.set_part(part);
     }
 
@@ -177,7 +177,7 @@ impl Candidate {
 async fn inspect(writer: Arc<Writer>, mut inspector: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
     let mut told = None;
-    while let Some(number) = unopened(&mut tenures).await {
+    while let Some(number) = wait_for_unopened_term(&mut tenures).await {
         let rival = inspector.look().await;
         let rival = rival.unwrap_or_else(|error| Some(format!("API request failed: {error}")));
         if rival.is_none() {
@@ -201,7 +201,7 @@ async fn inspect(writer: Arc<Writer>, mut inspector: ShardChecker) {
 }
 
 /// Waits for a leadership term whose VIPs are not yet enabled, and returns its number.
-async fn unopened(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
+async fn wait_for_unopened_term(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
     let tenure = tenures.wait_for(|tenure| tenure.begun && !tenure.open).await.ok()?;
     Some(tenure.number)
 }

@@ -199,20 +199,22 @@ impl Candidates {
                 settings.service =
                     services.get_or_insert_with(|| with_leases(config)).get(lease).cloned();
             }
-            let guard = self.guard(&by);
+            let guard = self.shard_count_guard(&by);
             let registry = self.registry.as_ref().map(|it| it.handle(lease.as_ref()));
             let verified = lease.is_none().then(|| self.verified.clone());
             let roster = self.group().filter(|_| lease.is_none()).cloned();
             let writer =
                 Writer::new(self.fence.clone(), guard.is_some(), registry, verified, roster);
-            let fitness =
-                (Carrier::new(self.unlinked), self.able && is_here(config, lease.as_ref()));
+            let fitness = (
+                Carrier::new(self.unlinked),
+                self.able && has_local_interface(config, lease.as_ref()),
+            );
             let (heartbeat, group) = (self.heartbeat.clone(), self.group().map(AgentGroup::group));
             let candidate = Candidate::start(by, writer, guard, fitness, heartbeat, group);
             candidate.set_reserve(self.reserve);
             if lease.as_ref().is_some_and(|lease| !self.shared.contains(lease)) {
-                // Defer to other nodes until `place` knows where the Pods are.
-                candidate.set_part(Participation::Waits);
+                // Defer to other nodes until `assign_leases` knows where the Pods are.
+                candidate.set_participation(Participation::Waits);
             }
             self.candidates.insert(lease, candidate);
         }
@@ -228,16 +230,16 @@ impl Candidates {
         }
     }
 
-    fn set_parts(&self, parts: BTreeMap<LeaseName, Participation>) {
+    fn set_participations(&self, parts: BTreeMap<LeaseName, Participation>) {
         for (lease, part) in parts {
             if let Some(candidate) = self.candidates.get(&self.candidacy.by.key(lease)) {
-                candidate.set_part(part);
+                candidate.set_participation(part);
             }
         }
     }
 
     /// The guard against `svc_leases` mismatches; `None` unless the Lease is a Service shard.
-    fn guard(&self, by: &ElectionStore) -> Option<Guard> {
+    fn shard_count_guard(&self, by: &ElectionStore) -> Option<Guard> {
         let (ElectionStore::Lease { settings, .. }, Some(rebalancer)) = (by, &self.rebalancer)
         else {
             return None;
@@ -258,13 +260,13 @@ impl Candidates {
     }
 
     /// Decides which Service Leases this host acquires, waits for or releases.
-    fn place(&mut self) {
+    fn assign_leases(&mut self) {
         let mut parts: BTreeMap<_, _> = match &mut self.rebalancer {
             Some(rebalancer) => {
                 let holder = |it: &LeaseName| {
                     self.candidates.get(&self.candidacy.by.key(it.clone()))?.holder()
                 };
-                rebalancer.parts(&self.own, &self.placement, holder).into_iter().collect()
+                rebalancer.participations(&self.own, &self.placement, holder).into_iter().collect()
             }
             None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
         };
@@ -278,7 +280,7 @@ impl Candidates {
                 parts.insert(lease.clone(), Participation::Leaves);
             }
         }
-        self.set_parts(parts);
+        self.set_participations(parts);
     }
 
     /// Applies `cp_preferred_node` to the main Lease, unless this node's API server decides.
@@ -292,11 +294,11 @@ impl Candidates {
         let situation = Situation {
             host: self.candidacy.by.node(),
             holder: holder.as_deref(),
-            is_absent: self.group().is_some_and(|group| !group.hears(&preferred.name)),
+            is_absent: self.group().is_some_and(|group| !group.is_peer_alive(&preferred.name)),
             can_succeed: *forwards && peers.contains(&preferred.name),
         };
-        let part = self.preference.part(preferred, situation, Instant::now());
-        main.set_part(if self.server_part == Participation::Takes {
+        let part = self.preference.participation(preferred, situation, Instant::now());
+        main.set_participation(if self.server_part == Participation::Takes {
             part
         } else {
             self.server_part
@@ -304,7 +306,7 @@ impl Candidates {
     }
 
     /// A warning if the current holder's `svc_leases` differs from this node's.
-    fn notice(&self) -> Option<String> {
+    fn shard_count_warning(&self) -> Option<String> {
         let number = self.rebalancer.as_ref()?.leases().number;
         let first_shard = self.first_shard.as_ref()?.borrow();
         let ShardCount { holder, number: other } =
@@ -351,12 +353,12 @@ impl Election for Candidates {
         parts.retain(|lease, _| {
             !self.shared.contains(lease) && self.candidacy.by.key(lease.clone()).is_some()
         });
-        self.set_parts(parts);
+        self.set_participations(parts);
         self.sync_candidates(config);
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
-        let by_lease = self.candidates.iter().map(|(lease, it)| (lease.clone(), it.standing()));
+        let by_lease = self.candidates.iter().map(|(lease, it)| (lease.clone(), it.role()));
         let mut last = self.standings.lock().unwrap_or_else(PoisonError::into_inner);
         let grants = self.registry.as_ref().map(|it| it.ownership.lock().grants().clone());
         last.update(by_lease.collect(), &config.vips, grants)
@@ -375,7 +377,7 @@ impl Election for Candidates {
             // An epoch is the number of a Lease's transitions.
             first_epoch: 0,
             seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
-            notice: self.notice().or_else(|| self.registry.as_ref()?.notice()),
+            notice: self.shard_count_warning().or_else(|| self.registry.as_ref()?.notice()),
             changes_in: links.min(),
         }
     }
@@ -409,15 +411,15 @@ impl Election for Candidates {
             }
         }
         let now = Instant::now();
-        let has_peer = self.group().is_some_and(AgentGroup::hears_any);
+        let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
         for (lease, candidate) in &mut self.candidates {
             let link = links.get(&lease.as_ref()).copied();
             let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));
-            let others = matches!(candidate.standing(), VipRole::Follower { owner: Some(_) });
-            let lets_own = link.is_some_and(|up| candidate.carrier.lets_own(up, others, now));
+            let others = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
+            let lets_own = link.is_some_and(|up| candidate.carrier.may_own(up, others, now));
             let has_successor = has_peer && candidate.owns();
             let interfaces = interfaces.remove(&lease.as_ref()).unwrap_or_default();
-            let hands_over = candidate.carrier.hands_over(&interfaces, has_successor, now);
+            let hands_over = candidate.carrier.should_hand_over(&interfaces, has_successor, now);
             candidate.set_eligible(able && lets_own && !hands_over);
         }
     }
@@ -436,9 +438,10 @@ impl Election for Candidates {
         self.group().into_iter().for_each(AgentGroup::announce_reserves);
         // While all API servers are down, a handover helps no client.
         let may_leave = main.owns() && self.group().is_none_or(AgentGroup::reaches_api);
-        let part = self.server.part(priority.health.get(&check), may_leave, Instant::now());
+        let part =
+            self.server.participation(priority.health.get(&check), may_leave, Instant::now());
         if config.features.preferred_node.is_none() {
-            main.set_part(part);
+            main.set_participation(part);
         }
         if std::mem::replace(&mut self.server_part, part) != part && part == Participation::Leaves {
             warn!(
@@ -451,7 +454,7 @@ impl Election for Candidates {
     fn set_placement(&mut self, placement: Placement) {
         self.placement = placement;
         if std::mem::take(&mut self.is_placement_due) {
-            self.place();
+            self.assign_leases();
         }
     }
 
@@ -465,7 +468,7 @@ impl Election for Candidates {
 
     fn tick<'a>(&'a mut self, config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
         Box::pin(async {
-            self.place();
+            self.assign_leases();
             self.prefer(config);
         })
     }
@@ -501,7 +504,7 @@ fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
 }
 
 /// Whether this host has an interface for one of the Lease's VIPs, or the Lease has no VIPs yet.
-fn is_here(config: &Config, lease: Option<&LeaseName>) -> bool {
+fn has_local_interface(config: &Config, lease: Option<&LeaseName>) -> bool {
     let mut hang = elected(config).filter(|vip| vip.lease() == lease).peekable();
     hang.peek().is_none() || hang.any(|vip| config.interface_for(vip).is_some())
 }

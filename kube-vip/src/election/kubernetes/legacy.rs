@@ -119,7 +119,8 @@ impl Legacy for LegacyOwners {
         let answers = foreign_answers(segments.clone(), self.links.clone()).await;
         let (mut in_use, now) = (BTreeMap::new(), Instant::now());
         for address in segments.keys() {
-            let incumbent = self.incumbents.note(*address, answers.get(address).copied(), now);
+            let incumbent =
+                self.incumbents.record_probe(*address, answers.get(address).copied(), now);
             in_use.extend(incumbent.map(|mac| (*address, mac)));
         }
         // A kube-vip agent that falls silent has handed over, so waiting for it would only prolong the outage.
@@ -132,7 +133,7 @@ impl Legacy for LegacyOwners {
             for (vip, node) in owners {
                 if macs.get(&node) == in_use.get(&vip) {
                     in_use.remove(&vip);
-                    self.incumbents.forget(&vip);
+                    self.incumbents.release(&vip);
                 }
             }
         }
@@ -159,10 +160,11 @@ async fn foreign_answers(
     segments: BTreeMap<IpAddr, Segment>,
     links: watch::Receiver<Links>,
 ) -> BTreeMap<IpAddr, Mac> {
-    let mut answers = duplicates::ask(segments, BTreeSet::new()).await.unwrap_or_else(|error| {
-        warn!(%error, "failed to probe the link for other owners");
-        BTreeMap::new()
-    });
+    let mut answers =
+        duplicates::find_in_use(segments, BTreeSet::new()).await.unwrap_or_else(|error| {
+            warn!(%error, "failed to probe the link for other owners");
+            BTreeMap::new()
+        });
     let links = links.borrow();
     answers.retain(|_, mac| links.values().all(|link| link.mac != *mac));
     answers

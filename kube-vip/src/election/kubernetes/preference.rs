@@ -28,7 +28,7 @@ pub(super) struct Situation<'a> {
 }
 
 impl Preference {
-    pub(super) fn part(
+    pub(super) fn participation(
         &mut self,
         preferred: &PreferredNode,
         situation: Situation<'_>,
@@ -88,7 +88,11 @@ mod tests {
         ] {
             let situation = Situation { host: "n2", holder, is_absent: !is_up, can_succeed: is_up };
             let now = start + Duration::from_secs(second);
-            assert_eq!(preference.part(&preferred, situation, now), expected, "at {second} s");
+            assert_eq!(
+                preference.participation(&preferred, situation, now),
+                expected,
+                "at {second} s"
+            );
         }
     }
 }

@@ -39,24 +39,29 @@ impl Rebalancer {
     }
 
     /// Decides this host's action for each Lease. `holder` returns a Lease's current holder.
-    pub(super) fn parts(
+    pub(super) fn participations(
         &mut self,
         own: &OwnLeases,
         placement: &Placement,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> Vec<(LeaseName, Participation)> {
-        let able = self.able(&placement.peers);
+        let able = self.eligible_nodes(&placement.peers);
         let able: BTreeSet<&str> = able.iter().map(String::as_str).collect();
         let host = self.services.node.as_str();
         let shared: Vec<_> = self.leases().names().map(|lease| (holder(&lease), lease)).collect();
         let named: Vec<_> =
             shared.iter().map(|(by, lease)| (&*lease.name, by.as_deref())).collect();
-        let parts = shard_assignment::of_shared(host, &able, &named);
+        let parts = shard_assignment::shard_participations(host, &able, &named);
         let usual = if able.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
         let own = own.iter().map(|(lease, locality)| {
             let holder = holder(lease);
-            let (part, delay) =
-                of_own(host, &able, (&lease.name, holder.as_deref()), locality, placement);
+            let (part, delay) = service_lease_participation(
+                host,
+                &able,
+                (&lease.name, holder.as_deref()),
+                locality,
+                placement,
+            );
             (holder, lease.clone(), part, delay.max(usual))
         });
         let shared = shared
@@ -102,7 +107,7 @@ impl Rebalancer {
     }
 
     /// The nodes eligible for Leases: this one and its connected, ready peers, except those marked `spared`.
-    fn able(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
+    fn eligible_nodes(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
         let ServiceElection { leases, node: host, nodes } = &self.services;
         let nodes = nodes.borrow();
         let is_there = |node: &Node| {
@@ -119,7 +124,7 @@ impl Rebalancer {
 }
 
 /// The action for the Lease of a Service or pool, and the delay of a failback.
-fn of_own(
+fn service_lease_participation(
     host: &str,
     able: &BTreeSet<&str>,
     lease @ (_, holder): Held<'_>,
@@ -137,7 +142,10 @@ fn of_own(
     let candidates = able.iter().copied().filter(is_candidate).collect();
     // Only the eBPF programs keep connections across a handover.
     let failback = locality.failback().filter(|_| placement.forwards && best > rank(host));
-    match (shard_assignment::of_own(host, &candidates, lease, near.as_ref()), failback) {
+    match (
+        shard_assignment::service_lease_participation(host, &candidates, lease, near.as_ref()),
+        failback,
+    ) {
         (Participation::Takes, Some(delay)) if holder == Some(host) => {
             (Participation::Leaves, delay)
         }

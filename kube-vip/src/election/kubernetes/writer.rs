@@ -88,7 +88,7 @@ impl Writer {
             tenure.open |= is_it(tenure);
             is_it(tenure)
         });
-        if opened && let Err(error) = self.pass_on(&held) {
+        if opened && let Err(error) = self.publish_term(&held) {
             error!(%error, "failed to enable the VIPs of a Lease");
         }
     }
@@ -97,7 +97,7 @@ impl Writer {
         held.term.as_ref().filter(|_| self.tenure.borrow().open)
     }
 
-    fn pass_on(&self, held: &Held) -> io::Result<()> {
+    fn publish_term(&self, held: &Held) -> io::Result<()> {
         let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
         let result = all(held.vips.iter().map(|vip| self.fence.offer(vip, kernel_term(*term))));
         match &held.registry {
@@ -125,7 +125,7 @@ impl Writer {
             // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
             verified.mark(|_| is_kept);
         }
-        self.pass_on(&held)
+        self.publish_term(&held)
     }
 
     fn lock(&self) -> MutexGuard<'_, Held> {

@@ -49,6 +49,6 @@ impl Replication {
     }
 
     pub(super) fn notice(&self) -> Option<String> {
-        self.secret.exposed()
+        self.secret.exposure_warning()
     }
 }

@@ -96,7 +96,7 @@ fn spawn<F: Future<Output = Outcome> + Send>(
                     Err(error)
                 }
             };
-            if threshold.as_mut().is_some_and(|it| it.take(result.is_ok()).is_none()) {
+            if threshold.as_mut().is_some_and(|it| it.record(result.is_ok()).is_none()) {
                 continue;
             }
             threshold = Some(Threshold::new(result.is_ok(), fall, rise));

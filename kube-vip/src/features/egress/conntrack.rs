@@ -14,10 +14,10 @@ use crate::view::Blocks;
 
 /// Deletes the entries that contradict new rules, in the background.
 pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy) {
-    fn essence<'a>((address, pod): (&'a IpAddr, &'a PodNat)) -> impl PartialEq {
+    fn comparison_key<'a>((address, pod): (&'a IpAddr, &'a PodNat)) -> impl PartialEq {
         (address, &pod.uid, &pod.rules)
     }
-    if old.pods.iter().map(essence).eq(new.pods.iter().map(essence))
+    if old.pods.iter().map(comparison_key).eq(new.pods.iter().map(comparison_key))
         && (old_policy == *policy || new.pods.is_empty())
     {
         return;
@@ -29,7 +29,7 @@ pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy
                 || is_early(connection, &new)
                 || has_wrong_port(connection, &old, [&old_policy, &policy])
         };
-        match Filter::open().and_then(|filter| filter.forget(is_outdated)) {
+        match Filter::open().and_then(|filter| filter.delete_connections(is_outdated)) {
             Ok(count) => debug!(count, "deleted conntrack entries for egress"),
             Err(error) => warn!("failed to delete conntrack entries for egress: {error}"),
         }

@@ -37,9 +37,9 @@ impl Driver for EgressFeature {
         let Transition { config, view, to, is_audit, .. } = *transition;
         self.driver.apply_with(&to.egress, &Policy::of(view, to), Strict::of(view, to), is_audit);
         let error = |name| Some((name, self.driver.error().or(to.egress.errors.get(name))?));
-        outcome
-            .events
-            .extend(self.events.follow(config, config.egress.services.keys().filter_map(error)));
+        outcome.events.extend(
+            self.events.due_events(config, config.egress.services.keys().filter_map(error)),
+        );
         done()
     }
 

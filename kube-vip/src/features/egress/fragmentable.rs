@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::relay::{MAX_COPIES, by_block, by_port, is_portless, only_once};
-use super::table::{ENTRY, IS_UDP, Writer, chain_name, header, is, octets, port_within, transport};
+use super::table::{
+    ENTRY, IS_UDP, Writer, chain_name, equals, header, octets, port_within, transport,
+};
 use crate::linux::netfilter::Comparison::AtLeast;
 use crate::linux::netfilter::Expression::{
     Compare, Do, DuplicateFrame, Forward, Load, Put, SetMac,
@@ -27,9 +29,9 @@ const MIN_LENGTH: [u8; 2] = 1000_u16.to_be_bytes();
 
 pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, policy: &Policy) {
     let ipv4 = (libc::ETH_P_IP as u16).to_be_bytes();
-    let is_whole = [Load(Meta::Protocol, One), is(&ipv4), header(6, 2), is(&[0; 2])];
+    let is_whole = [Load(Meta::Protocol, One), equals(&ipv4), header(6, 2), equals(&[0; 2])];
     let is_large = [header(2, 2), Compare(One, AtLeast, &MIN_LENGTH)];
-    let is_for_host = [Load(Meta::PacketType, One), is(&[libc::PACKET_HOST])];
+    let is_for_host = [Load(Meta::PacketType, One), equals(&[libc::PACKET_HOST])];
     out.join(ENTRY, &[&is_whole, &is_large, &is_for_host, &[Do(Goto(LARGE))]]);
     // The shared rules then find these chains, and add no `dup`.
     for (node, interface) in &policy.neighbours {
@@ -46,8 +48,9 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
         let Some(fixed) = policy.ports.get(vip) else { continue };
         let [ports, echo] = &["ports", "echo"].map(|kind| chain_name(kind, *vip));
         let address = octets(*vip);
-        let to_vip = [out.destination(), is(&address)];
-        let is_echo_reply = [Load(Meta::Transport, One), is(&[ICMP]), transport(0, 1), is(&[0])];
+        let to_vip = [out.destination(), equals(&address)];
+        let is_echo_reply =
+            [Load(Meta::Transport, One), equals(&[ICMP]), transport(0, 1), equals(&[0])];
         out.join(LARGE, &[&to_vip, &IS_UDP, &[Do(Goto(ports))]]);
         out.join(LARGE, &[&to_vip, &is_echo_reply, &[Do(Goto(echo))]]);
         for (first, last) in &fixed.kept {
@@ -66,7 +69,7 @@ fn copy_portless(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, policy: &Poli
     out.join(
         LARGE,
         &[
-            &[out.destination(), is(&address)],
+            &[out.destination(), equals(&address)],
             &is_portless(out),
             &only_once(out),
             &[Do(Goto(chain))],

@@ -103,8 +103,8 @@ impl Egress {
         strict: Option<Strict>,
         is_audit: bool,
     ) {
-        let is_current = holds(self.nat.as_ref(), &plan.nat, policy)
-            && holds(self.relays.as_ref(), &plan.relays, policy)
+        let is_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy)
+            && is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             && self.strict == strict;
         if !is_current || is_audit && !plan.nat.cluster.is_empty() {
             self.error = self.write(plan, policy, strict).err().map(|error| format!("failed to write egress rules: {error}; the kernel needs nft_nat, nft_hash, nft_dup_ipv4 and nft_dup_ipv6"));
@@ -137,12 +137,14 @@ impl Egress {
         if plan.is_partial && !plan.relays.is_empty() && self.relays.is_none() && is_inherited() {
             return Ok(());
         }
-        if !holds(self.nat.as_ref(), &plan.nat, policy) || self.nat_tables.are_lost(filter) {
+        if !is_up_to_date(self.nat.as_ref(), &plan.nat, policy) || self.nat_tables.are_lost(filter)
+        {
             self.nat_tables.write(filter, |out| nat::write(out, &plan.nat, policy))?;
             let old = self.nat.replace((plan.nat.clone(), policy.clone()));
             conntrack::flush(old.unwrap_or_default(), &plan.nat, policy);
         }
-        if !holds(self.relays.as_ref(), &plan.relays, policy) || self.relay_tables.are_lost(filter)
+        if !is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
+            || self.relay_tables.are_lost(filter)
         {
             self.relay_tables.write(filter, |out| relay::write(out, &plan.relays, policy))?;
             self.relays = Some((plan.relays.clone(), policy.clone()));
@@ -191,6 +193,6 @@ impl Egress {
     }
 }
 
-fn holds<T: PartialEq>(written: Option<&(T, Policy)>, rules: &T, policy: &Policy) -> bool {
+fn is_up_to_date<T: PartialEq>(written: Option<&(T, Policy)>, rules: &T, policy: &Policy) -> bool {
     written.is_some_and(|written| written.0 == *rules && written.1 == *policy)
 }

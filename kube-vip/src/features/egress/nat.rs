@@ -9,7 +9,9 @@
 use std::net::IpAddr;
 
 use super::selection::{match_other_mac, select, skip_cluster};
-use super::table::{ENTRY, IS_UDP, Writer, chain_name, is, octets, port_within, runs};
+use super::table::{
+    ENTRY, IS_UDP, Writer, chain_name, consecutive_ranges, equals, octets, port_within,
+};
 use crate::linux::netfilter::Expression::{
     Compare, Count, Do, Hash, Put, Segment, SetConnectionMark, SetHeader, SetMark, SourceNat, Track,
 };
@@ -27,7 +29,7 @@ const STATELESS: &str = "stateless";
 /// The mark of connections whose source is rewritten after conntrack.
 const REWRITTEN: [u8; 4] = 0x6c_u32.to_ne_bytes();
 
-const IS_OUTBOUND: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, One), is(&[0])];
+const IS_OUTBOUND: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, One), equals(&[0])];
 
 pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
@@ -42,7 +44,7 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
             out.join(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
         let chain = &chain_name("pod", *address);
-        out.add(PODS, &[out.source(), is(&octets(*address)), Do(Verdict::Goto(chain))]);
+        out.add(PODS, &[out.source(), equals(&octets(*address)), Do(Verdict::Goto(chain))]);
         match_other_mac(out, chain, pod.mac, Verdict::Accept);
         for rule in &pod.rules {
             let service = &format!("service-{}", rule.name);
@@ -77,7 +79,7 @@ fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
     out.attach(ROUTING, Hook::PreroutingLast);
     out.join(
         ROUTING,
-        &[&[out.source(), is(&octets(pod))], &IS_OUTBOUND, &[Do(Verdict::Jump(service))]],
+        &[&[out.source(), equals(&octets(pod))], &IS_OUTBOUND, &[Do(Verdict::Jump(service))]],
     );
 }
 
@@ -87,7 +89,7 @@ fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
     for (port, kind) in &ports.listed {
         let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = *kind else { continue };
         let (pod, port) = (&octets(pod), &[port.to_be_bytes(); 2]);
-        let matches = &[&[out.source(), is(pod)][..], &IS_UDP, &port_within(0, port)].concat();
+        let matches = &[&[out.source(), equals(pod)][..], &IS_UDP, &port_within(0, port)].concat();
         if matches!(kind, ListedPort::Tracked(_)) {
             out.join(chain, &[matches, &source_nat(v4, address, port)]);
             continue;
@@ -102,7 +104,7 @@ fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
         out.attach(STATELESS, Hook::AfterSourceNat);
         out.join(
             STATELESS,
-            &[matches, &[Track(ConntrackKey::Mark, One), is(&REWRITTEN)], &rewrite],
+            &[matches, &[Track(ConntrackKey::Mark, One), equals(&REWRITTEN)], &rewrite],
         );
     }
     for (first, last) in &ports.kept {
@@ -130,7 +132,7 @@ fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
         Segment { offset: 0, length: 2, to: Word(length / 4) },
         Hash { from: One, length: length + 4, seed: 1, slots },
     ];
-    for (first, last) in runs(blocks) {
+    for (first, last) in consecutive_ranges(blocks) {
         covered += u32::from(last - first) + 1;
         // The kernel compares bytes, which orders numbers below 256 correctly in either byte order.
         let limit = covered.to_ne_bytes();

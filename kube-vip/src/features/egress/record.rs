@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::table::runs;
+use super::table::consecutive_ranges;
 use crate::instance::tag;
 use crate::view::{Blocks, PortClaim};
 
@@ -42,8 +42,9 @@ pub(super) fn parse(text: &str) -> Option<(String, PortClaim)> {
 }
 
 pub(super) fn format(node: &str, claim: &PortClaim) -> String {
-    let pack =
-        |all: &BTreeMap<IpAddr, Blocks>| all.iter().map(|(vip, it)| (*vip, runs(it))).collect();
+    let pack = |all: &BTreeMap<IpAddr, Blocks>| {
+        all.iter().map(|(vip, it)| (*vip, consecutive_ranges(it))).collect()
+    };
     let record = Record {
         node: node.to_owned(),
         tunnels: claim.tunnels,

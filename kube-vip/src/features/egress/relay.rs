@@ -10,7 +10,8 @@ use kube_vip_common::egress::{RELAYED_PRIORITY, is_usable};
 use kube_vip_common::mark::DELIVERED_TTL;
 
 use super::table::{
-    ENTRY, IS_UDP, Writer, chain_name, header, is, octets, port_within, runs, transport,
+    ENTRY, IS_UDP, Writer, chain_name, consecutive_ranges, equals, header, octets, port_within,
+    transport,
 };
 use crate::config::Protocol;
 use crate::linux::netfilter::Comparison::{AtLeast, AtMost, Different};
@@ -69,16 +70,16 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
                 ENTRY,
                 &[
                     Load(Meta::Transport, One),
-                    is(&[Protocol::Tcp as u8]),
+                    equals(&[Protocol::Tcp as u8]),
                     transport(13, 1),
                     Mask(One, &[SYN | ACK]),
-                    is(&[SYN]),
+                    equals(&[SYN]),
                     Do(Accept),
                 ],
             );
             out.add(
                 ENTRY,
-                &[Load(Meta::InputInterface, One), is(&LOOPBACK.to_ne_bytes()), Do(Accept)],
+                &[Load(Meta::InputInterface, One), equals(&LOOPBACK.to_ne_bytes()), Do(Accept)],
             );
         }
         classify(out, *vip, relay, policy.ports.get(vip).unwrap_or(&FixedPorts::default()));
@@ -90,15 +91,15 @@ fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts
         &["vip", "ports", "echo", "errors", "others"].map(|it| chain_name(it, vip));
     let icmp = if out.v4 { ICMP4 } else { ICMP6 };
     let protocol = Load(Meta::Transport, One);
-    out.add(ENTRY, &[out.destination(), is(&octets(vip)), Do(Goto(chain))]);
+    out.add(ENTRY, &[out.destination(), equals(&octets(vip)), Do(Goto(chain))]);
     for number in WITH_PORTS {
-        out.add(chain, &[protocol, is(&[number]), Do(Goto(ports))]);
+        out.add(chain, &[protocol, equals(&[number]), Do(Goto(ports))]);
     }
     out.add(chain, &[protocol, Compare(One, Different, &[icmp.protocol]), Do(Goto(others))]);
     for (kind, target) in
         icmp.errors.iter().map(|it| (*it, errors)).chain([(icmp.echo_reply, echo)])
     {
-        out.add(chain, &[transport(0, 1), is(&[kind]), Do(Goto(target))]);
+        out.add(chain, &[transport(0, 1), equals(&[kind]), Do(Goto(target))]);
     }
     by_port(out, ports, relay, fixed);
     to_node(out, ports, &[&IS_UDP[..], &port_within(2, &FIXED_PORTS)].concat(), None);
@@ -113,7 +114,7 @@ fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts
 pub(super) fn by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &FixedPorts) {
     for port in &relay.open_ports {
         let number = port.to_be_bytes();
-        let matches = [transport(2, 2), is(&number)];
+        let matches = [transport(2, 2), equals(&number)];
         if let Some(ListedPort::Relayed(node)) = fixed.listed.get(port) {
             to_node(out, chain, &[IS_UDP, matches].concat(), Some(*node));
         }
@@ -133,8 +134,8 @@ fn by_quoted_port(
     relay: &Relay,
     fixed: &FixedPorts,
 ) {
-    let has_no_options = [transport(8, 1), is(&[0x45])];
-    let is_fragment = [transport(8 + 6, 1), is(&[44])];
+    let has_no_options = [transport(8, 1), equals(&[0x45])];
+    let is_fragment = [transport(8 + 6, 1), equals(&[44])];
     // The condition of each layout, with the offsets of the protocol number and the transport header.
     let layouts: &[(&[Expression<'_>], u32, u32)] = match out.v4 {
         true => &[(&has_no_options, 8 + 9, 8 + 20)],
@@ -152,7 +153,7 @@ fn by_quoted_port(
             }
             out.join(
                 chain,
-                &[condition, &[transport(protocol, 1), is(&[number]), Do(Goto(target))]],
+                &[condition, &[transport(protocol, 1), equals(&[number]), Do(Goto(target))]],
             );
         }
     }
@@ -161,14 +162,14 @@ fn by_quoted_port(
 /// `offset` is that of the port in the transport header.
 pub(super) fn by_block(out: &mut Writer<'_>, chain: &str, offset: u32, relay: &Relay) {
     for (node, blocks) in &relay.nodes {
-        for (first, last) in runs(blocks) {
+        for (first, last) in consecutive_ranges(blocks) {
             to_node(out, chain, &port_within(offset, &[[first, 0], [last, u8::MAX]]), Some(*node));
         }
     }
 }
 
 fn drop_usable(out: &mut Writer<'_>, chain: &str, offset: u32) {
-    for (first, last) in runs(&(0..=u8::MAX).filter(|it| is_usable(*it)).collect()) {
+    for (first, last) in consecutive_ranges(&(0..=u8::MAX).filter(|it| is_usable(*it)).collect()) {
         to_node(out, chain, &port_within(offset, &[[first, 0], [last, u8::MAX]]), None);
     }
 }
@@ -193,7 +194,7 @@ fn to_all(out: &mut Writer<'_>, chain: &str, vip: IpAddr, relay: &Relay) {
         let target = &format!("{chain}-copies");
         let copy = [&only_once(out)[..], &[Do(Jump(target))]].concat();
         out.add(chain, &copy);
-        out.join(PORTLESS, &[&[out.destination(), is(&octets(vip))], &copy]);
+        out.join(PORTLESS, &[&[out.destination(), equals(&octets(vip))], &copy]);
         duplicate(out, target, relay.nodes.keys().take(MAX_COPIES));
     }
     out.add(chain, &[Do(Drop)]);

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::table::{Writer, is, octets, transport};
+use super::table::{Writer, equals, octets, transport};
 use crate::config::EgressService;
 use crate::linux::netfilter::Expression::{Compare, Count, Do, Load, Mask, SourceMac, Track};
 use crate::linux::netfilter::Register::One;
@@ -30,7 +30,7 @@ pub(super) fn match_other_mac(
         let is_other = [SourceMac(One), Compare(One, Comparison::Different, &mac.0)];
         out.join(
             chain,
-            &[&[Load(Meta::InputType, One), is(&ethernet)], &is_other, &[Count, Do(verdict)]],
+            &[&[Load(Meta::InputType, One), equals(&ethernet)], &is_other, &[Count, Do(verdict)]],
         );
     }
 }
@@ -40,7 +40,7 @@ pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService,
     let ports = &format!("{chain}.ports");
     if let Some(server) = service.api_server.filter(|address| address.is_ipv4() == out.v4) {
         let original = if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
-        out.add(chain, &[Track(original, One), is(&octets(server)), Do(Verdict::Return)]);
+        out.add(chain, &[Track(original, One), equals(&octets(server)), Do(Verdict::Return)]);
     }
     match_networks(out, chain, out.destination(), &service.denied, Verdict::Return);
     let next = Verdict::Goto(if service.ports.is_empty() { target } else { ports });
@@ -50,7 +50,8 @@ pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService,
     }
     for (protocol, port) in &service.ports {
         let (protocol, port) = ([*protocol as u8], port.to_be_bytes());
-        let matches = [Load(Meta::Transport, One), is(&protocol), transport(2, 2), is(&port)];
+        let matches =
+            [Load(Meta::Transport, One), equals(&protocol), transport(2, 2), equals(&port)];
         out.join(ports, &[&matches, &[Do(Verdict::Goto(target))]]);
     }
 }
@@ -65,6 +66,6 @@ pub(super) fn match_networks(
     let v4 = out.v4;
     for network in networks.iter().filter(|network| network.addr().is_ipv4() == v4) {
         let [mask, address] = [network.netmask(), network.network()].map(octets);
-        out.add(chain, &[field, Mask(One, &mask), is(&address), Do(verdict)]);
+        out.add(chain, &[field, Mask(One, &mask), equals(&address), Do(verdict)]);
     }
 }

@@ -4,7 +4,7 @@
 //! dropped one, and its retransmission is translated afresh.
 
 use super::selection::{match_networks, match_other_mac, select, skip_cluster};
-use super::table::{ENTRY, Writer, chain_name, is, octets};
+use super::table::{ENTRY, Writer, chain_name, equals, octets};
 use crate::linux::netfilter::Expression::{Count, Do, Load};
 use crate::linux::netfilter::Verdict::{Accept, Drop, Goto, Jump};
 use crate::linux::netfilter::expiry::UNLESS_EXPIRED;
@@ -22,11 +22,11 @@ pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
         return;
     }
     // The node's own packets may come from an address in the Pod network.
-    out.add(ENTRY, &[Load(Meta::InputInterface, Register::One), is(&[0; 4]), Do(Accept)]);
+    out.add(ENTRY, &[Load(Meta::InputInterface, Register::One), equals(&[0; 4]), Do(Accept)]);
     skip_cluster(out, ENTRY, &strict.cluster);
     for (address, pod) in pods {
         let chain = &chain_name("pod", *address);
-        out.add(ENTRY, &[out.source(), is(&octets(*address)), Do(Goto(chain))]);
+        out.add(ENTRY, &[out.source(), equals(&octets(*address)), Do(Goto(chain))]);
         match_other_mac(out, chain, pod.mac, Goto(UNKNOWN));
         for (name, service) in &pod.services {
             let selection = &format!("service-{name}");

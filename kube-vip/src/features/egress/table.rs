@@ -37,20 +37,22 @@ impl Tables {
 
     /// Whether either table exists.
     pub(super) fn exist(&self, filter: &Filter) -> bool {
-        both(&self.name).iter().any(|it| filter.has(*it).unwrap_or(false))
+        ip_tables(&self.name).iter().any(|it| filter.has(*it).unwrap_or(false))
     }
 
     /// Whether a table has been deleted, as by `nft flush ruleset`.
     pub(super) fn are_lost(&self, filter: &Filter) -> bool {
-        both(&self.name)
+        ip_tables(&self.name)
             .iter()
             .zip(&self.chains)
             .any(|(table, chains)| chains.is_some() && !filter.has(*table).unwrap_or(false))
     }
 
     pub(super) fn refresh(&self, filter: &Filter) -> Result<(), NetfilterError> {
-        for (table, _) in
-            both(&self.name).into_iter().zip(&self.chains).filter(|(_, chains)| chains.is_some())
+        for (table, _) in ip_tables(&self.name)
+            .into_iter()
+            .zip(&self.chains)
+            .filter(|(_, chains)| chains.is_some())
         {
             let mut batch = Batch::new();
             expiry::refresh(&mut batch, table, self.lifetime);
@@ -73,7 +75,7 @@ impl Tables {
         filter: &Filter,
         rules: impl Fn(&mut Writer<'_>),
     ) -> Result<(), NetfilterError> {
-        for (table, known) in both(&self.name).into_iter().zip(&mut self.chains) {
+        for (table, known) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
             let (exists, mut batch) = (filter.has(table)?, Batch::new());
             let old = known.take().filter(|_| exists).unwrap_or_default();
             // The base chain stays where possible, since a packet can miss both an old and a new one.
@@ -128,7 +130,7 @@ pub(super) fn write_ingress(
     filter.change(writer.batch)
 }
 
-fn both(name: &str) -> [Table<'_>; 2] {
+fn ip_tables(name: &str) -> [Table<'_>; 2] {
     [Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
@@ -181,12 +183,12 @@ pub(super) fn transport(offset: u32, length: u32) -> Expression<'static> {
     Expression::Segment { offset, length, to: Register::One }
 }
 
-pub(super) const fn is(value: &[u8]) -> Expression<'_> {
+pub(super) const fn equals(value: &[u8]) -> Expression<'_> {
     Expression::Compare(Register::One, Comparison::Equal, value)
 }
 
 pub(super) const IS_UDP: [Expression<'_>; 2] =
-    [Expression::Load(Meta::Transport, Register::One), is(&[17])];
+    [Expression::Load(Meta::Transport, Register::One), equals(&[17])];
 
 /// Matches the port at `offset` in the transport header.
 pub(super) fn port_within(offset: u32, [first, last]: &[[u8; 2]; 2]) -> [Expression<'_>; 3] {
@@ -210,7 +212,7 @@ pub(super) fn chain_name(prefix: &str, address: IpAddr) -> String {
 }
 
 /// The first and last block of each consecutive run.
-pub(super) fn runs(blocks: &Blocks) -> Vec<(u8, u8)> {
+pub(super) fn consecutive_ranges(blocks: &Blocks) -> Vec<(u8, u8)> {
     let sorted: Vec<u8> = blocks.iter().copied().collect();
     sorted.chunk_by(|one, next| next - one == 1).map(|run| (run[0], run[run.len() - 1])).collect()
 }

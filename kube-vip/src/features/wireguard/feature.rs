@@ -28,7 +28,7 @@ impl Driver for Tunnels {
     ) -> Step<'a> {
         self.options.clone_from(&transition.config.features.tunnels);
         let stranded = stranded_services(transition.view, &transition.to.wireguard);
-        outcome.events.extend(self.events.follow(transition.config, &stranded));
+        outcome.events.extend(self.events.due_events(transition.config, &stranded));
         Box::pin(Self::build(self, &transition.to.wireguard, transition.is_audit))
     }
 

@@ -30,19 +30,19 @@ const DROP: Expression<'_> = Do(Verdict::Drop);
 
 const IS_SYN: [Expression<'_>; 5] = [
     Load(Meta::Transport, ONE),
-    is(&[6]),
+    equals(&[6]),
     Segment { offset: 13, length: 1, to: ONE },
     Mask(ONE, &[2]),
-    is(&[2]),
+    equals(&[2]),
 ];
-const IS_REPLY: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, ONE), is(&[1])];
+const IS_REPLY: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, ONE), equals(&[1])];
 const IS_ESTABLISHED_OR_RELATED: [Expression<'_>; 3] = [
     Track(ConntrackKey::State, ONE),
     Mask(ONE, &6_u32.to_ne_bytes()),
     Compare(ONE, Comparison::Different, &[0; 4]),
 ];
 
-const IS_NEW: [Expression<'_>; 2] = [Track(ConntrackKey::State, ONE), is(&NEW.to_ne_bytes())];
+const IS_NEW: [Expression<'_>; 2] = [Track(ConntrackKey::State, ONE), equals(&NEW.to_ne_bytes())];
 /// `IPS_DST_NAT`.
 const IS_TRANSLATED: [Expression<'_>; 3] = [
     Track(ConntrackKey::Status, ONE),
@@ -128,7 +128,7 @@ impl Rules {
     }
 }
 
-const fn is(value: &[u8]) -> Expression<'_> {
+const fn equals(value: &[u8]) -> Expression<'_> {
     Compare(ONE, Comparison::Equal, value)
 }
 
@@ -149,8 +149,8 @@ fn add(
     }
     let [index, mark] = [index, options.mark.into()].map(u32::to_ne_bytes);
     let mss = (options.mtu - if vip.is_ipv4() { 40 } else { 60 }).to_be_bytes();
-    let inbound = &[Load(Meta::InputInterface, ONE), is(&index)];
-    let tracked = &[Track(ConntrackKey::Mark, ONE), is(&mark)];
+    let inbound = &[Load(Meta::InputInterface, ONE), equals(&index)];
+    let tracked = &[Track(ConntrackKey::Mark, ONE), equals(&mark)];
     let (set_mark, clamp) = (&[Put(ONE, &mark), SetMark(ONE)], &[Put(ONE, &mss), ClampMss(ONE)]);
     let destination = &destination(vip.is_ipv4());
     let mut rule =
@@ -158,16 +158,16 @@ fn add(
 
     rule("early", &[inbound, set_mark]);
     let address = octets(&vip);
-    let to_vip = &[destination[0], is(&address)];
+    let to_vip = &[destination[0], equals(&address)];
     let listed = &[&destination[..], &[In(ONE, &backends)]].concat();
     let label = |priority| [Put(ONE, priority), SetPriority(ONE)];
     let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
-    let is_balanced = &[Load(Meta::Priority, ONE), is(&BALANCED)];
+    let is_balanced = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
     rule("admit", &[inbound, to_vip, listed, &label(&BALANCED)]);
     rule("admit", &[inbound, is_balanced, listed, &[ACCEPT]]);
     rule("admit", &[inbound, is_balanced, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
     rule("admit", &[inbound, &label(&[0; 4]), to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
-    rule("admit", &[inbound, to_vip, &[Load(Meta::Transport, ONE), is(&icmp), ACCEPT]]);
+    rule("admit", &[inbound, to_vip, &[Load(Meta::Transport, ONE), equals(&icmp), ACCEPT]]);
     if options.host_ports {
         rule("admit", &[inbound, &IS_NODE_PORT, &[DROP]]);
         rule("admit", &[inbound, to_vip, &[ACCEPT]]);
@@ -175,7 +175,7 @@ fn add(
     rule("admit", &[inbound, &[DROP]]);
     rule(
         "late",
-        &[inbound, &[Load(Meta::Priority, ONE), is(&[0; 4])], &IS_NEW, &IS_TRANSLATED, &[DROP]],
+        &[inbound, &[Load(Meta::Priority, ONE), equals(&[0; 4])], &IS_NEW, &IS_TRANSLATED, &[DROP]],
     );
     rule("late", &[inbound, &IS_SYN, clamp]);
     rule("late", &[inbound, &[Put(ONE, &mark), SetConnectionMark(ONE)]]);

@@ -43,7 +43,7 @@ pub(crate) struct Connection {
 }
 
 /// Deletes the conntrack entries that involve one of `addresses` and match `only`.
-pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
+pub(crate) fn delete_connections(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
     if addresses.is_empty() {
         return;
     }
@@ -51,7 +51,7 @@ pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
         it.addresses.iter().any(|address| addresses.contains(address)) && only(it)
     };
     let list = || addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
-    match tokio::task::block_in_place(|| Filter::open()?.forget(is_selected)) {
+    match tokio::task::block_in_place(|| Filter::open()?.delete_connections(is_selected)) {
         Ok(count) => info!(count, addresses = %list(), "deleted conntrack entries"),
         Err(error) => warn!(addresses = %list(), %error, "failed to delete conntrack entries"),
     }
@@ -69,7 +69,7 @@ impl Filter {
     }
 
     /// Deletes the matching conntrack entries, and returns their number. Their next packet starts a new connection.
-    pub(crate) fn forget(
+    pub(crate) fn delete_connections(
         &self,
         these: impl Fn(&Connection) -> bool,
     ) -> Result<usize, NetfilterError> {
@@ -90,8 +90,8 @@ impl Connection {
     /// Parses the attributes of a conntrack message; `None` if the protocol has no ports.
     fn read(message: &[u8]) -> Option<Self> {
         let name = attributes::find(message, ORIGINAL)?;
-        let (protocol, client, target) = ends(name)?;
-        let (_, server, answered) = ends(attributes::find(message, REPLY)?)?;
+        let (protocol, client, target) = parse_tuple(name)?;
+        let (_, server, answered) = parse_tuple(attributes::find(message, REPLY)?)?;
         let addresses = [client, target, server, answered].map(|end| end.ip());
         let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
         let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
@@ -125,12 +125,15 @@ pub fn conntrack(bytes: &[u8]) {
         let deletion = connection.deletion();
         let named = attributes::find(&deletion[HEADERS..], ORIGINAL);
         assert_eq!(named, Some(&*connection.name));
-        assert_eq!(named.and_then(ends).map(|(_, _, target)| target), Some(connection.target));
+        assert_eq!(
+            named.and_then(parse_tuple).map(|(_, _, target)| target),
+            Some(connection.target)
+        );
     }
 }
 
 /// Protocol, source and destination of one direction.
-fn ends(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
+fn parse_tuple(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
     let (ip, proto) = (attributes::find(tuple, 1)?, attributes::find(tuple, 2)?);
     let address = |v4: u16, v6: u16| -> Option<IpAddr> {
         match attributes::find(ip, v4) {
@@ -175,7 +178,7 @@ mod tests {
                     seen.borrow_mut().push((it.protocol, it.target, it.server));
                     false
                 };
-                assert_eq!(filter.forget(note).unwrap(), 0);
+                assert_eq!(filter.delete_connections(note).unwrap(), 0);
                 seen.into_inner()
             };
             let both = known();
@@ -184,14 +187,17 @@ mod tests {
                 "{both:?}"
             );
             let other: IpAddr = [192, 0, 2, 1].into();
-            assert_eq!(filter.forget(|it| it.addresses.contains(&other)).unwrap(), 0);
-            assert_eq!(filter.forget(|it| it.target == at[1]).unwrap(), 1);
+            assert_eq!(filter.delete_connections(|it| it.addresses.contains(&other)).unwrap(), 0);
+            assert_eq!(filter.delete_connections(|it| it.target == at[1]).unwrap(), 1);
             let left = known();
             assert!(
                 !left.contains(&(17, at[1], at[1])) && left.contains(&(17, at[2], at[2])),
                 "{left:?}"
             );
-            assert_eq!(filter.forget(|it| it.addresses.contains(&at[2].ip())).unwrap(), 1);
+            assert_eq!(
+                filter.delete_connections(|it| it.addresses.contains(&at[2].ip())).unwrap(),
+                1
+            );
         });
     }
 }

@@ -18,7 +18,7 @@ mod trace;
 pub(crate) use batch::{Batch, Element, Family, Hook, Set, Table};
 #[cfg(feature = "testing")]
 pub use conntrack::conntrack;
-pub(crate) use conntrack::{Connection, forget};
+pub(crate) use conntrack::{Connection, delete_connections};
 #[cfg(feature = "testing")]
 pub use destinations::rule;
 pub(crate) use destinations::{Action, Destinations, selects_clients};

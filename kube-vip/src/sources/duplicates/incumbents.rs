@@ -31,7 +31,7 @@ pub(crate) struct Incumbents {
 
 impl Incumbents {
     /// Records a probe result. Returns the incumbent, until it has been silent for as long as it was seen.
-    pub(crate) fn note(
+    pub(crate) fn record_probe(
         &mut self,
         address: IpAddr,
         answer: Option<Mac>,
@@ -40,7 +40,7 @@ impl Incumbents {
         let known = self.in_use.remove(&address).filter(|(_, at)| now - *at < MAX_GAP);
         let mut history = known.map(|(history, _)| history).unwrap_or_default();
         let presence = history.presence();
-        history.note(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
+        history.record_probe(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
         let &ProbeResult::Somebody(mac) = history.answer() else {
             self.vacated.extend((presence >= MIN_PRESENCE).then_some((address, now)));
             return None;
@@ -50,7 +50,7 @@ impl Incumbents {
     }
 
     /// Frees an address whose incumbent will not return.
-    pub(crate) fn forget(&mut self, address: &IpAddr) {
+    pub(crate) fn release(&mut self, address: &IpAddr) {
         self.in_use.remove(address);
     }
 
@@ -83,7 +83,11 @@ mod tests {
             [(0, SPEAKER, SPEAKER), (27, SPEAKER, SPEAKER), (31, None, SPEAKER), (54, None, None)]
         {
             assert!(incumbents.take_due(at(seconds)).is_empty());
-            assert_eq!(incumbents.note(ADDRESS, answer, at(seconds)), expected, "at {seconds} s");
+            assert_eq!(
+                incumbents.record_probe(ADDRESS, answer, at(seconds)),
+                expected,
+                "at {seconds} s"
+            );
         }
         let is_due = [55, 200, 205, 210, 4000].map(|it| !incumbents.take_due(at(it)).is_empty());
         assert_eq!(is_due, [true, true, false, true, false]);
@@ -93,9 +97,9 @@ mod tests {
     fn a_transient_responder_does_not_delay_the_claim() {
         let (mut incumbents, start) = (Incumbents::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        incumbents.note(ADDRESS, SPEAKER, at(0));
-        incumbents.note(ADDRESS, SPEAKER, at(100));
-        assert_eq!(incumbents.note(ADDRESS, None, at(101)), None);
+        incumbents.record_probe(ADDRESS, SPEAKER, at(0));
+        incumbents.record_probe(ADDRESS, SPEAKER, at(100));
+        assert_eq!(incumbents.record_probe(ADDRESS, None, at(101)), None);
         assert!(incumbents.take_due(at(102)).is_empty());
     }
 }

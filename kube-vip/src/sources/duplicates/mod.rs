@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 pub(crate) use self::incumbents::Incumbents;
-pub(crate) use self::probe::{ask, probe_all};
+pub(crate) use self::probe::{find_in_use, probe_all};
 use self::state::ProbeHistory;
 use crate::config::is_network;
 use crate::view::{Link, Mac};
@@ -79,7 +79,7 @@ pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<Probe
             let due = questions.addresses.iter().filter(|(address, _)| is_due(address));
             let due: BTreeMap<IpAddr, Segment> = due.map(|(address, at)| (*address, *at)).collect();
             if !due.is_empty() {
-                let answers = ask(due.clone(), questions.nodes.clone()).await;
+                let answers = find_in_use(due.clone(), questions.nodes.clone()).await;
                 let mut answers = answers.unwrap_or_else(|error| {
                     warn!(%error, "duplicate address detection failed");
                     BTreeMap::new()
@@ -88,7 +88,7 @@ pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<Probe
                 for address in due.into_keys() {
                     let answer =
                         answers.remove(&address).map_or(ProbeResult::Nobody, ProbeResult::Somebody);
-                    known.entry(address).or_default().note(answer, now);
+                    known.entry(address).or_default().record_probe(answer, now);
                 }
             }
             let answers = known.iter().map(|(address, it)| (*address, it.answer().clone()));

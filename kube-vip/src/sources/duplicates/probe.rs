@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 const PROXY_ARP_SAMPLES: u32 = 4;
 
 /// Returns the addresses in use and their MAC addresses, ignoring replies from `nodes` and ARP proxies.
-pub(crate) async fn ask(
+pub(crate) async fn find_in_use(
     addresses: BTreeMap<IpAddr, Segment>,
     nodes: BTreeSet<IpAddr>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
@@ -43,7 +43,8 @@ pub(crate) async fn ask(
             let is_near = |it: &&IpAddr| segment.network.contains(*it);
             let of_nodes = nodes.iter().filter(is_near).map(|it| (*it, segment)).collect();
             let of_nodes: BTreeSet<Mac> = probe_all(&of_nodes)?.into_values().collect();
-            let others = others(&segment.network).filter(|it| !addresses.contains_key(it));
+            let others =
+                random_addresses(&segment.network).filter(|it| !addresses.contains_key(it));
             let others: Vec<Mac> =
                 probe_all(&others.map(|it| (it, segment)).collect())?.into_values().collect();
             let is_for_all = |mac: &Mac| others.iter().filter(|it| *it == mac).count() > 1;
@@ -58,7 +59,7 @@ pub(crate) async fn ask(
 }
 
 /// Random addresses in `network`.
-fn others(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
+fn random_addresses(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     let (network, random) = (*network, RandomState::new());
     let free = u32::from(network.max_prefix_len() - network.prefix_len());
     (0..PROXY_ARP_SAMPLES).map(move |number| {
@@ -112,10 +113,10 @@ mod tests {
     fn random_probe_addresses_are_in_the_network() {
         for text in ["10.0.0.0/8", "10.1.2.0/24", "10.1.2.8/30", "fd00::/64", "0.0.0.0/0"] {
             let network: IpNet = text.parse().unwrap();
-            let found: Vec<IpAddr> = others(&network).collect();
+            let found: Vec<IpAddr> = random_addresses(&network).collect();
             assert!(found.len() == 4 && found.iter().all(|it| network.contains(it)), "{found:?}");
         }
         let network = "10.0.0.0/8".parse().unwrap();
-        assert!(others(&network).ne(others(&network)));
+        assert!(random_addresses(&network).ne(random_addresses(&network)));
     }
 }

@@ -31,7 +31,7 @@ impl Default for ProbeHistory {
 
 impl ProbeHistory {
     /// Records a probe result and schedules the next probe.
-    pub(super) fn note(&mut self, answer: ProbeResult, now: Instant) {
+    pub(super) fn record_probe(&mut self, answer: ProbeResult, now: Instant) {
         if answer == ProbeResult::Nobody {
             let is_back =
                 |(since, last): (Instant, Instant)| now - last < (last - since).min(MAX_SILENCE);
@@ -78,7 +78,7 @@ mod tests {
         let of = |(at, there): &(u64, bool)| {
             let somebody = ProbeResult::Somebody(mac);
             let answer = if *there { somebody } else { ProbeResult::Nobody };
-            history.note(answer, start + Duration::from_secs(*at));
+            history.record_probe(answer, start + Duration::from_secs(*at));
             assert_eq!(history.due().is_some(), *history.answer() != ProbeResult::Nobody);
             *history.answer() != ProbeResult::Nobody
         };
@@ -106,7 +106,7 @@ mod tests {
         let mut pauses = Vec::new();
         let mut now = start;
         while now < start + Duration::from_secs(120) {
-            history.note(ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 1])), now);
+            history.record_probe(ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 1])), now);
             let due = history.due().unwrap();
             pauses.push(due - now);
             now = due;

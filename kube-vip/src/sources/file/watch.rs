@@ -107,7 +107,7 @@ impl Watcher {
         if stamp.is_some() && stamp == self.stamp {
             return None;
         }
-        let (content, bytes) = self.settled().await;
+        let (content, bytes) = self.read_until_stable().await;
         let known = self.seen.as_ref() == Some(&content);
         match &bytes {
             Err(_) if !known && self.misses + 1 < MAX_READ_FAILURES && self.seen.is_some() => {
@@ -133,7 +133,7 @@ impl Watcher {
     }
 
     /// Reads until two reads agree.
-    async fn settled(&self) -> (Content, io::Result<Vec<u8>>) {
+    async fn read_until_stable(&self) -> (Content, io::Result<Vec<u8>>) {
         let mut before = None;
         loop {
             let bytes = read(&self.path).await;

@@ -47,7 +47,7 @@ pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnin
         if balanced.wait_for(|it| !it.frontends.is_empty()).await.is_err() {
             return;
         }
-        note_legacy_iptables();
+        log_legacy_iptables();
         let mut scanned = None;
         while let Ok(has_changed) = balanced.has_changed() {
             let (input, known) =
@@ -74,7 +74,7 @@ pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnin
     receiver
 }
 
-fn note_legacy_iptables() {
+fn log_legacy_iptables() {
     let files = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
     if files.into_iter().flat_map(std::fs::read_to_string).any(|it| it.contains("filter")) {
         info!(

@@ -56,12 +56,12 @@ impl Prober {
     }
 
     /// Whether the last probe's connection is still open.
-    pub(super) fn is_holding(&self) -> bool {
+    pub(super) fn has_open_connection(&self) -> bool {
         self.held.is_some()
     }
 
     /// Waits until the server closes the held connection. Never returns if there is none.
-    pub(super) async fn lost(&mut self) {
+    pub(super) async fn wait_for_close(&mut self) {
         let Some(held) = &mut self.held else { return std::future::pending().await };
         // Discard the rest of the response.
         let mut rest = [0; 1024];
@@ -99,7 +99,7 @@ impl Prober {
         self.held = stream.filter(|_| result.is_ok());
         let mut outcome = match result {
             Ok(Ok(())) => Outcome::Passed,
-            Ok(Err(error)) if stage == Health::CONNECT => unconnected(&error, &stage),
+            Ok(Err(error)) if stage == Health::CONNECT => connect_failure(&error, &stage),
             Ok(Err(error)) => Outcome::Failed(format!("{stage}: {}", error_text(&error))),
             Err(_) => Outcome::Failed(format!("{stage}: timeout after {limit:?}")),
         };
@@ -192,7 +192,7 @@ fn is_tls_answer(error: &io::Error) -> bool {
     cause.is_some_and(|it| !matches!(it, rustls::Error::InvalidMessage(_)))
 }
 
-fn unconnected(error: &io::Error, stage: &str) -> Outcome {
+fn connect_failure(error: &io::Error, stage: &str) -> Outcome {
     if is_local_error(error) {
         return Outcome::Unknown(error_text(error));
     }

@@ -37,13 +37,13 @@ impl Schedule {
     }
 
     /// Schedules an early probe because the server closed the held connection.
-    pub(super) fn lost(&mut self, now: Instant) {
+    pub(super) fn on_connection_closed(&mut self, now: Instant) {
         self.next = self.next.min(now + self.pause);
         self.pause = (self.pause * 2).clamp(MIN_BACKOFF, self.period.max(MIN_BACKOFF));
     }
 
     /// Resets the backoff because the connection stayed open until the next probe.
-    pub(super) fn kept(&mut self) {
+    pub(super) fn reset_backoff(&mut self) {
         self.pause = Duration::ZERO;
     }
 
@@ -92,14 +92,14 @@ mod tests {
         let (mut pace, mut now, mut looks) = (Schedule::new(PERIOD, started), started, 0);
         while now < started + 20 * PERIOD {
             pace.probed(now, false);
-            pace.lost(now);
+            pace.on_connection_closed(now);
             now = pace.next();
             looks += 1;
         }
         assert!((20..32).contains(&looks), "{looks}");
-        pace.kept();
+        pace.reset_backoff();
         pace.probed(now, false);
-        pace.lost(now + FAST_INTERVAL);
+        pace.on_connection_closed(now + FAST_INTERVAL);
         assert_eq!(pace.next(), now + FAST_INTERVAL, "the backoff was reset");
     }
 }

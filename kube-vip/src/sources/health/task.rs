@@ -36,21 +36,22 @@ pub(super) async fn run(
     loop {
         let is_lost = tokio::select! {
             () = sleep_until(pace.next()) => false,
-            () = prober.lost() => true,
+            () = prober.wait_for_close() => true,
         };
         if is_lost {
-            pace.lost(Instant::now());
+            pace.on_connection_closed(Instant::now());
             sleep_until(pace.next()).await;
         } else {
-            pace.kept();
+            pace.reset_backoff();
         }
         let Ok(_permit) = slots.acquire().await else { return };
-        let (started, was_held) = (Instant::now(), prober.is_holding());
+        let (started, was_held) = (Instant::now(), prober.has_open_connection());
         let outcome = prober.probe().await;
         let is_refused = how.held && matches!(outcome, Outcome::Refused(_));
         // A server that is shutting down may accept one more connection and close it without responding. A periodic
         // probe can run into that before the loss of the held connection is noticed.
-        let is_dropped = was_held && !prober.is_holding() && started.elapsed() < how.timeout;
+        let is_dropped =
+            was_held && !prober.has_open_connection() && started.elapsed() < how.timeout;
         let is_ending = (is_lost || is_dropped) && matches!(outcome, Outcome::Failed(_));
         pace.probed(started, is_refused || is_ending);
         let before = health.clone();
@@ -72,7 +73,7 @@ pub(super) async fn run(
             tally = Threshold::new(passed, how.fall, how.rise);
             (health.up, health.sure) = (passed, passed || started > first + PROBATION);
         } else if let Some(change) =
-            if is_refused { tally.force_down() } else { tally.take(passed) }
+            if is_refused { tally.force_down() } else { tally.record(passed) }
         {
             (health.up, health.sure, health.since) = (change == Change::Up, true, Instant::now());
             if health.up {

@@ -23,7 +23,7 @@ impl Threshold {
     }
 
     /// Records a probe result and returns the transition, if any.
-    pub(crate) fn take(&mut self, passed: bool) -> Option<Change> {
+    pub(crate) fn record(&mut self, passed: bool) -> Option<Change> {
         if passed == self.up {
             self.against = 0;
             return None;
@@ -81,7 +81,7 @@ mod tests {
             let states: Vec<_> = results
                 .iter()
                 .map(|passed| {
-                    if let Some(change) = tally.take(*passed) {
+                    if let Some(change) = tally.record(*passed) {
                         prop_assert_ne!(change == Change::Up, up, "a transition must change the state");
                         up = change == Change::Up;
                     }
@@ -98,9 +98,9 @@ mod tests {
             let mut tally = Threshold::new(true, 3, 2);
             for run in runs {
                 for _ in 0..run {
-                    prop_assert_eq!(tally.take(false), None);
+                    prop_assert_eq!(tally.record(false), None);
                 }
-                prop_assert_eq!(tally.take(true), None);
+                prop_assert_eq!(tally.record(true), None);
             }
         }
     }

@@ -84,7 +84,7 @@ pub(super) fn is_published(service: &Service, status: &[Ingress]) -> bool {
 
 /// The status to write for a refused Service: only the addresses that are recorded nowhere else. `None` if nothing
 /// would be removed, or if another controller wrote the status.
-pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
+pub(super) fn corrected_status(service: &Service) -> Option<Vec<Ingress>> {
     // A Service that never had an owner has no `vipHost`, but unlike other load balancers, kube-vip lists ports.
     let lists_ports = |it: &Ingress| it.address().is_some() && !it.ports.is_empty();
     if service.annotations.get("vipHost").is_none() && !service.ingress.iter().all(lists_ports) {
@@ -181,9 +181,9 @@ mod tests {
         let left = |annotation: &str, own: Option<&str>, status: &[&str]| {
             let mut service = service(annotation, status);
             service.address = own.map(str::to_owned);
-            assert_eq!(true_status(&service), None, "others have written it");
+            assert_eq!(corrected_status(&service), None, "others have written it");
             service.annotations.extend([("vipHost", "n1")]);
-            let left = true_status(&service)?;
+            let left = corrected_status(&service)?;
             Some(left.iter().map(|it| &*it.place).collect::<Vec<_>>().join(" "))
         };
         let some = |text: &str| Some(text.to_owned());
@@ -199,7 +199,7 @@ mod tests {
     fn a_refused_address_leaves_a_status_that_was_written_without_an_owner() {
         let mut service = service("10.0.0.9", &["10.0.0.9"]);
         service.ingress[0].ports.push(IngressPort { port: 80, protocol: "TCP".into() });
-        assert_eq!(true_status(&service), Some(Vec::new()));
+        assert_eq!(corrected_status(&service), Some(Vec::new()));
     }
 
     #[test]

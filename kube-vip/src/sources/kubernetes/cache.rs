@@ -29,7 +29,7 @@ pub(super) struct CacheEntry {
 
 impl CacheEntry {
     /// Whether this entry was derived from exactly these objects.
-    pub(super) fn is_of(&self, service: &Arc<Service>, slices: &[Arc<Slice>]) -> bool {
+    pub(super) fn is_derived_from(&self, service: &Arc<Service>, slices: &[Arc<Slice>]) -> bool {
         Arc::ptr_eq(&self.service, service)
             && self.slices.len() == slices.len()
             && self.slices.iter().zip(slices).all(|(old, new)| Arc::ptr_eq(old, new))
@@ -42,7 +42,7 @@ impl Cache {
     }
 
     /// Stores the `changed` entries and the `spare` backend capacity, and evicts Services that are not in `ours`.
-    pub(super) fn learn(
+    pub(super) fn store(
         &mut self,
         changed: Vec<(Name, CacheEntry)>,
         ours: &[(&Name, &Arc<Service>)],
@@ -74,7 +74,7 @@ impl Cache {
 
     /// Applies new endpoint slices to a Service and returns its changed ports. `None` if more than backends would
     /// change, for example because the last endpoint is gone.
-    pub(super) fn follow(
+    pub(super) fn apply_slices(
         &mut self,
         name: &Name,
         slices: &[Arc<Slice>],

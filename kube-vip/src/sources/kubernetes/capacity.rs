@@ -34,17 +34,17 @@ pub(super) const CAPACITY_HINT: &str =
 pub(super) const MAX_EXTRA_SLOTS: usize = 1 << 24;
 
 /// The slots by which one table exceeds the default size.
-pub(super) fn larger(size: TableSize) -> usize {
+pub(super) fn extra_slots(size: TableSize) -> usize {
     size.slots().saturating_sub(TABLE_SIZE.slots()) as usize
 }
 
 /// The extra slots that a port needs across all its addresses.
 pub(super) fn slots(balancer: &LoadBalancer) -> usize {
-    larger(balancer.table_size) * balancer.vips.as_ref().map_or(0, Vec::len)
+    extra_slots(balancer.table_size) * balancer.vips.as_ref().map_or(0, Vec::len)
 }
 
 /// The default limits, used before any Service is known.
-pub(super) fn usual(limits: &Limits) -> Limits {
+pub(super) fn default_limits(limits: &Limits) -> Limits {
     Limits {
         frontends: limits.frontends.max(DEFAULT_FRONTENDS),
         backends: limits.backends.max(DEFAULT_BACKENDS + DEFAULT_FRONTENDS),
@@ -64,9 +64,9 @@ pub(super) fn of_api_servers(limits: &Limits) -> Limits {
     Limits { flows: total, half_open: total, nat: total, grows: true, ..limits.clone() }
 }
 
-/// Like [`usual`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.
+/// Like [`default_limits`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.
 pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
-    let limits = usual(limits);
+    let limits = default_limits(limits);
     let Some((services, slices)) = known else { return limits };
     let mut all: HashMap<&str, (usize, usize)> = HashMap::new();
     for (name, service) in services.iter() {
@@ -156,7 +156,7 @@ impl Backends {
     }
 
     /// Commits the current Service's reservations if `stays`, and otherwise rolls them back.
-    pub(super) fn end(&mut self, stays: bool) {
+    pub(super) fn commit_or_roll_back(&mut self, stays: bool) {
         let New { total, different, .. } = std::mem::take(&mut self.new);
         if !stays {
             self.total -= total;
@@ -187,7 +187,7 @@ mod tests {
             (0..count).map(|it| (name(it), Arc::new(service.clone()))).collect()
         };
         let frontends = |count| of(&limits, Some((&services(count), &Slices::default()))).frontends;
-        assert_eq!(of(&limits, None), usual(&limits));
+        assert_eq!(of(&limits, None), default_limits(&limits));
         assert_eq!(
             [10, 1536, 1537].map(frontends),
             [DEFAULT_FRONTENDS, DEFAULT_FRONTENDS, 2 * DEFAULT_FRONTENDS]

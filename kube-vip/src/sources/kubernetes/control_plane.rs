@@ -38,7 +38,7 @@ pub(crate) struct Host {
 }
 
 /// The addresses that the control plane's DNS names resolve to.
-pub(super) fn named(manager: &Manager, names: &Names) -> Vec<IpAddr> {
+pub(super) fn resolved_vips(manager: &Manager, names: &Names) -> Vec<IpAddr> {
     let plane = manager.control_plane.iter();
     let places = plane.flat_map(|plane| &plane.names).filter_map(|name| names.get(name));
     let found: BTreeSet<IpAddr> = places.flat_map(|place| &place.addresses).copied().collect();
@@ -57,7 +57,7 @@ pub(super) fn config(
     let raft = plane.and_then(ControlPlane::raft);
     let balanced = plane.and_then(|plane| Some((plane, plane.balancer.as_ref()?)));
     let has_peers = balanced.is_some() || manager.services.is_some();
-    let nodes = &distinct(nodes, manager, vips, host);
+    let nodes = &deduplicate_addresses(nodes, manager, vips, host);
     let local_peer = Peer {
         id: manager.node.clone(),
         addresses: host.addresses.clone(),
@@ -75,7 +75,7 @@ pub(super) fn config(
     let vip = |address: &IpAddr| {
         let named = plane.is_some_and(|plane| !plane.vips.contains(address));
         let announce = plane.map(|plane| plane.announce).unwrap_or_default();
-        let holding = routing::holding_of_control_plane(manager, host.device.as_ref());
+        let holding = routing::control_plane_vip_device(manager, host.device.as_ref());
         let needs_local_server = plane.is_some_and(|plane| !plane.elected);
         let owner = if needs_local_server { Owner::Everyone } else { Owner::by(&election) };
         (*address, Vip { announce, named, holding, needs_local_server, ..Vip::new(owner) })
@@ -125,7 +125,7 @@ fn vrrp(
 fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<Peer> {
     let known = nodes.iter().map(|(name, node)| Peer {
         id: name.clone(),
-        addresses: reached(node, host),
+        addresses: reachable_addresses(node, host),
         port: manager.peer_port,
         pods: pods(node, vips),
     });
@@ -206,7 +206,7 @@ fn may_bootstrap(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
 
 /// Removes VIPs and duplicates from the nodes' addresses. The newest Node keeps a duplicate, because a node that was
 /// recreated under another name leaves its old object behind for a while.
-fn distinct(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> Nodes {
+fn deduplicate_addresses(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> Nodes {
     let mut taken: BTreeSet<IpAddr> = vips.iter().chain(&host.addresses).copied().collect();
     let mut newest: Vec<_> = nodes.iter().collect();
     newest.sort_by(|(_, a), (_, b)| b.created.cmp(&a.created));
@@ -222,7 +222,7 @@ fn distinct(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> N
 }
 
 /// The node's addresses in the families that this host also has.
-fn reached(node: &Node, host: &Host) -> Vec<IpAddr> {
+fn reachable_addresses(node: &Node, host: &Host) -> Vec<IpAddr> {
     let has = |it: &&IpAddr| host.addresses.iter().any(|own| own.is_ipv4() == it.is_ipv4());
     node.addresses.iter().filter(has).copied().collect()
 }
@@ -239,7 +239,8 @@ fn balance(
     let any_ready = serving().any(|(_, node)| node.ready);
     let mut servers: Vec<(IpAddr, bool)> = Vec::new();
     for (name, node) in serving() {
-        let addresses = if *name == manager.node { &host.addresses } else { &reached(node, host) };
+        let addresses =
+            if *name == manager.node { &host.addresses } else { &reachable_addresses(node, host) };
         servers.extend(addresses.iter().map(|it| (*it, any_ready && !node.ready)));
     }
     if serving().all(|(name, _)| *name != manager.node) {

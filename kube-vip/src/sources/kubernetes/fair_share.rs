@@ -29,7 +29,12 @@ pub(super) fn totals(limits: &Limits) -> Amounts {
 }
 
 /// The share of the capacity that a Service with `vips` addresses needs.
-pub(super) fn need(service: &Service, vips: usize, slices: &[Arc<Slice>], limits: &Limits) -> Need {
+pub(super) fn required_share(
+    service: &Service,
+    vips: usize,
+    slices: &[Arc<Slice>],
+    limits: &Limits,
+) -> Need {
     let (asked, all) = (demand(service, vips, slices), totals(limits));
     std::array::from_fn(|kind| asked[kind] as u64 * 1_000_000 / all[kind].max(1) as u64)
 }
@@ -41,7 +46,7 @@ pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> A
         let served = service.ports.iter().filter(|port| slice.has(port));
         served.count() * slice.backends.len()
     };
-    let slots = capacity::larger(table_size(service).0);
+    let slots = capacity::extra_slots(table_size(service).0);
     let backends = slices.iter().map(serving).sum();
     [vips, ports, backends, ports * service.source_ranges.len(), ports * slots]
 }

@@ -73,7 +73,7 @@ fn follow(
 ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
     let slices = &cluster.slices;
     let changed = slices.changed_since(changes).filter(|_| slices.changes() > changes)?;
-    let ports = changed.map(|name| memory.follow(name, slices.of(name)));
+    let ports = changed.map(|name| memory.apply_slices(name, slices.of(name)));
     Some(ports.collect::<Option<Vec<_>>>()?.into_iter().flatten().collect())
 }
 

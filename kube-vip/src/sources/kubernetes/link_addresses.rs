@@ -16,7 +16,7 @@ use crate::sources::peer_annotation;
 const MAX_ADDRESSES: usize = 16;
 
 /// The addresses that this node publishes. An interface for Services may be added while the agent runs.
-pub(super) fn follow_own(
+pub(super) fn watch_own(
     local: Peer,
     mut links: watch::Receiver<Links>,
 ) -> watch::Receiver<Vec<IpAddr>> {
@@ -54,7 +54,7 @@ pub(super) fn published(nodes: &Nodes, before: &LinkAddresses) -> LinkAddresses 
 }
 
 /// The peers' published addresses that are in one of this node's subnets.
-pub(super) fn of_others(
+pub(super) fn on_link_peer_addresses(
     config: &Config,
     links: &Links,
     published: &LinkAddresses,
@@ -112,8 +112,9 @@ mod tests {
                 addresses.map(|published| (SERVICES_PEER, card(published))).into_iter().collect();
             Nodes::from([("n2".to_owned(), Node { peers, ..Node::default() })])
         };
-        let known =
-            |now, before: &_| of_others(&config(), &links(), &published(&nodes(now), before));
+        let known = |now, before: &_| {
+            on_link_peer_addresses(&config(), &links(), &published(&nodes(now), before))
+        };
         let first = known(Some(r#""10.1.0.2","192.0.2.1","10.1.0.1""#), &BTreeMap::new());
         assert_eq!(first["n2"], ["10.1.0.2".parse::<IpAddr>().unwrap()]);
         assert_eq!(known(None, &first), first, "its agent has ended");

@@ -99,7 +99,7 @@ pub(crate) async fn follow_with_features(
     let Uplinks { first: interface, device, default_route } =
         uplink::find(&manager, &all.borrow().clone()).await?;
     if manager.mode == Mode::Arp {
-        uplink::addressed(&manager, &interface, all.clone()).await;
+        uplink::wait_for_addresses(&manager, &interface, all.clone()).await;
     }
     let links = own_links::follow(all);
     if let Some(VipInterface::Named(name)) =
@@ -110,7 +110,7 @@ pub(crate) async fn follow_with_features(
     }
     if let Some(services) = &mut manager.services {
         if manager.mode.is_routed() {
-            services.interface.take_if(|it| uplink::only_holds(it, &links.borrow()));
+            services.interface.take_if(|it| uplink::is_address_only_device(it, &links.borrow()));
         } else if let Some(VipInterface::Named(name)) = &services.interface
             && uplink::is_local_device(name, &links.borrow())
         {
@@ -150,7 +150,7 @@ pub(crate) async fn follow_with_features(
     let networks = wireguard::Networks {
         links: node.links.clone(),
         nodes: following.nodes(),
-        facts: node.claims.facts(),
+        facts: node.claims.cluster_state(),
     };
     let mut tunnels = wireguard::follow(server, &node.manager, networks, saved_tunnels).await;
     node.wireguard = tunnels.borrow_and_update().clone();
@@ -159,11 +159,11 @@ pub(crate) async fn follow_with_features(
     following.find(names);
     following.found().await;
     let (mut config, mut ports) = node.evaluate(&mut following, &BTreeMap::new())?;
-    if node.claims.answered().await {
+    if node.claims.wait_for_lookups().await {
         (config, ports) = node.evaluate(&mut following, &BTreeMap::new())?;
     }
     let link_address_updates =
-        link_addresses::follow_own(config.local_peer.clone(), node.links.clone());
+        link_addresses::watch_own(config.local_peer.clone(), node.links.clone());
     let link_addresses = link_address_updates.borrow().clone();
     let watches = Watches {
         nodes: following.nodes(),
@@ -172,7 +172,7 @@ pub(crate) async fn follow_with_features(
             manager: node.manager.clone(),
             names: following.names(),
             links: node.links.clone(),
-            facts: node.claims.facts(),
+            facts: node.claims.cluster_state(),
         },
         link_addresses,
         link_address_updates,
@@ -186,7 +186,7 @@ pub(crate) async fn follow_with_features(
 /// The minimum map sizes for these settings, regardless of the cluster's size.
 pub fn least_limits(manager: &Manager) -> Limits {
     match manager.services {
-        Some(_) => capacity::usual(&Limits::default()),
+        Some(_) => capacity::default_limits(&Limits::default()),
         None => capacity::of_api_servers(&Limits::default()),
     }
 }
@@ -231,7 +231,7 @@ impl Node {
         changes: mpsc::Sender<Result<Change, ConfigError>>,
     ) {
         let (mut pace, mut ended) = (Throttle::default(), Instant::now());
-        let mut updates = self.claims.news();
+        let mut updates = self.claims.subscribe();
         let (mut links, mut bindings) = (self.links.clone(), self.bindings.clone());
         let mut forwards = self.forwards.clone();
         let has_leased_name = self.manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
@@ -319,17 +319,17 @@ impl Node {
         if dirty_addresses.is_empty()
             && !affects_features
             && since.services == *services
-            && let Some(ports) = catalog.follow_pods(slices, &since.slices)
+            && let Some(ports) = catalog.apply_endpoint_changes(slices, &since.slices)
         {
             return Some(Change::Ports(ports));
         }
         let (links, vips) = (self.links.borrow().clone(), self.control_plane(known.names));
         let published = link_addresses::published(known.nodes, &current.0.link_addresses);
-        let terms = self.terms(known, (&links, &published), &vips)?;
+        let terms = self.evaluation_inputs(known, (&links, &published), &vips)?;
         let (before, base) = self.featured().last.take()?;
         let since = Delta { services: before, ..since };
         let (mut config, ports) = self.add_services(services, &terms, |services| {
-            catalog.revise(
+            catalog.evaluate_incrementally(
                 &(base, current.1.clone()),
                 &terms,
                 (services, slices),
@@ -362,7 +362,7 @@ impl Node {
         let resolved = self.featured().resolve(services, context, &forwards);
         self.claims.set_leased(resolved.leased());
         let (mut config, ports) = evaluate(&resolved.services)?;
-        let facts = self.claims.facts();
+        let facts = self.claims.cluster_state();
         let control_planes =
             facts.borrow().control_planes.keys().chain(control_plane).copied().collect();
         self.featured().apply(&mut config, resolved, context, forwards, control_planes);
@@ -378,7 +378,7 @@ impl Node {
     }
 
     /// The inputs for evaluating Services; `None` if Services are disabled.
-    fn terms<'a>(
+    fn evaluation_inputs<'a>(
         &'a self,
         known: &Snapshot<'a>,
         (links, published): (&'a Links, &'a LinkAddresses),
@@ -398,7 +398,7 @@ impl Node {
             names: known.names,
             wireguard: self.wireguard.wireguard.as_deref(),
         };
-        let holding = routing::holding_of_services(&self.manager, self.device.as_ref());
+        let holding = routing::service_vip_device(&self.manager, self.device.as_ref());
         Some(EvaluationInputs {
             claims: &self.claims,
             admission_inputs,
@@ -411,7 +411,7 @@ impl Node {
     fn control_plane(&self, names: &Names) -> Vec<IpAddr> {
         let plane = self.manager.control_plane.as_ref();
         let mut vips = plane.map(|plane| plane.vips.clone()).unwrap_or_default();
-        let mut named = control_plane::named(&self.manager, names);
+        let mut named = control_plane::resolved_vips(&self.manager, names);
         if plane.is_some_and(|plane| plane.ddns) {
             let clients = network::control_plane_clients(
                 &self.manager,
@@ -466,7 +466,7 @@ impl Node {
         let published = link_addresses::published(nodes, published);
         let agentless = agentless::nodes(&self.manager.node, nodes, &published);
         Arc::make_mut(&mut config.features).agentless_nodes = Arc::new(agentless);
-        if let Some(terms) = self.terms(known, (links, &published), &vips) {
+        if let Some(terms) = self.evaluation_inputs(known, (links, &published), &vips) {
             services::prepare(&mut config);
             config.mirror = self.mirror();
             let map_limits = || capacity::of(&config.limits, known.services);
@@ -503,13 +503,13 @@ impl Node {
             self.bindings.borrow().as_ref(),
         );
         Arc::make_mut(&mut config.network).dhcp.extend(ddns);
-        let uplinks = self.home(links, config).into_iter().chain(self.of_services(links));
-        let routed = uplink::towards_routers(config, links).chain(self.default_route.clone());
+        let uplinks = self.node_interface(links, config).into_iter().chain(self.of_services(links));
+        let routed = uplink::router_interfaces(config, links).chain(self.default_route.clone());
         let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));
         let uplinks: BTreeSet<_> = uplinks.chain(routed).collect();
         config.uplinks.extend(uplinks);
         // Peers must be known on a link before the first Service uses it.
-        config.link_addresses = link_addresses::of_others(config, links, published);
+        config.link_addresses = link_addresses::on_link_peer_addresses(config, links, published);
     }
 
     fn mirror(&self) -> Option<Mirror> {
@@ -522,7 +522,7 @@ impl Node {
     }
 
     /// The interface with this node's address, if it has peers and that is not the VIP interface.
-    fn home(&self, links: &Links, config: &Config) -> Option<String> {
+    fn node_interface(&self, links: &Links, config: &Config) -> Option<String> {
         let known_by =
             config.local_peer.addresses.first().filter(|_| !config.remote_peers.is_empty())?;
         let is_there = |link: &Link| {

@@ -15,17 +15,17 @@ type Singles = BTreeMap<String, BTreeSet<IpNet>>;
 pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links> {
     let all = links.borrow_and_update().clone();
     let on = |(name, link): (&String, &Link)| {
-        (name.clone(), link.addresses.iter().copied().filter(is_single).collect())
+        (name.clone(), link.addresses.iter().copied().filter(is_host_prefix).collect())
     };
     let first: Singles = all.iter().map(on).collect();
-    let (sender, receiver) = watch::channel(own(&all, &first));
+    let (sender, receiver) = watch::channel(without_vips(&all, &first));
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 () = sender.closed() => return,
                 changed = links.changed() => if changed.is_err() { return },
             }
-            let now = own(&links.borrow_and_update(), &first);
+            let now = without_vips(&links.borrow_and_update(), &first);
             sender.send_if_modified(|known| {
                 let changed = *known != now;
                 *known = now;
@@ -37,11 +37,12 @@ pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links
 }
 
 /// Removes /32 and /128 addresses as VIPs, except those present at startup, which may be the node's own.
-fn own(links: &Links, first: &Singles) -> Links {
+fn without_vips(links: &Links, first: &Singles) -> Links {
     let mut links = links.clone();
     for (name, link) in &mut links {
         let before = first.get(name).filter(|it| !it.is_empty());
-        link.addresses.retain(|it| !is_single(it) || before.is_some_and(|all| all.contains(it)));
+        link.addresses
+            .retain(|it| !is_host_prefix(it) || before.is_some_and(|all| all.contains(it)));
         link.addresses.shrink_to_fit();
         // Link state does not affect Service evaluation.
         (link.up, link.carrier) = (true, true);
@@ -49,7 +50,7 @@ fn own(links: &Links, first: &Singles) -> Links {
     links
 }
 
-fn is_single(net: &IpNet) -> bool {
+fn is_host_prefix(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
 }
 

@@ -23,7 +23,7 @@ pub struct Reserved {
 impl Reserved {
     /// The currently reserved addresses.
     pub fn addresses(&self, nodes: &watch::Receiver<Option<Nodes>>) -> Vec<IpAddr> {
-        let mut all = control_plane::named(&self.manager, &self.names.borrow());
+        let mut all = control_plane::resolved_vips(&self.manager, &self.names.borrow());
         all.extend(self.manager.control_plane.iter().flat_map(|plane| &plane.vips));
         all.extend(self.facts.borrow().control_planes.keys());
         for link in self.links.borrow().values() {

@@ -112,7 +112,7 @@ impl SecretRouters {
 
 /// The device that control-plane VIPs are assigned to. As in Go kube-vip, this is `vip_interface`, which defaults to
 /// `lo` in routed modes.
-pub(super) fn holding_of_control_plane(manager: &Manager, device: Option<&String>) -> Holding {
+pub(super) fn control_plane_vip_device(manager: &Manager, device: Option<&String>) -> Holding {
     match device {
         _ if !manager.mode.is_routed() => Holding::Interface,
         Some(name) => Holding::Device(name.into()),
@@ -123,7 +123,7 @@ pub(super) fn holding_of_control_plane(manager: &Manager, device: Option<&String
 
 /// The device that routed Service VIPs are assigned to. As in Go kube-vip, they are not assigned by default, since
 /// that would expose the node's own ports on each of them.
-pub(super) fn holding_of_services(manager: &Manager, device: Option<&String>) -> Holding {
+pub(super) fn service_vip_device(manager: &Manager, device: Option<&String>) -> Holding {
     let has_interface = manager.services.as_ref().is_some_and(|it| it.interface.is_some());
     match device.filter(|_| !has_interface) {
         _ if may_route(manager) && !manager.attaches => Holding::Nowhere,

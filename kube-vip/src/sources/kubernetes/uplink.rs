@@ -32,7 +32,7 @@ pub(super) struct Uplinks {
 pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
     if !manager.mode.is_routed() {
         return Ok(Uplinks {
-            first: on_a_link(manager, links).await?,
+            first: arp_interface(manager, links).await?,
             device: None,
             default_route: None,
         });
@@ -42,7 +42,7 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
         None => None,
     };
     let index = default_route::interface().await?;
-    let fit = || links.iter().filter(|(_, link)| carries(link));
+    let fit = || links.iter().filter(|(_, link)| carries_traffic(link));
     let by = |is_selected: &dyn Fn(&String, &Link) -> bool| {
         fit().find(|(name, link)| is_selected(name, link)).map(|(name, _)| name.clone())
     };
@@ -61,7 +61,7 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
 }
 
 /// The interfaces that connect to BGP routers.
-pub(super) fn towards_routers<'a>(
+pub(super) fn router_interfaces<'a>(
     config: &'a Config,
     links: &'a Links,
 ) -> impl Iterator<Item = String> + 'a {
@@ -73,16 +73,16 @@ pub(super) fn towards_routers<'a>(
     };
     links
         .iter()
-        .filter(move |(name, link)| carries(link) && leads(name, link))
+        .filter(move |(name, link)| carries_traffic(link) && leads(name, link))
         .map(|(name, _)| name.clone())
 }
 
 /// Whether a setting names a device that holds addresses and carries no packets.
-pub(super) fn only_holds(interface: &VipInterface, links: &Links) -> bool {
-    matches!(interface, VipInterface::Named(name) if links.get(name).is_some_and(|link| !carries(link)))
+pub(super) fn is_address_only_device(interface: &VipInterface, links: &Links) -> bool {
+    matches!(interface, VipInterface::Named(name) if links.get(name).is_some_and(|link| !carries_traffic(link)))
 }
 
-pub(super) fn carries(link: &Link) -> bool {
+pub(super) fn carries_traffic(link: &Link) -> bool {
     link.mac != Mac::default() && link.kind != "dummy"
 }
 
@@ -102,12 +102,12 @@ pub(super) fn is_local_device(name: &str, links: &Links) -> bool {
 
 /// The interface on which to answer ARP. Go kube-vip accepts `lo`, since Linux answers for its addresses on every
 /// link; it is replaced by the interface in the control-plane VIP's subnet, or else the default route's.
-async fn on_a_link(manager: &Manager, links: &Links) -> anyhow::Result<String> {
+async fn arp_interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
     let named = interface(manager, links).await?;
     if !is_local_device(&named, links) {
         return Ok(named);
     }
-    let fit = || links.iter().filter(|(_, link)| carries(link));
+    let fit = || links.iter().filter(|(_, link)| carries_traffic(link));
     let has_a_vip = |net: &ipnet::IpNet| {
         let mut vips = manager.control_plane.iter().flat_map(|plane| &plane.vips);
         is_network(net) && vips.any(|vip| net.contains(vip))
@@ -151,7 +151,7 @@ async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
 
 /// Waits until the interface has an address in the family of each control-plane VIP. At boot the agent may start
 /// before the network is configured.
-pub(super) async fn addressed(
+pub(super) async fn wait_for_addresses(
     manager: &Manager,
     interface: &str,
     mut links: watch::Receiver<Links>,

@@ -102,7 +102,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
             }
         }
         let (mut vips, mut only_vips) = (Vec::new(), first.is_some());
-        for event in first.into_iter().chain(std::iter::from_fn(|| events.waiting())) {
+        for event in first.into_iter().chain(std::iter::from_fn(|| events.try_next())) {
             if matches!(event, Event::Lost) {
                 debug!("lost netlink link events; listing all interfaces again");
             }
@@ -114,7 +114,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
         if only_vips {
             links
                 .send_if_modified(|links| vips.iter().fold(false, |any, it| it.apply(links) | any));
-            sleep(throttle::after(Duration::ZERO, 0)).await;
+            sleep(throttle::pause_after(Duration::ZERO, 0)).await;
             continue;
         }
         let started = Instant::now();
@@ -127,7 +127,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
                     *known = now;
                     changed
                 });
-                sleep(throttle::after(started.elapsed(), entries)).await;
+                sleep(throttle::pause_after(started.elapsed(), entries)).await;
             }
             Err(error) => {
                 warn!(%error, "failed to list interfaces");

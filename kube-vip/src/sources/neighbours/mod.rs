@@ -96,12 +96,12 @@ async fn follow_with(
     // Subscribe first, so that no change during the initial lookup is missed.
     let events = Events::open(&GROUPS, buffer)?;
     let mut table = Table::default();
-    table.want(&wanted.borrow_and_update());
+    table.set_targets(&wanted.borrow_and_update());
     let (hops, receiver) = watch::channel(Hops::new());
     let mut tracker = Tracker { table, hops, pace, buffer, refresh_at: Instant::now(), next: None };
     refresh(&mut tracker.table).await?;
     tracker.publish();
-    tokio::spawn(tracker.run(events, wanted, every(confirm)));
+    tokio::spawn(tracker.run(events, wanted, delayed_interval(confirm)));
     Ok(receiver)
 }
 
@@ -124,27 +124,27 @@ impl Tracker {
         mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
         mut confirm: Interval,
     ) {
-        let mut resolve = every(RESOLVE_INTERVAL);
-        let mut everything = every(RESYNC_INTERVAL);
-        let mut behind = every(PMTU_POLL_INTERVAL);
+        let mut resolve = delayed_interval(RESOLVE_INTERVAL);
+        let mut everything = delayed_interval(RESYNC_INTERVAL);
+        let mut behind = delayed_interval(PMTU_POLL_INTERVAL);
         let (mut confirmations, mut polls) = (0, 0);
         loop {
             let pace = self.pace.borrow().clone();
             tokio::select! {
                 () = self.hops.closed() => return,
                 Ok(()) = wanted.changed() => {
-                    self.table.want(&wanted.borrow_and_update());
+                    self.table.set_targets(&wanted.borrow_and_update());
                     self.refresh_at = Instant::now();
                 }
                 event = events.next() => match event {
                     Some(event) => self.handle(event, &mut events).await,
-                    None => events = self.listen_again().await,
+                    None => events = self.resubscribe().await,
                 },
                 () = sleep_until(self.refresh_at), if self.table.is_dirty() => self.refresh().await,
                 _ = resolve.tick(), if self.table.has_unresolved() => self.resolve().await,
-                _ = confirm.tick() => self.confirm(in_turn(&pace, &mut confirmations)).await,
-                _ = everything.tick() => self.table.all_dirty(),
-                _ = behind.tick() => self.table.dirty_routed(in_turn(&pace, &mut polls)),
+                _ = confirm.tick() => self.confirm(next_round(&pace, &mut confirmations)).await,
+                _ = everything.tick() => self.table.mark_all_dirty(),
+                _ = behind.tick() => self.table.dirty_routed(next_round(&pace, &mut polls)),
             }
             self.publish();
             if !pace.pause().is_zero() {
@@ -162,7 +162,7 @@ impl Tracker {
                     debug!(
                         "lost netlink neighbour or route events; looking up all next hops again"
                     );
-                    self.table.all_dirty();
+                    self.table.mark_all_dirty();
                 }
                 Event::Message(message) => {
                     if let Effect::Vanished(targets) = self.table.apply(&message) {
@@ -170,7 +170,7 @@ impl Tracker {
                     }
                 }
             }
-            next = events.waiting();
+            next = events.try_next();
         }
         if !vanished.is_empty()
             && let Ok(query) = Query::open()
@@ -181,13 +181,13 @@ impl Tracker {
         }
     }
 
-    async fn listen_again(&mut self) -> Events {
+    async fn resubscribe(&mut self) -> Events {
         warn!("netlink neighbour event stream closed; resubscribing");
         loop {
             sleep(RETRY).await;
             match Events::open(&GROUPS, self.buffer) {
                 Ok(events) => {
-                    self.table.all_dirty();
+                    self.table.mark_all_dirty();
                     return events;
                 }
                 Err(error) => warn!(%error, "failed to subscribe to netlink neighbour events"),
@@ -198,7 +198,7 @@ impl Tracker {
     async fn refresh(&mut self) {
         let started = Instant::now();
         self.refresh_at = match refresh(&mut self.table).await {
-            Ok(()) => Instant::now() + throttle::after(started.elapsed(), self.table.len()),
+            Ok(()) => Instant::now() + throttle::pause_after(started.elapsed(), self.table.len()),
             Err(error) => {
                 warn!(%error, "failed to look up next hops");
                 Instant::now() + RETRY
@@ -223,7 +223,7 @@ impl Tracker {
         for target in targets {
             let Some(interface) = self.table.on_link(target) else { continue };
             let neighbour = query.neighbour(interface, target.address).await?;
-            self.table.found(target, Route::OnLink { interface }, neighbour);
+            self.table.record_lookup(target, Route::OnLink { interface }, neighbour);
             if neighbour.needs_resolution() {
                 resolve(&query, &self.table, target).await;
             }
@@ -241,7 +241,7 @@ impl Tracker {
             // The entry went away or failed meanwhile.
             if let Err(error) = query.probe(interface, target.address).await {
                 debug!(%error, "failed to probe a neighbour; looking it up again");
-                self.table.dirty(target);
+                self.table.mark_dirty(target);
             }
         }
     }
@@ -262,7 +262,7 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
             None => query.path(target.address).await?,
         };
         let Route::OnLink { interface } = path else {
-            table.found(target, path, Neighbour::Missing);
+            table.record_lookup(target, path, Neighbour::Missing);
             continue;
         };
         let mut neighbour = query.neighbour(interface, target.address).await?;
@@ -272,7 +272,7 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
         {
             neighbour = vanished;
         }
-        table.found(target, path, neighbour);
+        table.record_lookup(target, path, neighbour);
         let is_deferred = matches!(neighbour, Neighbour::Vanished(_)) && table.is_crowded(target);
         if ask && !is_deferred && asked < MAX_RESOLVE_BURST {
             asked += 1;
@@ -284,7 +284,7 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
 }
 
 /// Starts the next round, and selects the targets that are checked in it. Routers always are.
-fn in_turn<'a>(pace: &'a Pace, round: &mut u64) -> impl Fn(Target) -> bool + use<'a> {
+fn next_round<'a>(pace: &'a Pace, round: &mut u64) -> impl Fn(Target) -> bool + use<'a> {
     *round += 1;
     let round = *round;
     move |Target { address, router_on }| {
@@ -303,7 +303,7 @@ async fn resolve(query: &Query, table: &Table, target: Target) {
     }
 }
 
-fn every(period: Duration) -> Interval {
+fn delayed_interval(period: Duration) -> Interval {
     let mut interval = interval_at(Instant::now() + period, period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     interval

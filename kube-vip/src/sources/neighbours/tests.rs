@@ -261,7 +261,7 @@ fn a_large_cluster_confirms_each_neighbour_once_per_cycle_and_owners_always() {
     let (pace, mut round) = (Pace::new(60, false, [address(0)].into()), 0);
     let mut counts = [0; 60];
     for _ in 0..6 {
-        let is_due = in_turn(&pace, &mut round);
+        let is_due = next_round(&pace, &mut round);
         let due: Vec<u8> = (0..60).filter(|host| is_due(address(*host).into())).collect();
         assert!(due.len() < 25, "{due:?}");
         due.into_iter().for_each(|host| counts[usize::from(host)] += 1);

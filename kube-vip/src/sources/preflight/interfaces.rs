@@ -41,13 +41,17 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
         let found = match wanted {
             VipInterface::Named(name) => match config.network.vlans.get(name) {
                 Some(vlan) => by_vlan(name, vlan, links),
-                None if links.get(name).is_some_and(|it| it.group == macvlans) => Err(not_here(
-                    format!("{name} is the macvlan of a DHCP Service; name the interface below it"),
-                )),
-                None => by_name(vip, name.clone(), links).map_err(not_here),
+                None if links.get(name).is_some_and(|it| it.group == macvlans) => {
+                    Err(not_on_this_node(format!(
+                        "{name} is the macvlan of a DHCP Service; name the interface below it"
+                    )))
+                }
+                None => by_name(vip, name.clone(), links).map_err(not_on_this_node),
             },
-            VipInterface::Auto => by_network(vip, links, None).map_err(not_here),
-            VipInterface::OneOf(names) => by_network(vip, links, Some(names)).map_err(not_here),
+            VipInterface::Auto => by_network(vip, links, None).map_err(not_on_this_node),
+            VipInterface::OneOf(names) => {
+                by_network(vip, links, Some(names)).map_err(not_on_this_node)
+            }
             VipInterface::Missing => return None,
         };
         match found {
@@ -79,7 +83,7 @@ pub(crate) fn primary_name<'a>(
     Some(first)
 }
 
-fn not_here(text: String) -> ServiceCondition {
+fn not_on_this_node(text: String) -> ServiceCondition {
     ServiceCondition::new("NotOnThisNode", text)
 }
 
@@ -90,7 +94,7 @@ fn by_vlan(
 ) -> Result<String, ServiceCondition> {
     let lower = links.get(primary_name(parent, links).unwrap_or(parent));
     let lower = lower.ok_or_else(|| {
-        not_here(format!("cannot create {name}: {}", missing_interface(parent, links)))
+        not_on_this_node(format!("cannot create {name}: {}", missing_interface(parent, links)))
     })?;
     match links.get(name) {
         None => Err(ServiceCondition {
@@ -101,7 +105,7 @@ fn by_vlan(
         Some(link) if (link.vlan, link.parent) == (Some(*id), Some(lower.index)) => {
             Ok(name.to_owned())
         }
-        Some(_) => Err(not_here(format!(
+        Some(_) => Err(not_on_this_node(format!(
             "{name} exists, but is not VLAN {id} of {parent}; rename or delete it"
         ))),
     }

@@ -55,13 +55,13 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
         }
     }
     for (vip, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
-        if let Some(message) = ordinary(*vip, config, links) {
+        if let Some(message) = host_address_conflict(*vip, config, links) {
             refuse("vip", message);
         }
     }
     for address in &config.local_peer.addresses {
-        if !links.values().any(|link| has(link, *address)) {
-            refuse("localPeer.address", not_ours(*address, config, links));
+        if !links.values().any(|link| has_address(link, *address)) {
+            refuse("localPeer.address", non_local_address_error(*address, config, links));
         }
     }
     for (name, check) in config.health_checks() {
@@ -92,7 +92,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
     if problems.is_empty() { Ok(()) } else { Err(ConfigError::new("", problems)) }
 }
 
-fn has(link: &Link, address: IpAddr) -> bool {
+fn has_address(link: &Link, address: IpAddr) -> bool {
     link.addresses.iter().any(|net| net.addr() == address)
 }
 
@@ -121,13 +121,13 @@ pub(super) fn interface_error(
 }
 
 /// The error message if `vip` cannot be assigned on this host.
-pub(crate) fn unfit_vip(
+pub(crate) fn vip_error(
     vip: IpAddr,
     config: &Config,
     links: &BTreeMap<String, Link>,
 ) -> Option<String> {
     if config.vips.get(&vip).is_some_and(Vip::is_routed) {
-        return ordinary(vip, config, links);
+        return host_address_conflict(vip, config, links);
     }
     let Some(interface) = config.interface_of(&vip) else {
         return vip_elsewhere(vip, "", links);
@@ -135,7 +135,7 @@ pub(crate) fn unfit_vip(
     let on_interface = links.get(interface).and_then(|link| match *interface == config.interface {
         true => vip_on_interface(vip, interface, config, link),
         // An interface for Services alone often has no address; replies leave by the host's routes.
-        false => ordinary_on(vip, interface, link),
+        false => host_address_conflict_on(vip, interface, link),
     });
     // A leased VIP may be on another link: the address driver moves it to its macvlan, or that link is deleted.
     let has_macvlan = config.vips.macvlan(&vip).is_some();
@@ -144,7 +144,7 @@ pub(crate) fn unfit_vip(
 
 /// Checks that the interface has its own address of the VIP's family, and that the VIP is not that address.
 fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
-    if let Some(message) = ordinary_on(vip, name, link) {
+    if let Some(message) = host_address_conflict_on(vip, name, link) {
         return Some(message);
     }
     let of_family = |net: &&IpNet| {
@@ -170,14 +170,18 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
 }
 
 /// Checks that a routed VIP is not a regular address of this host. It may already be on any device as /32 or /128.
-fn ordinary(vip: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
+fn host_address_conflict(
+    vip: IpAddr,
+    config: &Config,
+    links: &BTreeMap<String, Link>,
+) -> Option<String> {
     // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix.
     let mut links =
         links.iter().filter(|(_, it)| config.wireguard.is_none() || it.kind != "wireguard");
-    links.find_map(|(name, link)| ordinary_on(vip, name, link))
+    links.find_map(|(name, link)| host_address_conflict_on(vip, name, link))
 }
 
-fn ordinary_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
+fn host_address_conflict_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
     let own = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net))?;
     Some(format!(
         "{vip} is an ordinary address of {name} ({own}); choose an unused address or, if keepalived \
@@ -192,14 +196,18 @@ fn is_host_net(net: &IpNet) -> bool {
 fn vip_elsewhere(vip: IpAddr, interface: &str, links: &BTreeMap<String, Link>) -> Option<String> {
     let (name, _) = links
         .iter()
-        .find(|(name, link)| *name != interface && *name != KUBE_IPVS && has(link, vip))?;
+        .find(|(name, link)| *name != interface && *name != KUBE_IPVS && has_address(link, vip))?;
     Some(format!(
         "{vip} is already assigned to interface {name}; remove it (ip address del {vip} dev \
          {name}), or set `interface: {name}`"
     ))
 }
 
-fn not_ours(address: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> String {
+fn non_local_address_error(
+    address: IpAddr,
+    config: &Config,
+    links: &BTreeMap<String, Link>,
+) -> String {
     let own = links
         .values()
         .flat_map(|link| &link.addresses)
@@ -209,7 +217,7 @@ fn not_ours(address: IpAddr, config: &Config, links: &BTreeMap<String, Link>) ->
     let own = list(own);
     // The usual cause is a configuration file copied from another host.
     let copied = config.remote_peers.iter().find(|peer| {
-        peer.addresses.iter().any(|address| links.values().any(|link| has(link, *address)))
+        peer.addresses.iter().any(|address| links.values().any(|link| has_address(link, *address)))
     });
     let hint = match copied {
         Some(Peer { id, .. }) => {

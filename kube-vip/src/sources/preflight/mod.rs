@@ -11,5 +11,5 @@ pub(crate) use backend_links::add_backend_links;
 pub use change::check_change;
 pub(crate) use interfaces::{find_vip_interfaces, keep_uplinks, primary_name, use_primary_names};
 pub use links::check_host;
-pub(crate) use links::{missing_interface, unfit_vip};
+pub(crate) use links::{missing_interface, vip_error};
 pub use ports::check_host_ports;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{missing_interface, primary_name, unfit_vip};
+use super::{missing_interface, primary_name, vip_error};
 use crate::config::vrrp::Tracked;
 use crate::config::{Config, Trust};
 use crate::linux::root_owned;
@@ -24,7 +24,7 @@ pub(super) fn errors(config: &Config, links: &BTreeMap<String, Link>) -> Vec<Str
         }
         let elsewhere =
             group.vips.iter().filter(|vip| config.interface_of(vip) != Some(&config.interface));
-        errors.extend(elsewhere.filter_map(|vip| unfit_vip(*vip, config, links)));
+        errors.extend(elsewhere.filter_map(|vip| vip_error(*vip, config, links)));
         errors.extend(
             group.commands().filter_map(|command| root_owned::program(&command.program).err()),
         );

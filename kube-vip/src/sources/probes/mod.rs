@@ -243,10 +243,10 @@ impl Prober {
             // Probes reach user space only while this host's eBPF program is not attached.
             Kind::Question | Kind::PathProbe => return,
             Kind::Hello => {
-                state.greeted(now);
+                state.handle_hello(now);
                 false
             }
-            Kind::Goodbye => state.left(now, proof),
+            Kind::Goodbye => state.handle_goodbye(now, proof),
             Kind::Serves => {
                 if state.proves(now, proof) {
                     state.verifier.reported(now, decode_report(message.age));

@@ -149,13 +149,13 @@ impl PeerState {
             _ => self.period() * (silence.as_secs() as u32 / 4).clamp(1, self.factor),
         };
         (self.sent, self.due) = (now, now + interval);
-        let mut probes = vec![(self.number(), false)];
+        let mut probes = vec![(self.next_random(), false)];
         // Full-size probes are only informative once the peer answers small ones.
         if wide && self.state == State::Answered {
             let earlier = self.waiting.iter().any(|probe| probe.wide);
             self.wide_lost = if earlier { self.wide_lost.saturating_add(1) } else { 0 };
             self.waiting.retain(|probe| !probe.wide);
-            probes.push((self.number(), true));
+            probes.push((self.next_random(), true));
         }
         if !wide {
             self.wide_lost = 0;
@@ -200,7 +200,7 @@ impl PeerState {
 
     /// Handles `Hello`: probes immediately and restarts the grace period. `Hello` is unauthenticated, so it counts
     /// only once until the peer replies.
-    pub(super) fn greeted(&mut self, now: Instant) {
+    pub(super) fn handle_hello(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.greeted, true) {
             self.make_due(now);
             self.grace_until = now + INITIAL_TIMEOUT;
@@ -232,7 +232,7 @@ impl PeerState {
     pub(super) fn challenge(&mut self, now: Instant) -> u64 {
         if self.challenge.now == 0 || now - self.challenge.since >= CHALLENGE_INTERVAL {
             self.challenge =
-                Challenge { since: now, now: self.number(), before: self.challenge.now };
+                Challenge { since: now, now: self.next_random(), before: self.challenge.now };
         }
         self.challenge.now
     }
@@ -278,7 +278,7 @@ impl PeerState {
 
     /// Handles `Goodbye`. Outstanding probes are discarded, because the peer's programs answer until they are
     /// detached. Returns true if the notice is unproven and the peer must be challenged.
-    pub(super) fn left(&mut self, now: Instant, proof: u64) -> bool {
+    pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
         let proves = self.proves(now, proof);
         if proves || !self.can_prove(now) {
             if self.state != State::Left {
@@ -322,11 +322,11 @@ impl PeerState {
     /// [`PERIOD`] with jitter.
     fn period(&mut self) -> Duration {
         PERIOD - PERIOD / 10
-            + Duration::from_millis(self.number() % (PERIOD.as_millis() as u64 / 5))
+            + Duration::from_millis(self.next_random() % (PERIOD.as_millis() as u64 / 5))
     }
 
     /// An unpredictable number, for nonces and jitter.
-    fn number(&mut self) -> u64 {
+    fn next_random(&mut self) -> u64 {
         self.count += 1;
         self.nonces.hash_one(self.count)
     }

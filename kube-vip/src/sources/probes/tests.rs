@@ -122,7 +122,7 @@ fn unsolicited_replies_are_ignored() {
     };
     assert_eq!((at, version, digest, age, narrow), (now, [1, 2, 3], 7, 3, false));
     // A replayed reply is ignored.
-    state.left(now, 0);
+    state.handle_goodbye(now, 0);
     state.answered(now, &answer_to(nonce));
     assert_eq!(state.probe(), Probe::Left);
 }
@@ -149,14 +149,14 @@ fn a_peer_is_silent_after_three_unanswered_probes() {
 fn a_departed_peer_is_unused_until_it_answers_again() {
     let (mut state, now) = answered();
     let earlier = state.poll_probes(now, false)[0].0;
-    state.left(now, 0);
+    state.handle_goodbye(now, 0);
     assert_eq!(state.probe(), Probe::Left);
     // A late reply from the departing peer's programs is ignored.
     state.answered(now, &answer_to(earlier));
     assert_eq!(state.probe(), Probe::Left);
     assert_eq!(state.due(), now + GOODBYE_DELAY);
     // The peer restarts.
-    state.greeted(now + Duration::from_millis(10));
+    state.handle_hello(now + Duration::from_millis(10));
     assert_eq!(state.due(), now + Duration::from_millis(10));
     let nonce = state.poll_probes(state.due(), false)[0].0;
     state.answered(state.due(), &answer_to(nonce));
@@ -167,7 +167,7 @@ fn a_departed_peer_is_unused_until_it_answers_again() {
 fn a_peer_that_returns_in_time_stays_up() {
     let (mut state, now) = answered();
     let back = now + SILENCE_TIMEOUT;
-    state.greeted(back);
+    state.handle_hello(back);
     assert_eq!(state.due(), back);
     let nonce = state.poll_probes(back, false)[0].0;
     assert!(matches!(state.probe(), Probe::Answered(_)));
@@ -175,7 +175,7 @@ fn a_peer_that_returns_in_time_stays_up() {
     assert!(matches!(state.probe(), Probe::Answered(ProbeReply { at, .. }) if at == back));
     // A `Hello` without a probe reply does not keep the peer alive.
     let later = back + SILENCE_TIMEOUT;
-    state.greeted(later);
+    state.handle_hello(later);
     state.poll_probes(later, false);
     state.poll_probes(later + INITIAL_TIMEOUT + Duration::from_secs(1), false);
     assert_eq!(state.probe(), Probe::Silent);
@@ -241,7 +241,7 @@ fn forged_messages_are_ignored_after_authentication() {
     let proof = state.challenge(now);
     assert!(!state.serves(now, served([10, 0, 0, 1]), proof));
     for wrong in [0, proof ^ 1] {
-        assert!(state.left(now, wrong), "an unproven Goodbye is challenged");
+        assert!(state.handle_goodbye(now, wrong), "an unproven Goodbye is challenged");
         assert!(state.serves(now, None, wrong), "an unproven change of VIPs is challenged");
         assert!(!state.serves(now, served([10, 0, 0, 1]), wrong), "unchanged VIPs need no proof");
         assert_eq!(known(&state), served([10, 0, 0, 1]));
@@ -254,10 +254,10 @@ fn forged_messages_are_ignored_after_authentication() {
         let nonce = state.poll_probes(now, false)[0].0;
         state.answered(now, &answer_to(nonce));
     }
-    assert!(state.left(now, proof));
+    assert!(state.handle_goodbye(now, proof));
     assert!(matches!(state.probe(), Probe::Answered(_)));
     let proof = state.challenge(now);
-    assert!(!state.left(now, proof));
+    assert!(!state.handle_goodbye(now, proof));
     assert_eq!(state.probe(), Probe::Left);
     // A replayed notice does not revive the peer.
     state.serves(now, None, proof);
@@ -267,10 +267,10 @@ fn forged_messages_are_ignored_after_authentication() {
 #[test]
 fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
     let (mut state, now) = answered();
-    assert!(state.left(now, 0));
+    assert!(state.handle_goodbye(now, 0));
     assert_eq!(state.probe(), Probe::Left);
     let again = now + GOODBYE_DELAY / 2;
-    state.left(again, 0);
+    state.handle_goodbye(again, 0);
     assert_eq!(state.due(), now + GOODBYE_DELAY, "not put off");
     // A proven notice overrides the spoofed `Goodbye`.
     let challenge = state.challenge(again);
@@ -286,7 +286,7 @@ fn forged_hellos_do_not_keep_a_dead_host_alive() {
     let (mut state, start) = answered();
     let mut now = start;
     while now < start + SILENCE_TIMEOUT + INITIAL_TIMEOUT + Duration::from_secs(2) {
-        state.greeted(now);
+        state.handle_hello(now);
         now += Duration::from_millis(100);
         state.poll_probes(now, false);
     }

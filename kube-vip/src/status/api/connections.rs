@@ -36,7 +36,7 @@ pub(crate) struct ConnectionEvents {
 
 impl ConnectionEvents {
     /// Logs changes, and returns the events that are due.
-    pub(crate) fn follow(&mut self, monitor: &Monitor, desired: &Desired) -> Vec<Event> {
+    pub(crate) fn due_events(&mut self, monitor: &Monitor, desired: &Desired) -> Vec<Event> {
         let (inputs, verdicts, now) = (monitor.inputs(), monitor.verdicts(), Instant::now());
         let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
         for (port, _) in verdicts.alarms() {

@@ -44,7 +44,7 @@ impl EventState {
 
     /// Emits events for changes. `leaving` means that VIPs are being released for shutdown. If `emit` returns `false`
     /// for a Service problem, it is retried later.
-    pub(super) fn follow(
+    pub(super) fn emit_changes(
         &mut self,
         desired: &Desired,
         leaving: bool,
@@ -84,8 +84,8 @@ impl EventState {
                 |vip: &IpAddr| owns(&before, vip) && last.is_some_and(|it| it.vips.contains(vip));
             let here = || service.vips.iter().filter(|vip| owns(vips, vip));
             if here().any(|vip| !was_reported(vip)) {
-                let (about, reason) = (about(service), "VirtualIPTaken");
-                let note = format!("node {} now owns {}", self.node, named(here()));
+                let (about, reason) = (subject_of(service), "VirtualIPTaken");
+                let note = format!("node {} now owns {}", self.node, format_addresses(here()));
                 emit(Event { about, warning: false, reason, action: "TakeOver", note });
             }
             let conditions = conditions.filter(|_| last.is_some()).unwrap_or_default();
@@ -100,8 +100,8 @@ impl EventState {
     fn released(&self, service: &Service, before: &CowMap<IpAddr, Vip>) -> Option<Event> {
         let mut were_here = service.vips.iter().filter(|vip| owns(before, vip)).peekable();
         were_here.peek()?;
-        let (about, reason) = (about(service), "VirtualIPReleased");
-        let (node, vips) = (&self.node, named(were_here));
+        let (about, reason) = (subject_of(service), "VirtualIPReleased");
+        let (node, vips) = (&self.node, format_addresses(were_here));
         let note = format!("node {node} released {vips} because kube-vip is shutting down");
         Some(Event { about, warning: false, reason, action: "Release", note })
     }
@@ -127,7 +127,7 @@ impl EventState {
             );
             Event { about, warning: true, reason: "VirtualIPConflict", action: "Defend", note }
         };
-        std::iter::once(Subject::Node).chain(services.map(|it| about(it))).map(event).collect()
+        std::iter::once(Subject::Node).chain(services.map(|it| subject_of(it))).map(event).collect()
     }
 }
 
@@ -135,7 +135,7 @@ fn owns(vips: &CowMap<IpAddr, Vip>, address: &IpAddr) -> bool {
     vips.get(address).is_some_and(|vip| vip.grant.is_some())
 }
 
-fn about(service: &Service) -> Subject {
+fn subject_of(service: &Service) -> Subject {
     Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) }
 }
 
@@ -152,7 +152,7 @@ fn report_problems(
         if since.is_none_or(|since| now.duration_since(since) < GRACE_PERIOD) {
             continue;
         }
-        let (about, note) = (about(service), condition.text.clone());
+        let (about, note) = (subject_of(service), condition.text.clone());
         let (warning, reason) = (!condition.waits, condition.reason);
         if emit(Event { about, warning, reason, action: "Serve", note }) {
             *since = None;
@@ -161,7 +161,7 @@ fn report_problems(
     known
 }
 
-fn named<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
+fn format_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
     let mut addresses = addresses.into_iter();
     let all: Vec<String> =
         addresses.by_ref().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
@@ -172,8 +172,8 @@ fn named<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
 }
 
 fn changes(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> Vec<Event> {
-    let gone = named(before.difference(now));
-    let new = named(now.difference(before));
+    let gone = format_addresses(before.difference(now));
+    let new = format_addresses(now.difference(before));
     let mut events = Vec::new();
     let about = Subject::Node;
     if !gone.is_empty() {
@@ -220,7 +220,11 @@ mod tests {
     #[test]
     fn long_address_lists_are_truncated() {
         let all: Vec<IpAddr> = (0..=99).map(|last| [10, 0, 0, last].into()).collect();
-        assert!(named(&all).ends_with("10.0.0.15 and 84 more"), "{}", named(&all));
+        assert!(
+            format_addresses(&all).ends_with("10.0.0.15 and 84 more"),
+            "{}",
+            format_addresses(&all)
+        );
     }
 
     /// A Service of which all addresses are owned here.
@@ -262,7 +266,7 @@ mod tests {
         let vips = vips.map(|vip| (*vip, Vip { grant, ..Vip::default() }));
         desired.dataplane.vips = vips.collect();
         let mut events = Vec::new();
-        event_state.follow(&desired, leaving, now, |event| {
+        event_state.emit_changes(&desired, leaving, now, |event| {
             let takes = events.len() < most && event.about != Subject::Node;
             events.extend(takes.then_some((event.reason, event.warning)));
             takes

@@ -24,7 +24,7 @@ pub struct PathEvents {
 
 impl PathEvents {
     /// Logs changes, and returns an event if one is due.
-    pub(crate) fn follow(&mut self, view: &View, now: Instant) -> Option<Event> {
+    pub(crate) fn due_event(&mut self, view: &View, now: Instant) -> Option<Event> {
         let mut degraded = BTreeMap::new();
         for peer in &view.config.remote_peers {
             let before = self.degraded.get(&peer.id);

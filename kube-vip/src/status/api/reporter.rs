@@ -67,12 +67,12 @@ impl Reporter {
             statuses.set(&desired.statuses);
         }
         let events = &self.events;
-        self.event_state.follow(desired, leaving, Instant::now(), |event| events.tell(event));
+        self.event_state.emit_changes(desired, leaving, Instant::now(), |event| events.tell(event));
     }
 
     /// Reports BGP sessions that have come up or failed.
     pub(crate) fn sessions(&mut self, reports: &[SessionReport]) {
-        for event in self.sessions.follow(reports) {
+        for event in self.sessions.transition_events(reports) {
             self.events.tell(event);
         }
     }

@@ -17,7 +17,7 @@ pub(super) struct SessionEvents(BTreeMap<String, bool>);
 
 impl SessionEvents {
     /// Returns an event for each session that went up or down.
-    pub(super) fn follow(&mut self, reports: &[SessionReport]) -> Vec<Event> {
+    pub(super) fn transition_events(&mut self, reports: &[SessionReport]) -> Vec<Event> {
         self.0.retain(|router, _| reports.iter().any(|it| it.router == *router));
         let mut events = Vec::new();
         for SessionReport { router, state, since, error, .. } in reports {

@@ -47,7 +47,7 @@ impl Conflicts {
     /// Records a claim and returns whether to defend the VIP with an announcement (RFC 5227 §2.4 (c)). A peer's claim
     /// (`of_ours`) is never answered, because the election settles it.
     pub fn note(&mut self, claim: Claim, of_ours: bool, now: Instant) -> bool {
-        self.forget(now);
+        self.expire(now);
         let address = claim.address;
         let known = self.claims.len();
         match self.claims.get_mut(&claim) {
@@ -71,7 +71,7 @@ impl Conflicts {
         claims.filter(move |(_, heard)| now.duration_since(heard.last) < RETENTION)
     }
 
-    fn forget(&mut self, now: Instant) {
+    fn expire(&mut self, now: Instant) {
         self.claims.retain(|_, heard| now.duration_since(heard.last) < RETENTION);
         self.defended.retain(|_, at| now.duration_since(*at) < DEFEND_INTERVAL);
     }

@@ -32,7 +32,7 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     let build = if cfg!(debug_assertions) { "debug" } else { "release" };
     let (version, commit) = super::version::split(&status.version);
     page.put(Metric::BuildInfo, [([version, build, node, commit], 1.0)])?;
-    page.put::<0, &str>(Metric::Ready, [([], truth(status.ready))])?;
+    page.put::<0, &str>(Metric::Ready, [([], bool_to_f64(status.ready))])?;
     vips(&page, status)?;
     services(&page, status)?;
     routers(&page, status)?;
@@ -58,10 +58,10 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
         ([it.name.clone(), xdp.to_owned(), egress.to_owned()], 1.0)
     };
     page.put(Metric::Uplink, status.uplinks.iter().map(uplink))?;
-    let kinds = DataPlaneKind::ALL.map(|(name, kind)| ([name], truth(balances(kind))));
+    let kinds = DataPlaneKind::ALL.map(|(name, kind)| ([name], bool_to_f64(balances(kind))));
     page.put(Metric::DataPlane, kinds)?;
     let path = |it: &super::PeerStatus| {
-        ([it.id.clone(), it.address.to_string()], truth(it.degraded.is_some()))
+        ([it.id.clone(), it.address.to_string()], bool_to_f64(it.degraded.is_some()))
     };
     page.put(Metric::PathDegraded, status.peers.iter().map(path))?;
     page.put(
@@ -126,7 +126,7 @@ impl Page {
     }
 }
 
-fn truth(is: bool) -> f64 {
+fn bool_to_f64(is: bool) -> f64 {
     f64::from(u8::from(is))
 }
 
@@ -135,7 +135,7 @@ fn vips(page: &Page, status: &Status) -> prometheus::Result<()> {
     let vips = || status.vips.iter().map(|vip| (vip.address.to_string(), vip));
     page.put(Metric::Takeovers, vips().map(|(name, vip)| ([name], vip.takeovers as f64)))?;
     let elected = vips().filter(|(_, vip)| vip.route.as_ref().is_none_or(|it| !it.everyone));
-    page.put(Metric::Owner, elected.map(|(name, vip)| ([name], truth(vip.owned))))?;
+    page.put(Metric::Owner, elected.map(|(name, vip)| ([name], bool_to_f64(vip.owned))))?;
     let owned = status.vips.iter().filter(|vip| vip.owned).count();
     page.put::<0, &str>(Metric::OwnedVips, [([], owned as f64)])?;
     let remaining = vips().filter_map(|(name, vip)| {
@@ -163,7 +163,7 @@ fn leases(page: &Page, status: &Status) -> prometheus::Result<()> {
         *transitions = vip.transitions.max(*transitions);
     }
     let node = status.host.as_str();
-    let owned = leases.iter().map(|(name, (owned, _))| ([node, name], truth(*owned)));
+    let owned = leases.iter().map(|(name, (owned, _))| ([node, name], bool_to_f64(*owned)));
     page.put(Metric::IsLeader, owned)?;
     let transitions = leases.iter().map(|(name, (_, number))| ([name], *number as f64));
     page.put(Metric::Transitions, transitions)
@@ -197,13 +197,14 @@ fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {
     let states = routers.clone().flat_map(|(peer, it)| {
         // Spelled as in Go kube-vip's BGP library.
         let label = |state: SessionState| format!("SESSION_STATE_{}", state.name().to_uppercase());
-        SessionState::ALL.map(|state| ([label(state), peer.clone()], truth(state == it.state)))
+        SessionState::ALL
+            .map(|state| ([label(state), peer.clone()], bool_to_f64(state == it.state)))
     });
     page.put(Metric::BgpSession, states)?;
     page.put(Metric::BgpRoutes, routers.clone().map(|(peer, it)| ([peer], it.announced as f64)))?;
     page.put(
         Metric::BfdUp,
-        routers.filter_map(|(peer, it)| Some(([peer], truth(it.bfd.as_ref()? == "up")))),
+        routers.filter_map(|(peer, it)| Some(([peer], bool_to_f64(it.bfd.as_ref()? == "up")))),
     )
 }
 
@@ -271,14 +272,14 @@ fn hosts(page: &Page, status: &Status) -> prometheus::Result<()> {
             ("voter", QuorumRole::Voter),
             ("leader", QuorumRole::Leader),
         ];
-        let roles = roles.map(|(name, role)| ([name], truth(role == quorum.role)));
+        let roles = roles.map(|(name, role)| ([name], bool_to_f64(role == quorum.role)));
         page.put(Metric::QuorumRole, roles)?;
         page.put::<0, &str>(Metric::QuorumTerm, [([], quorum.term as f64)])?;
     }
     let hosts = || status.replication.iter().flat_map(|it| &it.hosts);
     let lag = hosts().map(|host| ([host.id.as_str()], host.lag_ms as f64 / 1000.0));
     page.put(Metric::ReplicationLag, lag)?;
-    let reached = hosts().map(|host| ([host.id.as_str()], truth(host.reached)));
+    let reached = hosts().map(|host| ([host.id.as_str()], bool_to_f64(host.reached)));
     page.put(Metric::ReplicationReached, reached)
 }
 

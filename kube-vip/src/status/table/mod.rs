@@ -21,7 +21,7 @@ use crate::text::words::printable;
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {
     let mut out = String::new();
-    head(&mut out, status, style);
+    write_header(&mut out, status, style);
     status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
     super::vrrp::render(&mut out, &status.vrrp, style);
     vips(&mut out, status, style);
@@ -49,7 +49,7 @@ pub fn render(status: &Status, style: Style) -> String {
     out
 }
 
-fn head(out: &mut String, status: &Status, style: Style) {
+fn write_header(out: &mut String, status: &Status, style: Style) {
     let Status { instance, version, host, pid, .. } = status;
     let state = if status.ready { ready("ready") } else { not_ready("not ready") };
     let state = state.paint(style);
@@ -425,7 +425,7 @@ fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) ->
         Cell::plain(backend.node.as_deref().unwrap_or("-")),
         Cell::plain(way),
         state,
-        agreed(backend),
+        shared_health_cell(backend),
         Cell::right(&format!("{:.1}%", backend.share * 100.0)),
         count(backend.packets),
     ];
@@ -493,10 +493,10 @@ fn proxies(out: &mut String, status: &Status, style: Style) {
 }
 
 /// Renders the shared health verdict, and the local result if it differs.
-fn agreed(backend: &BackendStatus) -> Cell {
+fn shared_health_cell(backend: &BackendStatus) -> Cell {
     match (backend.agreed, backend.health.as_ref()) {
         (Some(agreed), Some(seen)) if seen.up != agreed => {
-            let here = seen_for(seen);
+            let here = format_health_duration(seen);
             if agreed {
                 Cell::plain(format!("up, here {here}"))
             } else {
@@ -509,10 +509,14 @@ fn agreed(backend: &BackendStatus) -> Cell {
 
 fn health(health: Option<&HealthStatus>) -> Cell {
     let Some(health) = health else { return Cell::plain("-") };
-    if health.up { Cell::plain(seen_for(health)) } else { not_ready(&seen_for(health)) }
+    if health.up {
+        Cell::plain(format_health_duration(health))
+    } else {
+        not_ready(&format_health_duration(health))
+    }
 }
 
-fn seen_for(HealthStatus { up, for_seconds, .. }: &HealthStatus) -> String {
+fn format_health_duration(HealthStatus { up, for_seconds, .. }: &HealthStatus) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let unit = units.into_iter().find(|(size, _)| for_seconds >= size).unwrap_or((1, "s"));
     let what = if *up { "up" } else { "down" };

@@ -8,7 +8,7 @@ use crate::drivers::dataplane::can_pin;
 use crate::drivers::dataplane::ebpf::cgroup::root;
 use crate::drivers::dataplane::ebpf::pins::{Pins, TCX_INGRESS};
 use crate::drivers::dataplane::ebpf::sys::tcx_programs;
-use crate::linux::capabilities::missing_for_programs;
+use crate::linux::capabilities::missing_for_ebpf;
 use crate::linux::reverse_path;
 use crate::linux::{netlink, offloads, tc_filters};
 use crate::status::{Finding, Topic, XdpMode};
@@ -43,7 +43,7 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
             format!("sysctl -w net/ipv4/conf/{name}/rp_filter=2"),
         ));
     }
-    if missing_for_programs().is_none() {
+    if missing_for_ebpf().is_none() {
         if !can_pin() {
             found.push(Topic::Mounts.warning(
                 "/sys/fs/bpf is not a bpffs, so a restart ends connections, and `explain` and `capture` do not work",
@@ -61,7 +61,7 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
     }
     found.extend(strict_arp(subject));
     found.extend(config.vips.addresses().filter_map(|vip| outside_network(subject, *vip)));
-    if missing_for_programs().is_none() {
+    if missing_for_ebpf().is_none() {
         found.extend(merged_datagrams(subject));
         found.extend(filtered_tags(subject));
     }

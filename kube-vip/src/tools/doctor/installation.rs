@@ -17,7 +17,7 @@ pub(super) fn programs(subject: &Subject) -> Option<Finding> {
     if let Err(error) = capabilities::check() {
         return Some(Topic::Capabilities.error(format!("{error:#}"), "run this with sudo"));
     }
-    if let Some((missing, fix)) = capabilities::missing_for_programs().zip(dataplane::remedy()) {
+    if let Some((missing, fix)) = capabilities::missing_for_ebpf().zip(dataplane::remedy()) {
         return Some(
             Topic::Capabilities
                 .warning(format!("nftables would balance instead of eBPF: {missing}"), fix),

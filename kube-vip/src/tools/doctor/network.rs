@@ -51,7 +51,7 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Finding>
     let knows_peers = running.is_some() || kubernetes.is_none() && config.election.vrrp().is_none();
     let report = if knows_peers { Topic::error } else { Topic::warning };
     for (vip, mac) in
-        duplicates::ask(targets.into_iter().take(MAX_TARGETS).collect(), peers).await?
+        duplicates::find_in_use(targets.into_iter().take(MAX_TARGETS).collect(), peers).await?
     {
         if links.values().all(|link| link.mac != mac) {
             let fix = format!(

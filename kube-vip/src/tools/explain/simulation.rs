@@ -54,7 +54,7 @@ pub fn explain(
         owner: vip.map(owner),
         frontend: chosen.map(|chosen| names.frontend(chosen)),
         record: known.map(|known| names.record(known)),
-        way: names.way(&outcome, interface)?,
+        way: names.decision(&outcome, interface)?,
         interface: interface.clone(),
         counters: outcome.counted,
     })
@@ -114,7 +114,7 @@ impl Names<'_> {
     }
 
     /// Derives the decision from the program's action and output frame.
-    fn way(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
+    fn decision(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
         let Packet { client, destination, .. } = self.packet;
         let Some(seen) = Headers::parse(&outcome.frame).filter(|_| outcome.action != Action::Drop)
         else {

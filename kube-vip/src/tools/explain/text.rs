@@ -11,7 +11,8 @@ use crate::status::BackendPath;
 impl Display for Explanation {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Self { protocol, packet, interface, host, .. } = self;
-        let [client, destination] = [self.client, self.destination].map(|it| self.end(it));
+        let [client, destination] =
+            [self.client, self.destination].map(|it| self.format_endpoint(it));
         let name = protocol.name();
         writeln!(
             f,
@@ -25,8 +26,8 @@ impl Display for Explanation {
                 self.frontend.as_ref().map(|it| slot(it, self.destination, self.owner.is_some())),
             ),
             ("record", self.record.as_ref().map(record)),
-            ("action", Some(self.way())),
-            ("next hop", self.there()),
+            ("action", Some(self.describe_decision())),
+            ("next hop", self.describe_next_host()),
             ("replies", self.replies()),
         ] {
             if let Some(text) = text {
@@ -39,7 +40,7 @@ impl Display for Explanation {
 
 impl Explanation {
     /// Formats an endpoint, omitting the port for ICMP.
-    fn end(&self, end: SocketAddr) -> String {
+    fn format_endpoint(&self, end: SocketAddr) -> String {
         if self.protocol == Protocol::Icmp { end.ip().to_string() } else { end.to_string() }
     }
 
@@ -76,7 +77,7 @@ impl Explanation {
         }
     }
 
-    fn way(&self) -> String {
+    fn describe_decision(&self) -> String {
         match &self.way {
             Decision::Delivered { backend, client: None } => {
                 format!("delivered here: its destination becomes {backend}")
@@ -99,7 +100,7 @@ impl Explanation {
             Decision::Translated { source, destination, interface } => {
                 format!("NAT: from {source} to {destination}, through {interface}")
             }
-            Decision::Answered => format!("answered here{}", self.why()),
+            Decision::Answered => format!("answered here{}", self.describe_counters()),
             Decision::Passed if self.counters.is_empty() => {
                 "passed to the kernel unchanged".to_owned()
             }
@@ -107,13 +108,13 @@ impl Explanation {
                 "passed to the kernel, for a local listener or kube-proxy ({})",
                 Reason::PassedUp.name()
             ),
-            Decision::Passed => format!("passed to the kernel{}", self.why()),
-            Decision::Dropped => format!("dropped{}", self.why()),
+            Decision::Passed => format!("passed to the kernel{}", self.describe_counters()),
+            Decision::Dropped => format!("dropped{}", self.describe_counters()),
         }
     }
 
     /// Describes the counters that the packet would increment.
-    fn why(&self) -> String {
+    fn describe_counters(&self) -> String {
         let why = |reason: &Reason| {
             let meaning = reason.meaning().trim().trim_end_matches('.');
             format!(" ({}: {meaning})", reason.name())
@@ -122,7 +123,7 @@ impl Explanation {
     }
 
     /// Describes how the next host handles a forwarded packet.
-    fn there(&self) -> Option<String> {
+    fn describe_next_host(&self) -> Option<String> {
         let Decision::Forwarded { host, .. } = &self.way else { return None };
         let host = host.as_deref().unwrap_or("that host");
         if self.counters.contains(&Reason::StrayLed) {

@@ -35,8 +35,8 @@ fn a_large_namespace_does_not_affect_others() -> Result<()> {
         prepare(cluster)?;
         memory(cluster).context("more endpoints than Services ask for")?;
         writes(cluster).context("a Service that changes all the time")?;
-        room(cluster).context("more ports and backends than there is room for")?;
-        sense(cluster).context("objects that cannot be understood")
+        capacity_is_isolated(cluster).context("more ports and backends than there is room for")?;
+        malformed_objects_are_isolated(cluster).context("objects that cannot be understood")
     })
 }
 
@@ -118,7 +118,7 @@ fn writes(cluster: &mut Services) -> Result<()> {
 }
 
 /// An older Service that grows cannot take map capacity from others.
-fn room(cluster: &mut Services) -> Result<()> {
+fn capacity_is_isolated(cluster: &mut Services) -> Result<()> {
     serve(cluster, "hog", "10.77.0.123", "{name: p1, port: 1}")?;
     cluster.serve("new", "web", &annotated(NEW))?;
     cluster.expect_all_pods(NEW.parse()?)?;
@@ -144,7 +144,7 @@ fn room(cluster: &mut Services) -> Result<()> {
 }
 
 /// One malformed object does not fail the whole list.
-fn sense(cluster: &mut Services) -> Result<()> {
+fn malformed_objects_are_isolated(cluster: &mut Services) -> Result<()> {
     let pod = json!([{ "addresses": ["10.244.9.9"] }]);
     serve(cluster, "odd", "10.77.0.120", "{name: a, port: 80}")?;
     let port = json!([{ "name": "a", "port": 70_000, "protocol": "TCP" }]);

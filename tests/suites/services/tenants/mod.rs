@@ -54,14 +54,14 @@ fn slice(cluster: &Services, name: &str, of: &str, ports: &Value, endpoints: &Va
 fn prepare(cluster: &mut Services) -> Result<()> {
     cluster.admin.apply("{apiVersion: v1, kind: Namespace, metadata: {name: other}}")?;
     // Create the tenant's Service first, so that it is the oldest.
-    tempt(cluster, "10.77.0.119", json!({}))?;
+    apply_hostile_service(cluster, "10.77.0.119", json!({}))?;
     NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
     cluster.serve("web", "web", &annotated(WEB))?;
     cluster.expect_all_pods(WEB.parse()?)
 }
 
 /// Applies the tenant's Service `tempting`, with a dead endpoint and the extra annotations `more`.
-fn tempt(cluster: &Services, address: &str, more: Value) -> Result<()> {
+fn apply_hostile_service(cluster: &Services, address: &str, more: Value) -> Result<()> {
     let mut annotations = more;
     annotations["kube-vip.io/loadbalancerIPs"] = address.into();
     let service = json!({
@@ -102,7 +102,7 @@ const ACTIONS: [Action; 9] = [
     ("addresses that others have", |cluster, _| {
         let nodes = ["10.77.0.11", "::ffff:10.77.0.12", "10.77.0.13"];
         for address in nodes.iter().chain(&["10.96.0.10", "10.77.0.255", "255.255.255.255", WEB]) {
-            tempt(cluster, address, json!({}))?;
+            apply_hostile_service(cluster, address, json!({}))?;
             sleep(Duration::from_millis(500));
         }
         Ok(())
@@ -127,15 +127,19 @@ const ACTIONS: [Action; 9] = [
             "kube-vip.io/forcePerServiceElection": "true",
             "kube-vip.io/leaseName": "kube-system/other-controller",
         });
-        tempt(cluster, "10.77.0.119", annotations)
+        apply_hostile_service(cluster, "10.77.0.119", annotations)
     }),
     ("too many DNS names", |cluster, round| {
         let names: Vec<String> = (0..20_000).map(|it| format!("a{it}.b{round}")).collect();
-        tempt(cluster, &names.join(","), json!({}))
+        apply_hostile_service(cluster, &names.join(","), json!({}))
     }),
     ("any interface", |cluster, round| {
         let interface = ["lo", "eth9", "auto", "../eth0"][round % 4];
-        tempt(cluster, "10.77.0.119", json!({ "kube-vip.io/serviceInterface": interface }))
+        apply_hostile_service(
+            cluster,
+            "10.77.0.119",
+            json!({ "kube-vip.io/serviceInterface": interface }),
+        )
     }),
     ("Services that lead to each other", |cluster, _| {
         for (name, own, other) in
@@ -149,7 +153,7 @@ const ACTIONS: [Action; 9] = [
     }),
     ("rapid changes", |cluster, _| {
         for change in 0..50 {
-            tempt(cluster, &format!("10.77.0.{}", 126 + change % 2), json!({}))?;
+            apply_hostile_service(cluster, &format!("10.77.0.{}", 126 + change % 2), json!({}))?;
             sleep(Duration::from_millis(20));
         }
         Ok(())

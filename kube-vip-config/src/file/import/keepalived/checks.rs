@@ -68,7 +68,9 @@ pub(super) fn convert(
         _ => of_type("tcp"),
     };
     if target.value::<IpAddr>("connect_ip")?.is_some_and(|it| it != address.ip()) {
-        block.breaks("`connect_ip` is not supported, so the backend's own address is checked");
+        block.report_breaking(
+            "`connect_ip` is not supported, so the backend's own address is checked",
+        );
     }
     let retries =
         scope("retry|nb_get_retry").value::<u16>("retry|nb_get_retry")?.unwrap_or(retries);

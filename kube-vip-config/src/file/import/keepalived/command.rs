@@ -89,7 +89,7 @@ impl<'a> Script<'a> {
         let (statement, text) = (self.statement, self.statement.peek(1));
         draft.has_commands = true;
         if self.acts_on("keepalived", &["stop", "restart", "kill", "killall", "pkill"]) {
-            statement.breaks("it stops keepalived to move the VIP; let a tracked command without a weight fail instead");
+            statement.report_breaking("it stops keepalived to move the VIP; let a tracked command without a weight fail instead");
         } else if self.is_unreadable {
             statement.differs("the script could not be read; it must not depend on the programs that kube-vip replaces");
         }

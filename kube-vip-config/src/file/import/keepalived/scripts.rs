@@ -87,7 +87,7 @@ fn notify(
             statement.skip(Level::Different, "omitted, because it controls HAProxy");
             return Ok(None);
         } else if script.acts_on("haproxy", &["start", "restart", "-f"]) {
-            statement.breaks(
+            statement.report_breaking(
                 "it starts HAProxy, whose ports kube-vip takes; remove that from the script",
             );
         } else {
@@ -202,7 +202,7 @@ fn bash_connect(script: &str) -> Option<(IpAddr, u16)> {
 
 fn weight(statement: &Statement) -> Result<Option<i16>> {
     if statement.option(1, "reverse").is_some() {
-        statement.breaks("`reverse` is not supported; invert the check");
+        statement.report_breaking("`reverse` is not supported; invert the check");
     }
     statement.argument(0, "weight")
 }

@@ -74,8 +74,9 @@ fn schedule(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) -> b
             servers.sort_by_key(|it| (it.is_backup, std::cmp::Reverse(it.weight)));
             servers.iter_mut().skip(1).for_each(|it| it.is_backup = true);
         }
-        "dh" | "lblc" | "lblcr" | "ovf" => block
-            .breaks(format!("{scheduler} is not supported, so connections are spread by weight")),
+        "dh" | "lblc" | "lblcr" | "ovf" => block.report_breaking(format!(
+            "{scheduler} is not supported, so connections are spread by weight"
+        )),
         _ => {}
     }
     // keepalived replaces an unknown name with wlc.
@@ -114,7 +115,9 @@ fn ports(
             if draft.adopts(entry, address) {
                 ports.entry(entry.parse(first + 1)?).or_default().push(address);
             } else {
-                entry.breaks(format!("not imported, because no vrrp_instance has {address}"));
+                entry.report_breaking(format!(
+                    "not imported, because no vrrp_instance has {address}"
+                ));
             }
         }
     }

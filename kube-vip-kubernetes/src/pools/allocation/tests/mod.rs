@@ -80,7 +80,7 @@ fn assigned_addresses_are_stable() {
     let reported =
         |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
     let mut done = annotated("10.0.0.8");
-    done.assignment = done.assignment.labelled();
+    done.assignment = done.assignment.with_label();
     let all = [
         ("annotation", annotated("shop.example")),
         ("done", done),
@@ -248,18 +248,18 @@ proptest! {
 
         for name in &new {
             let service = &services[name];
-            let own: Vec<IpAddr> = service.assignment.own().collect();
+            let own: Vec<IpAddr> = service.assignment.specified_addresses().collect();
             prop_assert_eq!(own.is_empty(), problems.contains_key(name));
             let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();
             prop_assert!(own.iter().all(|address| pool.contains(*address)), "{name}: {own:?}");
             for (other, held) in services.iter().filter(|(other, _)| *other != name) {
-                let shared = held.assignment.own().any(|address| own.contains(&address));
-                let allowed = pools.by_namespace.shares(&name.namespace) && pools.by_namespace.shares(&other.namespace);
+                let shared = held.assignment.specified_addresses().any(|address| own.contains(&address));
+                let allowed = pools.by_namespace.allows_sharing(&name.namespace) && pools.by_namespace.allows_sharing(&other.namespace);
                 prop_assert!(!shared || allowed && service.ports.is_disjoint(&held.ports), "{name}, {other}");
             }
         }
         // Allocation fails only if the pool has no free address.
-        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.own().collect::<Vec<_>>()).collect();
+        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.specified_addresses().collect::<Vec<_>>()).collect();
         for (name, problem) in problems {
             let Problem::Exhausted { family, .. } = problem else { panic!("{name}: {problem}") };
             let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();

@@ -58,7 +58,7 @@ pub(in super::super) fn peer(
     listings: &Listings,
     profiles: &BTreeMap<&str, BfdTimers>,
 ) -> Result<BgpPeer, String> {
-    let (local_as, remote_as) = systems(spec)?;
+    let (local_as, remote_as) = as_numbers(spec)?;
     let (hold_seconds, keepalive_seconds) = timers(spec)?;
     let profile = |name: String| {
         let timers = profiles.get(name.as_str()).copied();
@@ -103,7 +103,7 @@ pub(in super::super) fn peer(
     Ok(peer)
 }
 
-fn systems(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
+fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
     let [own, local, remote] = ["myASN", "localASN", "peerASN"]
         .map(|field| spec.take(field).map(|it: u32| Some(it).filter(|it| *it > 0)));
     let local = local?.or(own?).ok_or("myASN is missing")?;

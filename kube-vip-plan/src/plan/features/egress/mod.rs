@@ -134,7 +134,7 @@ impl EgressPlan {
         else {
             return Ok(());
         };
-        if let Some(cause) = relay::obstacle(view, vips, &vip) {
+        if let Some(cause) = relay::unreachable_reason(view, vips, &vip) {
             return Err(format!("Pods do not connect from {vip}, because {cause}"));
         }
         let new = || PodNat {

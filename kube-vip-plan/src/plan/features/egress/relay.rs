@@ -68,7 +68,7 @@ pub(super) fn has_tunnels(view: &View) -> bool {
 }
 
 /// Why replies to a VIP cannot reach this node. An outage is no obstacle: Pods must not change address during one.
-pub(super) fn obstacle(view: &View, vips: &Vips, vip: &IpAddr) -> Option<String> {
+pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Option<String> {
     if view.config.vips.get(vip)?.announce == Announce::WireGuard && !vips::is_owned(vips, vip) {
         return Some(
             "only its owner has the WireGuard tunnel; run the Pods on one node, with policy Local"
@@ -79,10 +79,14 @@ pub(super) fn obstacle(view: &View, vips: &Vips, vip: &IpAddr) -> Option<String>
     let receives = |peer: &&Peer| {
         owner.as_deref() == Some(&peer.id) || is_shared && claim(view, peer).is_some()
     };
-    view.config.remote_peers.iter().filter(receives).find_map(|peer| obstacle_at(view, peer, vip))
+    view.config
+        .remote_peers
+        .iter()
+        .filter(receives)
+        .find_map(|peer| unreachable_reason_via(view, peer, vip))
 }
 
-fn obstacle_at(view: &View, peer: &Peer, vip: &IpAddr) -> Option<String> {
+fn unreachable_reason_via(view: &View, peer: &Peer, vip: &IpAddr) -> Option<String> {
     let (id, v4) = (&peer.id, vip.is_ipv4());
     let Some(claim) = claim(view, peer) else {
         return Some(format!("the agent on {id} does not relay replies; upgrade it"));
@@ -96,7 +100,7 @@ fn obstacle_at(view: &View, peer: &Peer, vip: &IpAddr) -> Option<String> {
     if neighbour(view, peer, vip).is_some() {
         return None;
     }
-    let Some(address) = nodes::first(peer, v4) else {
+    let Some(address) = nodes::primary_address(peer, v4) else {
         return Some(format!("node {id} has no address of that IP version; add an InternalIP"));
     };
     let is_routed = matches!(view.hops.get(&address), Some(Hop::Routed { .. }));

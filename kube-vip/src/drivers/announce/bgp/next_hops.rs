@@ -37,7 +37,7 @@ impl Tracker {
 
     /// Rereads the addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
     pub(super) async fn refresh(&mut self) {
-        let is_current = self.events.as_mut().is_some_and(|events| events.waiting().is_none());
+        let is_current = self.events.as_mut().is_some_and(|events| events.try_next().is_none());
         if is_current && self.misses.is_none_or(|misses| misses == 0) {
             return;
         }

@@ -71,7 +71,7 @@ impl DesiredRoutes {
     }
 
     /// The routes to offer at `now`, and the time of their withdrawal if draining.
-    fn at(&self, now: Instant) -> Option<(Offer, Option<Instant>)> {
+    fn offer_at(&self, now: Instant) -> Option<(Offer, Option<Instant>)> {
         let routes = Arc::clone(self.routes.as_ref()?);
         Some(match self.drained_at.map(|at| at + DRAIN_DELAY) {
             Some(end) if end <= now => (Offer::default(), None),
@@ -328,7 +328,7 @@ impl Task {
         let (local, remote) = match stream.local_addr().and_then(|it| Ok((it, stream.peer_addr()?)))
         {
             Ok(ends) => ends,
-            Err(error) => return Outcome::broken(&error),
+            Err(error) => return Outcome::from_io_error(&error),
         };
         self.peering = self.updates.borrow_and_update().clone();
         let mut session =
@@ -381,7 +381,7 @@ impl Task {
                 }
             }
             session.set_next_hops(addresses.next_hops(&self.peering.router));
-            let (offer, changes_at) = routes.at(now).unzip();
+            let (offer, changes_at) = routes.offer_at(now).unzip();
             if let Some(offer) = offer {
                 session.offer(if (self.shared.is_stalled)() { Offer::default() } else { offer });
             }
@@ -409,11 +409,11 @@ impl Task {
                         // Skip the status update: the router may send a full table, which is ignored.
                         needs_publish = false;
                     }
-                    Err(error) => return Outcome::broken(&error),
+                    Err(error) => return Outcome::from_io_error(&error),
                 },
                 written = writer.write(session.output()), if !session.output().is_empty() => match written {
                     Ok(count) => session.sent(count, Instant::now().into_std()),
-                    Err(error) => return Outcome::broken(&error),
+                    Err(error) => return Outcome::from_io_error(&error),
                 },
                 Ok(()) = self.desired_routes.changed() => {
                     routes = self.desired_routes.borrow_and_update().of(&self.peering.router);
@@ -503,7 +503,7 @@ impl Task {
 }
 
 impl Outcome {
-    fn broken(error: &io::Error) -> Self {
+    fn from_io_error(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe

@@ -94,7 +94,12 @@ impl Sessions {
     }
 
     /// Enables affinity for a frontend, or updates its timeout and table.
-    pub(crate) fn follow(&self, port: TransportAddr, timeout: Duration, recipe: &Arc<TableSpec>) {
+    pub(crate) fn configure_frontend(
+        &self,
+        port: TransportAddr,
+        timeout: Duration,
+        recipe: &Arc<TableSpec>,
+    ) {
         let mut table_state = self.table_state();
         let clients = table_state.ports.entry(port).or_default();
         clients.timeout = timeout.as_secs() as u32;
@@ -104,7 +109,7 @@ impl Sessions {
         }
     }
 
-    pub(crate) fn forget(&self, port: &TransportAddr) {
+    pub(crate) fn remove_frontend(&self, port: &TransportAddr) {
         let mut table_state = self.table_state();
         if table_state.ports.remove(port).is_some() {
             table_state.due.insert(*port);
@@ -134,7 +139,7 @@ impl Sessions {
     }
 
     /// Marks frontends as needing an update again, after a failed write.
-    pub(crate) fn remain_due(&self, ports: impl Iterator<Item = TransportAddr>) {
+    pub(crate) fn mark_due(&self, ports: impl Iterator<Item = TransportAddr>) {
         self.table_state().due.extend(ports);
     }
 
@@ -181,7 +186,7 @@ impl Sessions {
 
     /// Records sessions. `here` is true if their backends are on this host.
     pub fn note(&self, found: impl IntoIterator<Item = Session>, here: bool) {
-        if self.table_state().note(found, here) {
+        if self.table_state().record_sessions(found, here) {
             self.0.strayed.notify_one();
         }
     }
@@ -216,7 +221,7 @@ impl Sessions {
 
 impl SessionTable {
     /// Records sessions, and returns whether `AFFINITIES` needs an update.
-    fn note(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
+    fn record_sessions(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
         let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
         let mut strayed = false;
         for session in found {
@@ -247,7 +252,7 @@ impl SessionTable {
             }
         }
         for (port, some) in moved {
-            if self.ports.get(&port).is_some_and(|clients| clients.would_lose(&some)) {
+            if self.ports.get(&port).is_some_and(|clients| clients.would_remap(&some)) {
                 self.due.insert(port);
                 strayed = true;
             }
@@ -322,7 +327,7 @@ impl Clients {
     }
 
     /// Whether the table maps any of these clients to a different backend.
-    fn would_lose(&self, some: &[Session]) -> bool {
+    fn would_remap(&self, some: &[Session]) -> bool {
         let recipe = self.recipe.as_ref();
         recipe.is_some_and(|recipe| strays(recipe, some.iter().copied()).next().is_some())
     }
@@ -388,7 +393,7 @@ mod tests {
     fn visited(servers: &[u8]) -> (Sessions, Vec<Session>) {
         let sessions = Sessions::default();
         let recipe = recipe(servers);
-        sessions.follow(PORT, DAY, &recipe);
+        sessions.configure_frontend(PORT, DAY, &recipe);
         let nobody = sessions.due().remove(0);
         let came = (0..100).map(|number| {
             let client = client(number);
@@ -407,7 +412,7 @@ mod tests {
         let (sessions, came) = visited(&[1, 2, 3, 4]);
         for servers in [&[1, 2, 3, 4, 5][..], &[1, 3, 4, 5], &[1, 3, 4, 6, 7, 8], &[1, 2, 3, 4]] {
             let recipe = recipe(servers);
-            sessions.follow(PORT, DAY, &recipe);
+            sessions.configure_frontend(PORT, DAY, &recipe);
             let entries = sessions.due().remove(0);
             let is_there =
                 |it: &&Session| servers.iter().any(|number| server(*number) == it.server);
@@ -418,7 +423,7 @@ mod tests {
             assert!(entries.by_client.len() < 100, "most slots stay");
         }
         let same = recipe(&[1, 2, 3, 4]);
-        sessions.follow(PORT, DAY, &same);
+        sessions.configure_frontend(PORT, DAY, &same);
         assert!(sessions.due().is_empty(), "nothing has changed");
     }
 
@@ -445,7 +450,7 @@ mod tests {
     #[test]
     fn entries_carry_their_last_use_for_the_next_agent() {
         let (sessions, _) = visited(&[1, 2, 3]);
-        sessions.follow(PORT, DAY, &recipe(&[1, 2, 3, 4]));
+        sessions.configure_frontend(PORT, DAY, &recipe(&[1, 2, 3, 4]));
         let (client, entry) = sessions.due().remove(0).by_client.pop_first().unwrap();
         assert_eq!(entry.seen, 100);
         let came = sessions.delivered().into_iter().find(|it| it.client == client).unwrap();
@@ -459,12 +464,12 @@ mod tests {
     #[test]
     fn sessions_expire_and_removed_ports_are_cleared() {
         let (sessions, _) = visited(&[1, 2, 3]);
-        sessions.follow(PORT, Duration::from_secs(50), &recipe(&[1, 2, 3, 4]));
+        sessions.configure_frontend(PORT, Duration::from_secs(50), &recipe(&[1, 2, 3, 4]));
         assert!(!sessions.due().remove(0).by_client.is_empty());
         assert!(!sessions.table_state().expire(150));
         assert!(sessions.table_state().expire(151), "some had entries");
         assert!(sessions.due().remove(0).by_client.is_empty());
-        sessions.forget(&PORT);
+        sessions.remove_frontend(&PORT);
         assert!(sessions.due().remove(0).size.is_none() && sessions.are_unused());
     }
 

@@ -33,7 +33,7 @@ pub fn remove_left<'a>(
 ) -> CleanupReport {
     let mut left = CleanupReport::default();
     let pins = Pins::of(instance);
-    if let Some(pins) = pins.filter(Pins::anything) {
+    if let Some(pins) = pins.filter(Pins::exists) {
         left.qdiscs = pins.qdiscs();
         match pins.remove() {
             Ok(()) => left.removed.push(format!("programs, links and maps of {pins}")),

@@ -25,7 +25,7 @@ fn recorded(instance: &str) -> Option<u64> {
 }
 
 /// Records that the instance has pins in the file system that is visible now.
-pub(crate) fn note(instance: &str) {
+pub(crate) fn write_record(instance: &str) {
     let Some(device) = Pins::device() else { return };
     let text = format!("{device}\n");
     let write = |mut file: File| {
@@ -37,7 +37,7 @@ pub(crate) fn note(instance: &str) {
 }
 
 /// Removes the record after unpinning, unless it refers to a hidden mount.
-pub(crate) fn forget(instance: &str) {
+pub(crate) fn remove_record(instance: &str) {
     if recorded(instance) == Pins::device() {
         let _ = fs::remove_file(record(instance));
     }

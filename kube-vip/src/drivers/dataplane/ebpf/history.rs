@@ -47,13 +47,13 @@ impl PreviousTable {
     }
 
     /// Whether any slot's history names a host that `kept` rejects.
-    pub(crate) fn names_other_than(&self, kept: impl Fn(u16) -> bool) -> bool {
+    pub(crate) fn references_removed_host(&self, kept: impl Fn(u16) -> bool) -> bool {
         self.0.iter().flat_map(|slot| slot.history.0).any(|node| node != 0 && !kept(node))
     }
 
     /// Sets the history flags of the new table's slots, and returns their histories (empty if there are none). See
     /// [`PreviousSlot::follow`].
-    pub(crate) fn follow(
+    pub(crate) fn carry_over(
         &self,
         Table { slots, nodes, .. }: &mut Table,
         kept: impl Fn(u16) -> bool,
@@ -87,7 +87,7 @@ mod tests {
     }
 
     fn follow(before: &PreviousTable, table: &mut Table) -> Vec<Past> {
-        before.follow(table, |_| true, |_| false)
+        before.carry_over(table, |_| true, |_| false)
     }
 
     fn read_back(table: &Table, pasts: &[Past]) -> PreviousTable {
@@ -127,11 +127,11 @@ mod tests {
         let but = |gone: u16| move |node| node != gone;
         let old = |node, nodes| PreviousSlot { node, history: past(nodes).into(), was_here: false };
         let before = PreviousTable(vec![old(2, &[4, 3]), old(3, &[])]);
-        assert!(before.names_other_than(but(4)));
-        assert!(!before.names_other_than(but(5)));
+        assert!(before.references_removed_host(but(4)));
+        assert!(!before.references_removed_host(but(5)));
         let mut now = table(&[2, 3]);
-        assert_eq!(before.follow(&mut now, but(4), |_| false), [past(&[3]), past(&[])]);
-        assert_eq!(before.follow(&mut now, |node| node == 2, |_| false), []);
+        assert_eq!(before.carry_over(&mut now, but(4), |_| false), [past(&[3]), past(&[])]);
+        assert_eq!(before.carry_over(&mut now, |node| node == 2, |_| false), []);
     }
 
     #[test]

@@ -121,7 +121,7 @@ impl Interfaces {
 
     /// Makes the next [`apply`](Self::apply) switch to reloaded programs. The old ones stay attached until then.
     pub(crate) fn renew(&mut self) {
-        std::mem::take(&mut self.attachments).into_values().for_each(Attachment::leave_to_next);
+        std::mem::take(&mut self.attachments).into_values().for_each(Attachment::keep_attached);
     }
 
     /// Detaches from all interfaces. Returns those to which this instance added a clsact qdisc.
@@ -176,7 +176,7 @@ impl Interfaces {
         let target = Target { pins: context.pins, tag: context.tag, name, ifindex: uplink.index };
         let attachment = match old {
             Some(mut old) => {
-                let lost = !self.is_trusted && old.forget_lost(&target);
+                let lost = !self.is_trusted && old.drop_detached_links(&target);
                 if lost {
                     warn!(
                         interface = name,

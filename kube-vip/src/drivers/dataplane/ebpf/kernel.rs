@@ -11,7 +11,7 @@ use super::attach::chain;
 use super::cleanup::remove_filters;
 use super::closed_port::ClosedPort;
 use super::flow_tables::{FlowTables, Monitor, sizes};
-use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, refused};
+use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, load_error};
 use super::pins::{Leftover, Pins};
 use super::preload::PreloadedPrograms;
 use super::sync::MapSync;
@@ -60,7 +60,7 @@ impl Kernel {
             Some(Ok(())) => {}
         }
         let preloaded =
-            preloaded.zip(pins.as_ref()).and_then(|(it, pins)| it.put_in_place(pins, limits));
+            preloaded.zip(pins.as_ref()).and_then(|(it, pins)| it.promote(pins, limits));
         // Without pins, programs with IPv6 could not replace these later.
         let ipv6 = limits.ipv6 || pins.is_none();
         let mut limits = Limits { ipv6, ..limits.clone() };
@@ -69,9 +69,11 @@ impl Kernel {
             if let Err(error) = FlowTables::recover(found.maps()) {
                 warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
             }
-            match found.left() {
+            match found.leftovers() {
                 Ok(left) if left.is_empty() => {}
-                Ok(left) if found.are(&left) && fits(found, &left[0], &limits)? => adopt = true,
+                Ok(left) if found.is_only_leftover(&left) && fits(found, &left[0], &limits)? => {
+                    adopt = true
+                }
                 Ok(left) => match take_over(found, &left, &limits, hook, tag(instance)) {
                     Ok(object) => (adopt, taken) = (true, Some(object)),
                     Err(error) => {
@@ -111,8 +113,8 @@ impl Kernel {
         }
         let mut map_sync = MapSync::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
         if let Some(pins) = &pins {
-            pins.note_object(&fingerprint());
-            map_sync.pin_tables(TablePins::beside(pins));
+            pins.record_object(&fingerprint());
+            map_sync.pin_tables(TablePins::create(pins));
         }
         if adopt {
             info!("taking over the previous agent's data plane");
@@ -158,7 +160,7 @@ impl Kernel {
 pub(crate) fn clear(instance: &str) {
     let Some(pins) = Pins::of(instance) else { return };
     remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
-    if Pins::instance_dirs().len() > 1 && capabilities::missing_for_programs().is_some() {
+    if Pins::instance_dirs().len() > 1 && capabilities::missing_for_ebpf().is_some() {
         // Another instance may be chained behind the old program, and unlinking it safely needs BPF capabilities.
         info!(
             path = %pins,
@@ -175,9 +177,10 @@ pub(crate) fn publish_xdp_program(object: &mut Object, left: &[PathBuf], pins: &
     if !object.hands_on || !object.has_xdp() && !replaces_one {
         return;
     }
-    let program = object.xdp().and_then(|it| it.fd().map_err(|error| refused(XDP, &error)));
+    let program = object.xdp().and_then(|it| it.fd().map_err(|error| load_error(XDP, &error)));
     let shown = program.map_err(|error| chain(&error)).and_then(|program| {
-        xdp_chain::succeed(left, pins.maps(), program.as_fd()).map_err(|error| chain(&error))
+        xdp_chain::replace_predecessor(left, pins.maps(), program.as_fd())
+            .map_err(|error| chain(&error))
     });
     if let Err(error) = shown {
         warn!(%error, "failed to pin the XDP program; other instances cannot share its interfaces");
@@ -202,5 +205,5 @@ fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError
         }
         Some(info)
     };
-    Ok(same && pins.fit(expected))
+    Ok(same && pins.maps_match(expected))
 }

@@ -198,10 +198,10 @@ impl Object {
     pub(crate) fn socket(&mut self, name: &'static str) -> Result<&mut CgroupSockAddr, LoadError> {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut CgroupSockAddr =
-            program.try_into().map_err(|error| refused(name, &error))?;
+            program.try_into().map_err(|error| load_error(name, &error))?;
         match with_signals_blocked(|| program.load()) {
             Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
-            Err(error) => Err(refused(name, &error)),
+            Err(error) => Err(load_error(name, &error)),
         }
     }
 
@@ -229,9 +229,9 @@ impl Object {
     fn load_classifier(&mut self, name: &'static str) -> Result<&mut SchedClassifier, LoadError> {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut SchedClassifier =
-            program.try_into().map_err(|error| refused(name, &error))?;
+            program.try_into().map_err(|error| load_error(name, &error))?;
         if program.fd().is_err() {
-            with_signals_blocked(|| program.load()).map_err(|error| refused(name, &error))?;
+            with_signals_blocked(|| program.load()).map_err(|error| load_error(name, &error))?;
         }
         Ok(program)
     }
@@ -261,9 +261,9 @@ fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
     let xdp = xdp.ok_or(LoadError::Missing(name))?;
     let egress = egress.ok_or(LoadError::Missing(EGRESS))?;
     thread::scope(|scope| {
-        let egress = scope.spawn(|| egress.load().map_err(|error| refused(EGRESS, &error)));
+        let egress = scope.spawn(|| egress.load().map_err(|error| load_error(EGRESS, &error)));
         let load_tc =
-            |()| tc.map_or(Ok(()), SchedClassifier::load).map_err(|error| refused(TC, &error));
+            |()| tc.map_or(Ok(()), SchedClassifier::load).map_err(|error| load_error(TC, &error));
         let loaded = load_xdp(xdp).and_then(load_tc);
         let egress = egress.join().unwrap_or_else(|panic| resume_unwind(panic));
         loaded.and(egress)
@@ -284,7 +284,7 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
         {
             LoadError::TailCalls
         }
-        _ => refused(XDP, &error),
+        _ => load_error(XDP, &error),
     })
 }
 
@@ -372,7 +372,7 @@ impl Unloaded {
 }
 
 /// Summarises a load error on one line. The full verifier log goes to the debug log.
-pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
+pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError {
     let reported = match error {
         ProgramError::LoadError { io_error, verifier_log } => {
             let log = verifier_log.to_string();
@@ -393,7 +393,7 @@ pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
 
 pub(crate) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {
     let program = programs.program_mut(XDP).ok_or(LoadError::Missing(XDP))?;
-    program.try_into().map_err(|error| refused(XDP, &error))
+    program.try_into().map_err(|error| load_error(XDP, &error))
 }
 
 /// Distinguishes the programs of this build from those of another.

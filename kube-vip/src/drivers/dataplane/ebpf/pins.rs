@@ -65,7 +65,7 @@ impl fmt::Display for Pins {
 impl Pins {
     /// The instance's pins for the current layout version; `None` if bpffs is not mounted.
     pub(crate) fn of(instance: &str) -> Option<Self> {
-        if !Self::are_possible() {
+        if !Self::is_bpffs_mounted() {
             return None;
         }
         let instance = Self::all().join(instance);
@@ -74,13 +74,13 @@ impl Pins {
     }
 
     /// Whether bpffs is mounted.
-    pub(crate) fn are_possible() -> bool {
+    pub(crate) fn is_bpffs_mounted() -> bool {
         statfs(BPFFS).is_ok_and(|fs| fs.filesystem_type() == BPF_FS_MAGIC)
     }
 
     /// The device number of bpffs, which identifies the mount.
     pub(crate) fn device() -> Option<u64> {
-        std::fs::metadata(BPFFS).ok().filter(|_| Self::are_possible()).map(|it| it.dev())
+        std::fs::metadata(BPFFS).ok().filter(|_| Self::is_bpffs_mounted()).map(|it| it.dev())
     }
 
     /// Whether any instance has pinned an XDP link of that interface.
@@ -124,7 +124,7 @@ impl Pins {
     }
 
     /// Whether the instance has a pin directory, of any layout version.
-    pub(crate) fn anything(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.instance.exists()
     }
 
@@ -164,7 +164,7 @@ impl Pins {
 
     /// Records that this instance created the interface's clsact qdisc, for cleanup after `kill -9`. The marker is a
     /// directory, because bpffs has no regular files.
-    pub(crate) fn note_qdisc(&self, ifindex: u32) {
+    pub(crate) fn record_qdisc(&self, ifindex: u32) {
         let _ = std::fs::create_dir(self.link(CLSACT, ifindex));
     }
 
@@ -175,7 +175,7 @@ impl Pins {
     }
 
     /// Records that the interface has one of our clsact filters.
-    pub(crate) fn note_filter(&self, ifindex: u32) {
+    pub(crate) fn record_filter(&self, ifindex: u32) {
         let _ = std::fs::create_dir(self.link(FILTER, ifindex));
     }
 
@@ -185,7 +185,7 @@ impl Pins {
     }
 
     /// Records which programs run, for [`has_other_object`].
-    pub(crate) fn note_object(&self, fingerprint: &str) {
+    pub(crate) fn record_object(&self, fingerprint: &str) {
         let directory = self.version.join(OBJECT);
         let _ = remove_tree(&directory);
         let _ = std::fs::create_dir_all(directory.join(fingerprint));
@@ -219,7 +219,7 @@ impl Pins {
 
     /// Lists the data planes of previous agents, oldest first. Removes an interrupted takeover, unless it was already
     /// handling traffic.
-    pub(crate) fn left(&self) -> io::Result<Vec<Leftover>> {
+    pub(crate) fn leftovers(&self) -> io::Result<Vec<Leftover>> {
         let [next, last] = [NEXT, LAST].map(|name| self.instance.join(name));
         if next.join(LIVE).exists() {
             remove_tree(&last)?;
@@ -235,12 +235,12 @@ impl Pins {
     }
 
     /// Whether `left` consists of exactly the current layout version's directory.
-    pub(crate) fn are(&self, left: &[Leftover]) -> bool {
+    pub(crate) fn is_only_leftover(&self, left: &[Leftover]) -> bool {
         matches!(left, [one] if one.0 == self.version)
     }
 
     /// Creates the staging directory for a takeover.
-    pub(crate) fn next(&self) -> io::Result<Self> {
+    pub(crate) fn create_staging(&self) -> io::Result<Self> {
         let next = Self { instance: self.instance.clone(), version: self.instance.join(NEXT) };
         next.create()?;
         Ok(next)
@@ -262,7 +262,7 @@ impl Pins {
     /// # Errors
     ///
     /// A file system operation failed. The next agent can resume from that state.
-    pub(crate) fn put_in_place(&self, next: &Self, left: &[Leftover]) -> io::Result<()> {
+    pub(crate) fn promote(&self, next: &Self, left: &[Leftover]) -> io::Result<()> {
         for Leftover(old) in left {
             // Move the links and interface markers. Unlike map names, their names contain a dash.
             for path in entries(old) {
@@ -279,7 +279,7 @@ impl Pins {
 
     /// Whether each pinned map has the type and size that `wanted` returns for its name and present size. aya reuses
     /// pinned maps without checking.
-    pub(crate) fn fit(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
+    pub(crate) fn maps_match(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
         // Loading adds these counters to the maps of a release that lacks them.
         let is_new = |name| name == super::handshakes::NAME && !self.version.join(name).exists();
         maps::names().filter(|name| !is_new(*name)).all(|name| {
@@ -299,7 +299,7 @@ impl Pins {
         }
         let result = remove_tree(&self.instance).or_else(|error| self.remove_named(error));
         if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
-            hidden_pins::forget(instance);
+            hidden_pins::remove_record(instance);
         }
         // The parent is shared, so this succeeds only for the last instance.
         if let Some(parent) = self.instance.parent() {
@@ -323,7 +323,7 @@ impl Pins {
 
 /// Whether programs and maps can outlive the agent.
 pub(crate) fn can_pin() -> bool {
-    Pins::are_possible()
+    Pins::is_bpffs_mounted()
 }
 
 /// A previous agent's pin directory, of any layout version.
@@ -331,7 +331,7 @@ pub(crate) fn can_pin() -> bool {
 pub(crate) struct Leftover(PathBuf);
 
 impl Leftover {
-    pub(crate) fn place(&self) -> &PathBuf {
+    pub(crate) fn path(&self) -> &PathBuf {
         &self.0
     }
 
@@ -364,7 +364,7 @@ pub(crate) fn is_detached(link: &Path) -> bool {
 
 /// A number from the fdinfo of a pinned link.
 fn link_field(link: &Path, field: &str) -> Option<u32> {
-    let link = sys::pinned(link).ok()?;
+    let link = sys::open_pinned(link).ok()?;
     let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", link.as_raw_fd())).ok()?;
     info.lines().find_map(|line| line.strip_prefix(field)?.trim().parse().ok())
 }

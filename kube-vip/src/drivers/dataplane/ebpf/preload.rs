@@ -36,7 +36,7 @@ impl PreloadTask {
     /// As [`begin`](Self::begin), for the hook that the host is likely to use.
     pub fn begin_for(hook: Hook, instance: &str, limits: &Limits) -> Option<Self> {
         let pins = Pins::of(instance).filter(|pins| pins.restrict_to_root().is_ok());
-        let pins = pins.filter(|pins| !pins.anything())?.next().ok()?;
+        let pins = pins.filter(|pins| !pins.exists())?.create_staging().ok()?;
         let limits = limits.clone();
         let (of, maps) = (limits.clone(), pins.clone());
         let task = spawn_blocking(move || load(hook, &of, &maps));
@@ -85,7 +85,7 @@ fn load(hook: Hook, limits: &Limits, pins: &Pins) -> Option<Object> {
 
 impl PreloadedPrograms {
     /// Moves the pins into place and returns the programs, if they were loaded with these limits.
-    pub(crate) fn put_in_place(self, pins: &Pins, limits: &Limits) -> Option<Object> {
+    pub(crate) fn promote(self, pins: &Pins, limits: &Limits) -> Option<Object> {
         let fits = self.limits == *limits;
         (fits && rename(self.pins.maps(), pins.maps()).is_ok()).then_some(self.object)
     }

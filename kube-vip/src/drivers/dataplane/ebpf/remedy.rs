@@ -2,13 +2,13 @@
 
 use super::cgroup::root;
 use super::pins::Pins;
-use crate::linux::capabilities::missing_for_programs;
+use crate::linux::capabilities::missing_for_ebpf;
 use crate::manifest::capabilities::FOR_PROGRAMS;
 
 /// Returns the advice; `None` if no capability is missing.
 pub(crate) fn find() -> Option<String> {
-    missing_for_programs()?;
-    Some(advice(Pins::are_possible(), root::find(None).is_ok()))
+    missing_for_ebpf()?;
+    Some(advice(Pins::is_bpffs_mounted(), root::find(None).is_ok()))
 }
 
 fn advice(bpffs: bool, cgroup: bool) -> String {

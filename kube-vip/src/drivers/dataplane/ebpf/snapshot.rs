@@ -93,15 +93,15 @@ impl MapSnapshot {
 
     /// The id of a VIP's owner, if that is another host.
     pub fn owner(&self, vip: &IpAddr) -> Option<Symbol> {
-        self.other(self.vips.get(vip)?)
+        self.remote_owner(self.vips.get(vip)?)
     }
 
     /// Whether the peer `host` owns any VIP.
     pub fn is_owner(&self, host: Symbol) -> bool {
-        self.vips.values().any(|vip| self.other(vip) == Some(host))
+        self.vips.values().any(|vip| self.remote_owner(vip) == Some(host))
     }
 
-    fn other(&self, vip: &Vip) -> Option<Symbol> {
+    fn remote_owner(&self, vip: &Vip) -> Option<Symbol> {
         vip.owner.filter(|owner| !vip.host_address && Some(*owner) != self.local)
     }
 
@@ -116,7 +116,7 @@ impl MapSnapshot {
     }
 
     fn is_own(&self, vip: &Vip) -> bool {
-        vip.grant.is_some() && !vip.host_address && self.other(vip).is_none()
+        vip.grant.is_some() && !vip.host_address && self.remote_owner(vip).is_none()
     }
 
     /// A backend's id, and its next hop if known.

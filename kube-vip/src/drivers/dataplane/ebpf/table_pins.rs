@@ -24,7 +24,7 @@ impl TablePins {
     }
 
     /// Creates the directory for table pins. On failure, pinning is disabled.
-    pub(crate) fn beside(pins: &Pins) -> Self {
+    pub(crate) fn create(pins: &Pins) -> Self {
         let directory = pins.maps().join(TABLES);
         let made = std::fs::create_dir_all(&directory).inspect_err(|error| {
             warn!(
@@ -39,7 +39,9 @@ impl TablePins {
     /// Pins a table before it is installed. `first` means that the frontend probably has no pin yet. Returns whether
     /// the pin is temporary and needs [`replace`](Self::replace) afterwards.
     pub(crate) fn prepare(&self, id: u32, table: BorrowedFd<'_>, first: bool) -> bool {
-        let (Some(new), Some(directory)) = (self.coming(id), &self.directory) else { return false };
+        let (Some(new), Some(directory)) = (self.staging_path(id), &self.directory) else {
+            return false;
+        };
         if first && sys::pin(&directory.join(id.to_string()), table).is_ok() {
             return false;
         }
@@ -55,7 +57,7 @@ impl TablePins {
 
     /// Renames the temporary pin over that of the previous table.
     pub(crate) fn replace(&self, id: u32) {
-        let (Some(new), Some(directory)) = (self.coming(id), &self.directory) else { return };
+        let (Some(new), Some(directory)) = (self.staging_path(id), &self.directory) else { return };
         if let Err(error) = std::fs::rename(&new, directory.join(id.to_string())) {
             warn!(path = %new.display(), %error, "failed to pin a Maglev table");
         }
@@ -77,7 +79,7 @@ impl TablePins {
     }
 
     pub(crate) fn chunk(&self, index: u32) -> Option<OwnedFd> {
-        sys::pinned(&self.chunk_path(index)?).ok()
+        sys::open_pinned(&self.chunk_path(index)?).ok()
     }
 
     pub(crate) fn chunks(&self) -> Vec<OwnedFd> {
@@ -88,15 +90,15 @@ impl TablePins {
         Some(self.directory.as_ref()?.join(format!("pool-{index}")))
     }
 
-    fn coming(&self, id: u32) -> Option<PathBuf> {
+    fn staging_path(&self, id: u32) -> Option<PathBuf> {
         Some(self.directory.as_ref()?.join(format!("{id}-new")))
     }
 
     /// Opens the pinned table of frontend `id` whose map id is `number`.
     pub(crate) fn get(&self, id: u32, number: u32) -> Option<OwnedFd> {
         let directory = self.directory.as_ref()?.join(id.to_string());
-        let tables = [Some(directory), self.coming(id)].into_iter().flatten();
-        tables.filter_map(|path| sys::pinned(&path).ok()).find(|table| {
+        let tables = [Some(directory), self.staging_path(id)].into_iter().flatten();
+        tables.filter_map(|path| sys::open_pinned(&path).ok()).find(|table| {
             map_info(table.as_fd(), "a pinned table").is_ok_and(|found| found.id == number)
         })
     }

@@ -117,7 +117,7 @@ impl TablePool {
 
 pub(crate) fn install(maps: &Maps, first: u32, chunks: &[OwnedFd]) -> Result<(), SysError> {
     let (indices, fds): (Vec<u32>, Vec<u32>) =
-        (first..).zip(chunks.iter().map(|it| sys::number(it.as_fd()))).unzip();
+        (first..).zip(chunks.iter().map(|it| sys::fd_number(it.as_fd()))).unzip();
     sys::update_batch(maps.pool.as_fd(), "POOL", &indices, &fds)
 }
 

@@ -51,20 +51,22 @@ struct Member {
 
 impl Member {
     fn at(directory: &Path) -> Option<Self> {
-        let program = sys::pinned(&directory.join(PROGRAM)).ok()?;
+        let program = sys::open_pinned(&directory.join(PROGRAM)).ok()?;
         let id = sys::program_id(program.as_fd()).ok()?;
-        let next = sys::pinned(&directory.join(NEXT)).ok()?;
+        let next = sys::open_pinned(&directory.join(NEXT)).ok()?;
         Some(Self { place: directory.to_owned(), program, id, next })
     }
 
     /// The id of the next program on an interface.
-    fn after(&self, ifindex: u32) -> Option<u32> {
+    fn next_program(&self, ifindex: u32) -> Option<u32> {
         sys::lookup(self.next.as_fd(), NEXT, &ifindex).ok().flatten()
     }
 
     fn put(&self, ifindex: u32, program: Option<BorrowedFd<'_>>) -> Result<(), SysError> {
         match program {
-            Some(program) => sys::update(self.next.as_fd(), NEXT, &ifindex, &sys::number(program)),
+            Some(program) => {
+                sys::update(self.next.as_fd(), NEXT, &ifindex, &sys::fd_number(program))
+            }
             None => sys::remove(self.next.as_fd(), NEXT, &ifindex),
         }
     }
@@ -125,13 +127,13 @@ impl ChainPosition {
             return Ok(None);
         };
         for ifindex in receivers(self.ifindex) {
-            if others().any(|it| it.after(ifindex) == Some(own.id)) {
+            if others().any(|it| it.next_program(ifindex) == Some(own.id)) {
                 continue;
             }
             let mut last = first;
             // Bound the walk, in case the chain has a cycle.
             for _ in &members {
-                let next = last.after(ifindex);
+                let next = last.next_program(ifindex);
                 let Some(next) = others().find(|it| Some(it.id) == next) else { break };
                 last = next;
             }
@@ -150,7 +152,8 @@ impl ChainPosition {
         }
         let members = members();
         let own = members.iter().find(|it| it.place == self.place).map(|it| it.id);
-        let behind = |ifindex| members.iter().any(|it| own.is_some() && it.after(ifindex) == own);
+        let behind =
+            |ifindex| members.iter().any(|it| own.is_some() && it.next_program(ifindex) == own);
         receivers(self.ifindex).into_iter().all(behind)
     }
 
@@ -176,7 +179,7 @@ impl ChainPosition {
             return Ok(());
         };
         let behind = |ifindex| {
-            let next = own.after(ifindex);
+            let next = own.next_program(ifindex);
             members.iter().find(|it| Some(it.id) == next)
         };
         for link in own.links(self.ifindex) {
@@ -190,7 +193,7 @@ impl ChainPosition {
         }
         for ifindex in receivers(self.ifindex) {
             let heir = behind(ifindex).map(|it| it.program.as_fd());
-            for before in members.iter().filter(|it| it.after(ifindex) == Some(own.id)) {
+            for before in members.iter().filter(|it| it.next_program(ifindex) == Some(own.id)) {
                 before.put(ifindex, heir)?;
             }
             own.put(ifindex, None)?;
@@ -208,7 +211,7 @@ pub(crate) fn leave_all(directory: &Path, stays: impl Fn(u32) -> bool) -> Result
     let _lock = lock()?;
     let members = members();
     let mut result = Ok(());
-    for ifindex in known(directory).into_iter().filter(|ifindex| !stays(*ifindex)) {
+    for ifindex in known_interfaces(directory).into_iter().filter(|ifindex| !stays(*ifindex)) {
         let position = ChainPosition { place: directory.to_owned(), ifindex };
         result = result.and(position.leave_among(&members));
     }
@@ -221,7 +224,7 @@ pub(crate) fn unpin_program(directory: &Path) {
 }
 
 /// The indices of all existing interfaces, and of those with a pinned link.
-fn known(directory: &Path) -> std::collections::BTreeSet<u32> {
+fn known_interfaces(directory: &Path) -> std::collections::BTreeSet<u32> {
     let links = pins::XDP_HOOKS.into_iter().flat_map(|hook| pins::numbers(directory, hook));
     let there = if_nameindex();
     links.chain(there.iter().flatten().map(nix::net::if_::Interface::index)).collect()
@@ -229,7 +232,7 @@ fn known(directory: &Path) -> std::collections::BTreeSet<u32> {
 
 /// Substitutes `program` in all chains for the instance's old programs, which are pinned in `left`. Then pins it in
 /// `place`.
-pub(crate) fn succeed(
+pub(crate) fn replace_predecessor(
     left: &[PathBuf],
     directory: &Path,
     program: BorrowedFd<'_>,
@@ -241,17 +244,17 @@ pub(crate) fn succeed(
         let path = path.to_owned();
         move |source| ChainError::Pins { path, source }
     };
-    let own = sys::pinned(&next).map_err(failed(&next))?;
+    let own = sys::open_pinned(&next).map_err(failed(&next))?;
     for old in members.iter().filter(|it| left.contains(&it.place)) {
-        for ifindex in known(directory) {
-            let behind = old.after(ifindex);
+        for ifindex in known_interfaces(directory) {
+            let behind = old.next_program(ifindex);
             if old.place != directory
                 && let Some(behind) = members.iter().find(|it| Some(it.id) == behind)
             {
-                let behind = sys::number(behind.program.as_fd());
+                let behind = sys::fd_number(behind.program.as_fd());
                 sys::update(own.as_fd(), NEXT, &ifindex, &behind)?;
             }
-            for before in members.iter().filter(|it| it.after(ifindex) == Some(old.id)) {
+            for before in members.iter().filter(|it| it.next_program(ifindex) == Some(old.id)) {
                 before.put(ifindex, Some(program))?;
             }
         }

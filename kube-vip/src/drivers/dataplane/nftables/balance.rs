@@ -198,14 +198,14 @@ pub(super) fn replace_all(
         begin(batch, part, spec, owned);
         let version = Version::of(part);
         version.targets(batch, balanced);
-        version.hold(batch, (balanced, spec), terms, now);
+        version.write_held_addresses(batch, (balanced, spec), terms, now);
         // Add the base chains last, so that no packet sees an incomplete table.
         version.add_base_chains(batch);
     }
 }
 
 /// Updates only the lease deadlines.
-pub(super) fn terms(
+pub(super) fn write_deadlines(
     batch: &mut Batch,
     name: &str,
     (balanced, spec): (&BalancerSpec, &FenceSpec),
@@ -213,7 +213,7 @@ pub(super) fn terms(
     now: ClockReading,
 ) {
     for part in parts(name) {
-        Version::of(part).hold(batch, (balanced, spec), terms, now);
+        Version::of(part).write_held_addresses(batch, (balanced, spec), terms, now);
     }
 }
 
@@ -380,7 +380,7 @@ impl<'n> Version<'n> {
     }
 
     /// Writes the held addresses and their deadlines.
-    fn hold(
+    fn write_held_addresses(
         &self,
         batch: &mut Batch,
         what: (&BalancerSpec, &FenceSpec),

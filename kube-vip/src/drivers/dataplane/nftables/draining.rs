@@ -30,7 +30,7 @@ pub(crate) struct DrainingBackends {
 
 impl DrainingBackends {
     /// Deletes the conntrack entries of timed-out drains, unusable UDP backends, and UDP flows to removed VIPs.
-    pub(crate) fn end(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
+    pub(crate) fn delete_stale_flows(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let members = |wanted: fn(&TransportAddr, &Backend) -> bool| -> BTreeSet<Member> {
             let frontends = desired.frontends.iter();
             let members = frontends.flat_map(|(port, frontend)| {
@@ -69,7 +69,7 @@ impl DrainingBackends {
             self.reached = Some(reached);
             return Ok(());
         }
-        Filter::open()?.forget(|connection| {
+        Filter::open()?.delete_connections(|connection| {
             let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
             let protocol = protocols.into_iter().find(|it| *it as u8 == connection.protocol);
             let Some(protocol) = protocol else { return false };

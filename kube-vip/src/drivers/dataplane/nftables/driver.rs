@@ -53,7 +53,7 @@ impl NftDataPlane {
 
     /// A fence backed by these rules.
     pub(crate) fn fence(&self) -> Fence {
-        self.nft_fence.clone().map_or_else(Fence::none, Fence::of_rules)
+        self.nft_fence.clone().map_or_else(Fence::none, Fence::from_nftables)
     }
 
     /// The hook of the fence rules, if they are installed.
@@ -128,16 +128,16 @@ impl NftDataPlane {
             }
         }
         if let Some(nft_fence) = &self.nft_fence {
-            let unbalanced = nft_fence.settle();
+            let unbalanced = nft_fence.flush();
             if let Some(reason) = unbalanced.as_ref().filter(|_| self.unbalanced != unbalanced) {
                 warn!(%reason, "load balancing is disabled");
             }
             self.unbalanced = unbalanced;
-            if let Err(error) = self.untranslated.forget(desired) {
+            if let Err(error) = self.untranslated.delete_entries(desired) {
                 warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
             }
             // This must follow the rule update, or new flows could still reach those backends.
-            if let Err(error) = self.drains.end(desired) {
+            if let Err(error) = self.drains.delete_stale_flows(desired) {
                 warn!(%error, "failed to delete the conntrack entries of removed backends");
             }
         }
@@ -147,7 +147,7 @@ impl NftDataPlane {
     /// Restarts the rules' lifetime. The writer logs a failure.
     pub(crate) fn refresh(&self) {
         if let Some(nft_fence) = self.nft_fence.as_ref().filter(|_| self.lifetime.is_some()) {
-            nft_fence.settle();
+            nft_fence.flush();
         }
     }
 

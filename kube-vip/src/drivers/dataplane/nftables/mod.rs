@@ -110,7 +110,7 @@ impl From<Failure> for io::Error {
 impl NftFence {
     /// Starts the writer in the calling thread's network namespace. No rules exist before [`NftFence::set_vips`].
     pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
-        if forced("none") {
+        if is_hook_forced("none") {
             return Err(NetfilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
         }
         let filter = Filter::open()?;
@@ -155,7 +155,7 @@ impl NftFence {
 
     /// Writes pending changes, and restores rules that another program removed. Returns the reason if load balancing
     /// is disabled.
-    pub(crate) fn settle(&self) -> Option<String> {
+    pub(crate) fn flush(&self) -> Option<String> {
         let mut state = self.0.lock();
         state.again = true;
         match self.0.finish(state, WRITE_TIMEOUT) {
@@ -248,7 +248,7 @@ impl Shared {
                 state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            let moved = ClockReading::now().ahead().wrapping_sub(ahead).cast_signed();
+            let moved = ClockReading::now().wall_offset().wrapping_sub(ahead).cast_signed();
             if moved.unsigned_abs() > CLOCK_STEP_THRESHOLD {
                 break;
             }
@@ -285,7 +285,7 @@ fn run(mut writer: Writer, shared: &Shared) {
             _ if closing => writer.remove(),
             Some(ended) if writer.end(&spec, &ended) => Ok(()),
             _ => {
-                ahead = ClockReading::now().ahead();
+                ahead = ClockReading::now().wall_offset();
                 writer.write(&spec, balanced.as_ref(), &terms)
             }
         };
@@ -391,7 +391,7 @@ impl Writer {
     ) -> Result<(), NetfilterError> {
         // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
         let known = self.built.take().map(|(_, options)| options);
-        let ways = if forced("output") {
+        let ways = if is_hook_forced("output") {
             &[FenceHook::Output][..]
         } else {
             &[FenceHook::Egress, FenceHook::Output]
@@ -434,7 +434,9 @@ impl Writer {
         match (wanted.is_empty(), known) {
             (true, true) => {}
             (true, false) => balance::remove(batch, &self.balance),
-            (false, true) => balance::terms(batch, &self.balance, (wanted, spec), terms, now),
+            (false, true) => {
+                balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now)
+            }
             (false, false) => {
                 balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
             }
@@ -448,7 +450,7 @@ impl Writer {
 }
 
 /// Removes a previous agent's nftables tables, and returns whether there were any.
-pub(crate) fn remove_left(instance: &str) -> Result<bool, NetfilterError> {
+pub(crate) fn remove_leftovers(instance: &str) -> Result<bool, NetfilterError> {
     match Filter::open() {
         Ok(filter) => remove(&filter, &name(instance), &balance::name(instance)),
         // This kernel has no netfilter support.
@@ -487,7 +489,7 @@ fn name(instance: &str) -> String {
 }
 
 /// A test switch: `output` simulates a kernel before 5.16, and `none` one without nftables.
-fn forced(fence_hook: &str) -> bool {
+fn is_hook_forced(fence_hook: &str) -> bool {
     cfg!(feature = "testing")
         && std::env::var_os("KUBE_VIP_FENCE").is_some_and(|forced| forced == fence_hook)
 }

@@ -69,7 +69,7 @@ impl ClockReading {
     }
 
     /// The wall clock's offset from boot time, which changes when the clock is stepped.
-    pub(super) fn ahead(&self) -> u64 {
+    pub(super) fn wall_offset(&self) -> u64 {
         self.wall.wrapping_sub(self.boot)
     }
 

@@ -216,7 +216,7 @@ fn balancing_rules_load_and_round_trip_through_nft() {
         nft_fence.balance(balanced());
         let now = boot_time();
         nft_fence.set(0, Lease { since: now, until: now + 60_000 * MS, epoch: 1 }).unwrap();
-        assert_eq!(nft_fence.settle(), None);
+        assert_eq!(nft_fence.flush(), None);
         let list = || {
             let output = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
             String::from_utf8(output.stdout).unwrap()
@@ -244,7 +244,7 @@ fn balancing_rules_load_and_round_trip_through_nft() {
         assert!(output.status.success(), "{error}\n{rules}");
         // Without frontends, the tables are removed.
         nft_fence.balance(BalancerSpec::default());
-        assert_eq!(nft_fence.settle(), None);
+        assert_eq!(nft_fence.flush(), None);
         assert!(!list().contains("balance"));
         nft_fence.close().unwrap();
     });

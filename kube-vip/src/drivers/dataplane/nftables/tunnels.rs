@@ -67,7 +67,7 @@ impl TunnelFence {
 
 /// Removes an earlier agent's fence, whose tunnels must be gone. Returns whether there was one.
 pub(crate) fn remove_tunnel_fence(instance: &str) -> Result<bool, NetfilterError> {
-    super::remove_left(&name(instance))
+    super::remove_leftovers(&name(instance))
 }
 
 fn name(instance: &str) -> String {

@@ -15,7 +15,7 @@ pub(crate) struct Untranslated(BTreeSet<IpAddr>);
 
 impl Untranslated {
     /// Deletes unreplied conntrack entries without NAT for newly balanced VIPs.
-    pub(crate) fn forget(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
+    pub(crate) fn delete_entries(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let is_here =
             |vip: &IpAddr| desired.vips.get(vip).is_some_and(|it| it.held || it.grant.is_some());
         let here: BTreeSet<IpAddr> =
@@ -25,7 +25,7 @@ impl Untranslated {
         let ports: BTreeSet<(SocketAddr, u8)> =
             ports.map(|&(vip, port, protocol)| ((vip, port).into(), protocol as u8)).collect();
         if !ports.is_empty() {
-            Filter::open()?.forget(|it| {
+            Filter::open()?.delete_connections(|it| {
                 !it.is_replied
                     && it.server == it.target
                     && ports.contains(&(it.target, it.protocol))

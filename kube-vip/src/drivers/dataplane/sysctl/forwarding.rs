@@ -12,13 +12,19 @@ const IPV6: &str = "/proc/sys/net/ipv6/conf";
 
 impl Sysctls {
     /// Enables forwarding on these interfaces for the requested IP versions.
-    pub(crate) fn forward(&mut self, [v4, v6]: [bool; 2], interfaces: &[&String]) -> IpForwarding {
+    pub(crate) fn enable_forwarding(
+        &mut self,
+        [v4, v6]: [bool; 2],
+        interfaces: &[&String],
+    ) -> IpForwarding {
         let of = |root: &str, switch: &str| -> Vec<PathBuf> {
             interfaces.iter().map(|name| Path::new(root).join(name).join(switch)).collect()
         };
         let forwarding = IpForwarding {
             v4: v4.then(|| self.switch_on(of(IPV4, "forwarding"))).and_then(Result::err),
-            v6: v6.then(|| self.forward_v6(of(IPV6, "force_forwarding"))).and_then(Result::err),
+            v6: v6
+                .then(|| self.enable_ipv6_forwarding(of(IPV6, "force_forwarding")))
+                .and_then(Result::err),
         };
         // Traced connections arrive on `lo`, and must meet the same forward chains. Clients do not depend on this.
         let loopback = Path::new(IPV4).join("lo/forwarding");
@@ -29,7 +35,7 @@ impl Sysctls {
     }
 
     /// Prefers the per-interface `force_forwarding` (Linux 6.17), which does not turn the host into a router.
-    fn forward_v6(&mut self, by_interface: Vec<PathBuf>) -> Result<(), String> {
+    fn enable_ipv6_forwarding(&mut self, by_interface: Vec<PathBuf>) -> Result<(), String> {
         let all = Path::new(IPV6).join("all/forwarding");
         if is_on(&all) {
             return Ok(());
@@ -94,11 +100,17 @@ mod tests {
             sysctl("net/ipv4/ip_forward", "0");
             let (dir, uplinks) = (TempDir::new(), ["up0".to_owned()]);
             let mut first = Sysctls::new(dir.path(), "a");
-            assert_eq!(first.forward([true, true], &uplinks.each_ref()), IpForwarding::default());
+            assert_eq!(
+                first.enable_forwarding([true, true], &uplinks.each_ref()),
+                IpForwarding::default()
+            );
             assert_eq!(read("ipv4/conf/up0/forwarding"), "1");
             drop(first);
             let mut second = Sysctls::new(dir.path(), "a");
-            assert_eq!(second.forward([true, true], &uplinks.each_ref()), IpForwarding::default());
+            assert_eq!(
+                second.enable_forwarding([true, true], &uplinks.each_ref()),
+                IpForwarding::default()
+            );
             second.close();
             assert_eq!(read("ipv4/conf/up0/forwarding"), "0");
             assert_eq!(read("ipv6/conf/all/forwarding"), "0");
@@ -115,7 +127,7 @@ mod tests {
             let (dir, uplinks) = (TempDir::new(), ["up0".to_owned()]);
             let mut parameters = Sysctls::new(dir.path(), "a");
             assert_eq!(
-                parameters.forward([true, false], &uplinks.each_ref()),
+                parameters.enable_forwarding([true, false], &uplinks.each_ref()),
                 IpForwarding::default()
             );
             assert!(parameters.close().is_empty());
@@ -127,7 +139,8 @@ mod tests {
     fn a_failed_sysctl_is_named() {
         let dir = TempDir::new();
         let mut parameters = Sysctls::new(dir.path(), "a");
-        let missing = parameters.forward([true, false], &[&"eth9.1".to_owned()]).v4.unwrap();
+        let missing =
+            parameters.enable_forwarding([true, false], &[&"eth9.1".to_owned()]).v4.unwrap();
         assert!(missing.starts_with("net.ipv4.conf.eth9/1.forwarding is 0"), "{missing}");
     }
 

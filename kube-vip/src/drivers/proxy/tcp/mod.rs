@@ -39,7 +39,7 @@ pub(super) async fn serve(
     let mut ends = Ends { client, server, is_finished: false };
     ends.is_finished = tokio::select! {
         biased;
-        result = relay::both_ways(&mut ends.client, &mut ends.server) => result.is_ok(),
+        result = relay::copy_bidirectional(&mut ends.client, &mut ends.server) => result.is_ok(),
         () = assignment.revoked() => false,
     };
 }

@@ -15,7 +15,10 @@ thread_local! {
 }
 
 /// Returns once both sides have closed. A half-close is passed on.
-pub(super) async fn both_ways(client: &mut TcpStream, server: &mut TcpStream) -> io::Result<()> {
+pub(super) async fn copy_bidirectional(
+    client: &mut TcpStream,
+    server: &mut TcpStream,
+) -> io::Result<()> {
     let (mut request, mut response) = (Direction::default(), Direction::default());
     poll_fn(|context| {
         let sent = request.poll(context, client, server, &response)?;
@@ -108,7 +111,7 @@ mod tests {
         drop(server);
         client.write_u8(1).await?;
         front.readable().await?;
-        let result = both_ways(&mut front, &mut back).await;
+        let result = copy_bidirectional(&mut front, &mut back).await;
         assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
         assert_eq!(client.read_u8().await?, 7);
         Ok(())

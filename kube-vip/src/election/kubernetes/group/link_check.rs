@@ -155,7 +155,7 @@ impl LinkChecker {
     }
 
     /// Notes a frame. Returns whether it came from another host.
-    pub(super) fn hear(&mut self, interface: u32, frame: &[u8], all: &Links) -> bool {
+    pub(super) fn handle_frame(&mut self, interface: u32, frame: &[u8], all: &Links) -> bool {
         // A switch port in hairpin mode returns this host's own frames.
         if frames::split(frame).is_none_or(|(source, _)| is_own(all, source)) {
             return false;

@@ -230,7 +230,7 @@ impl AgentGroup {
     }
 
     /// Passes on another host's claim to an address, which the eBPF programs have reported.
-    pub(crate) fn hear(&self, address: IpAddr, mac: Mac) {
+    pub(crate) fn report_claim(&self, address: IpAddr, mac: Mac) {
         let _ = self.0.dropped_claims.try_send((address, mac));
     }
 
@@ -240,12 +240,12 @@ impl AgentGroup {
     }
 
     /// Whether any other agent is heard.
-    pub(super) fn hears_any(&self) -> bool {
+    pub(super) fn is_any_peer_alive(&self) -> bool {
         let directory = self.0.directory();
         self.0.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
     }
 
-    pub(super) fn hears(&self, node: &str) -> bool {
+    pub(super) fn is_peer_alive(&self, node: &str) -> bool {
         self.0.group.with(|group| group.hears(now(), node))
     }
 

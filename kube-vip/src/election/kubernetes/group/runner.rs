@@ -63,7 +63,7 @@ impl Runner {
                     self.receive(&datagram, None).await;
                 }
                 Some((interface, length)) = checker.receive(&mut answer) => {
-                    self.hear_link(&mut checker, interface, &answer[..length]);
+                    self.handle_link_frame(&mut checker, interface, &answer[..length]);
                 }
                 Some((address, mac)) = self.dropped_claims.recv() => {
                     checker.answered(address, mac, None);
@@ -110,16 +110,16 @@ impl Runner {
         let mut answer = [0; ANSWER_LEN];
         for _ in 0..BACKLOG {
             let Some((interface, length)) = checker.try_receive(&mut answer) else { break };
-            self.hear_link(checker, interface, &answer[..length]);
+            self.handle_link_frame(checker, interface, &answer[..length]);
         }
         while let Ok((address, mac)) = self.dropped_claims.try_recv() {
             checker.answered(address, mac, None);
         }
     }
 
-    fn hear_link(&self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
+    fn handle_link_frame(&self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
         let is_relevant = self.shared.interfaces.borrow().contains(&interface);
-        if is_relevant && checker.hear(interface, frame, &self.connections.links.borrow()) {
+        if is_relevant && checker.handle_frame(interface, frame, &self.connections.links.borrow()) {
             self.shared.group.with(|group| group.hear_link(now()));
         }
     }

@@ -71,7 +71,7 @@ impl Catalog {
     ) -> ServicePorts {
         let names = terms.admission_inputs.names;
         let mentioned = all.iter().flat_map(|(name, service)| {
-            mentions(service, names).map(|address| (address, name.clone()))
+            referenced_addresses(service, names).map(|address| (address, name.clone()))
         });
         let mut index =
             Index { plain: config.clone(), mentions: mentioned.collect(), demand: [0; 5] };
@@ -80,18 +80,18 @@ impl Catalog {
         self.index = Some(index).filter(Index::has_capacity);
         terms.claims.take_dirty_addresses();
         let ports = terms.evaluate(config, (all, slices), &mut self.memory, None);
-        terms.claims.note(config);
+        terms.claims.record_services(config);
         ports
     }
 
     /// Applies the endpoint changes of these Services and returns the updated ports. `None` if more than backends
     /// changed.
-    pub(super) fn follow_pods(
+    pub(super) fn apply_endpoint_changes(
         &mut self,
         slices: &Slices,
         changed: &[&Name],
     ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
-        let ports = changed.iter().map(|name| self.memory.follow(name, slices.of(name)));
+        let ports = changed.iter().map(|name| self.memory.apply_slices(name, slices.of(name)));
         let ports: Vec<Vec<_>> = ports.collect::<Option<_>>()?;
         let ports = ports.concat();
         if let Some(index) = &mut self.index {
@@ -103,7 +103,7 @@ impl Catalog {
 
     /// Incrementally updates the last result for the changes in `since` and the claims on the given addresses. `None`
     /// if a full evaluation is needed.
-    pub(super) fn revise(
+    pub(super) fn evaluate_incrementally(
         &mut self,
         (config, ports): &(Config, ServicePorts),
         terms: &EvaluationInputs<'_>,
@@ -119,11 +119,11 @@ impl Catalog {
             {
                 return None;
             }
-            for address in change.old.into_iter().flat_map(|it| mentions(it, names)) {
+            for address in change.old.into_iter().flat_map(|it| referenced_addresses(it, names)) {
                 index.mentions.remove(&(address, change.key.clone()));
                 open.push(address);
             }
-            for address in change.new.into_iter().flat_map(|it| mentions(it, names)) {
+            for address in change.new.into_iter().flat_map(|it| referenced_addresses(it, names)) {
                 index.mentions.insert((address, change.key.clone()));
             }
             changed.push(change.key);
@@ -154,11 +154,11 @@ impl Catalog {
             Arc::make_mut(&mut revised.features)
                 .rules
                 .set(address, part.features.rules.get(address).cloned());
-            for port in at(ports, *address).chain(at(&part_ports, *address)) {
+            for port in ports_at(ports, *address).chain(ports_at(&part_ports, *address)) {
                 revised_ports.set(port, part_ports.get(port).cloned());
             }
         }
-        terms.claims.note(&revised);
+        terms.claims.record_services(&revised);
         Some((revised, revised_ports))
     }
 }
@@ -205,7 +205,9 @@ impl Index {
         let (mut group, first) = (Group::default(), Name { namespace: "".into(), name: "".into() });
         while !services.is_empty() || !addresses.is_empty() {
             for name in services.drain(..).filter(|name| group.names.insert((*name).clone())) {
-                addresses.extend(all.get(name).into_iter().flat_map(|it| mentions(it, names)));
+                addresses.extend(
+                    all.get(name).into_iter().flat_map(|it| referenced_addresses(it, names)),
+                );
             }
             for address in addresses.drain(..).filter(|it| group.addresses.insert(*it)) {
                 let from = self.mentions.starting_at(&(address, first.clone()));
@@ -226,7 +228,10 @@ fn requests(service: &Service, names: &Names) -> Vec<IpAddr> {
     addresses::of(service, names).map(|(vips, _)| vips).unwrap_or_default()
 }
 
-fn mentions<'a>(service: &'a Service, names: &Names) -> impl Iterator<Item = IpAddr> + use<'a> {
+fn referenced_addresses<'a>(
+    service: &'a Service,
+    names: &Names,
+) -> impl Iterator<Item = IpAddr> + use<'a> {
     requests(service, names).into_iter().chain(service.ingress.iter().filter_map(Ingress::address))
 }
 
@@ -241,7 +246,7 @@ fn sum(one: Amounts, other: Amounts) -> Amounts {
     std::array::from_fn(|kind| one[kind].saturating_add(other[kind]))
 }
 
-fn at(ports: &ServicePorts, address: IpAddr) -> impl Iterator<Item = &TransportAddr> {
+fn ports_at(ports: &ServicePorts, address: IpAddr) -> impl Iterator<Item = &TransportAddr> {
     let from = ports.starting_at(&(address, 0, Protocol::Tcp)).map(|(port, _)| port);
     from.take_while(move |port| port.0 == address)
 }

@@ -108,12 +108,18 @@ impl Agent {
             (cluster.terms(&self.claims), self.claims.take_dirty_addresses());
         if dirty_addresses.is_empty()
             && since.services == *known.0
-            && let Some(ports) = self.catalog.follow_pods(known.1, &since.slices)
+            && let Some(ports) = self.catalog.apply_endpoint_changes(known.1, &since.slices)
         {
             self.current.1.extend(ports);
             return true;
         }
-        let revised = self.catalog.revise(&self.current, &terms, known, since, &dirty_addresses);
+        let revised = self.catalog.evaluate_incrementally(
+            &self.current,
+            &terms,
+            known,
+            since,
+            &dirty_addresses,
+        );
         let is_revised = revised.map(|revised| self.current = revised).is_some();
         if !is_revised {
             self.evaluate(cluster, known);

@@ -53,7 +53,7 @@ impl<'a> ConflictCheck<'a> {
         let published: Vec<IpAddr> = service.ingress.iter().filter_map(Ingress::address).collect();
         let mut pending = Vec::new();
         for vip in vips.iter().filter(|vip| !published.contains(vip)) {
-            let Some(place) = self.place(service, *vip) else { continue };
+            let Some(place) = self.probe_segment(service, *vip) else { continue };
             if self.exempt.contains(vip) || self.served().contains(vip) {
                 continue;
             }
@@ -83,12 +83,12 @@ impl<'a> ConflictCheck<'a> {
     }
 
     /// Retains the probes of Services outside this evaluation.
-    pub(super) fn keep(&mut self, asked: impl Iterator<Item = (IpAddr, Segment)>) {
+    pub(super) fn retain_probes(&mut self, asked: impl Iterator<Item = (IpAddr, Segment)>) {
         self.asked.extend(asked);
     }
 
     /// The addresses to probe, plus the node addresses needed to recognise replies from other agents.
-    pub(super) fn questions(self, nodes: &Nodes, published: &LinkAddresses) -> ProbeTargets {
+    pub(super) fn probe_targets(self, nodes: &Nodes, published: &LinkAddresses) -> ProbeTargets {
         let addresses = self.asked;
         if addresses.is_empty() {
             return ProbeTargets::default();
@@ -108,7 +108,7 @@ impl<'a> ConflictCheck<'a> {
     }
 
     /// The segment on which to probe for `vip`; `None` if it is not on-link.
-    fn place(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
+    fn probe_segment(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
         let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
         let request = own.as_ref().or(self.rules.interface.as_ref());
         let mut links = self.links.iter().filter(|(name, _)| match request {

@@ -140,7 +140,7 @@ impl Claims {
         self.state().leased = addresses;
     }
 
-    pub(super) fn news(&self) -> Subscription {
+    pub(super) fn subscribe(&self) -> Subscription {
         Subscription { facts: self.facts.clone(), answers: self.answers.clone() }
     }
 
@@ -153,14 +153,15 @@ impl Claims {
                  Services without peers, and Pods on other nodes see it as their client"
             ),
         }
-        let _ = timeout(STARTUP_TIMEOUT, self.facts().wait_for(|facts| facts.is_synced)).await;
+        let _ =
+            timeout(STARTUP_TIMEOUT, self.cluster_state().wait_for(|facts| facts.is_synced)).await;
     }
 
     /// Waits briefly for address probes and Lease lookups. Returns whether any were requested.
-    pub(super) async fn answered(&self) -> bool {
+    pub(super) async fn wait_for_lookups(&self) -> bool {
         let named = self.leases.borrow().clone();
         let asked = self.questions.borrow().addresses.clone();
-        let Subscription { mut facts, mut answers } = self.news();
+        let Subscription { mut facts, mut answers } = self.subscribe();
         let all = async {
             let are_known =
                 |it: &ClusterState| named.iter().all(|lease| it.lease_owners.contains_key(lease));
@@ -173,7 +174,7 @@ impl Claims {
     }
 
     /// Subscribes to the cluster state.
-    pub(super) fn facts(&self) -> watch::Receiver<ClusterState> {
+    pub(super) fn cluster_state(&self) -> watch::Receiver<ClusterState> {
         self.facts.clone()
     }
 
@@ -256,18 +257,18 @@ impl Claims {
                     let waits = awaits_endpoints(rules, &service, slices.of(name));
                     requests.push(ServiceRequest { name, service, vips, has_pods, waits });
                 }
-                Err(condition) => refused.push(left_out(name, service, condition)),
+                Err(condition) => refused.push(unserved_service(name, service, condition)),
             }
         }
         match only {
             Some(only) => {
                 let asked = &self.questions.borrow().addresses;
                 let others = asked.iter().filter(|(address, _)| !only.contains(address));
-                taken.keep(others.map(|(address, segment)| (*address, *segment)));
+                taken.retain_probes(others.map(|(address, segment)| (*address, *segment)));
             }
             None => send_if_changed(&self.leases, leases),
         }
-        send_if_changed(&self.questions, taken.questions(nodes, published));
+        send_if_changed(&self.questions, taken.probe_targets(nodes, published));
         requests.sort_by(|one, other| {
             (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
         });
@@ -289,10 +290,14 @@ impl Claims {
     }
 
     /// Records the evaluated Services, so that one without endpoints keeps its ports for a while.
-    pub(super) fn note(&self, config: &Config) {
+    pub(super) fn record_services(&self, config: &Config) {
         let mut state = self.state();
         let State { served, reservations, dirty_addresses, .. } = &mut *state;
-        dirty_addresses.extend(port_conflicts::note(reservations, served, &config.services));
+        dirty_addresses.extend(port_conflicts::update_reservations(
+            reservations,
+            served,
+            &config.services,
+        ));
         served.clone_from(&config.services);
     }
 
@@ -345,7 +350,7 @@ pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
     rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
 }
 
-pub(super) fn left_out(
+pub(super) fn unserved_service(
     name: &Name,
     service: &Service,
     condition: ServiceCondition,
@@ -357,7 +362,7 @@ pub(super) fn left_out(
         vips: Vec::new(),
         ports: Vec::new(),
         last_owner: service.annotations.get("vipHost").map(str::to_owned),
-        true_status: addresses::true_status(service),
+        true_status: addresses::corrected_status(service),
         troubles: vec![condition],
     }
 }

@@ -22,7 +22,7 @@ use kube_vip_kubernetes::services::{Name, Service, Services};
 pub(super) use self::ddns::control_plane_clients;
 use self::dhcp::Clients;
 pub(super) use self::request::is_involved;
-use super::claims::{interfaces, is_ours, left_out};
+use super::claims::{interfaces, is_ours, unserved_service};
 use crate::config::{self, Config, DhcpBindings, Network, ServiceCondition, Vlan};
 use crate::plan::features;
 use crate::settings;
@@ -69,7 +69,7 @@ pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_
             Ok(rewritten) => resolved.services.extend([(name.clone(), Arc::new(rewritten))]),
             Err(problem) => {
                 resolved.services.remove(name);
-                resolved.unserved.push(left_out(name, service, problem));
+                resolved.unserved.push(unserved_service(name, service, problem));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use kube_vip_kubernetes::pools::policy::Advertisement;
 
-use super::super::uplink::carries;
+use super::super::uplink::carries_traffic;
 use super::Exposure;
 use crate::config::{ServiceCondition, VipInterface, is_network};
 use crate::sources::links::Links;
@@ -33,9 +33,9 @@ pub(super) fn choose(
     let mut present =
         Vec::from_iter(allowed.iter().map(|name| primary_name(name, links).unwrap_or(name)));
     present.retain(|name| links.contains_key(*name));
-    let usable = links
-        .iter()
-        .filter(|(name, link)| carries(link) && (allowed.is_empty() || present.contains(name)));
+    let usable = links.iter().filter(|(name, link)| {
+        carries_traffic(link) && (allowed.is_empty() || present.contains(name))
+    });
     let around = usable.flat_map(|(name, link)| {
         let networks = link.addresses.iter().filter(|it| is_network(it) && it.contains(&address));
         networks.map(move |network| (network.prefix_len(), name == uplink, name))

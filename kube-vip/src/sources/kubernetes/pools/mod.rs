@@ -61,7 +61,7 @@ impl Exposure {
     }
 
     /// As the settings have it.
-    pub(super) fn plain(rules: &Services, service: &Service) -> Self {
+    pub(super) fn from_settings(rules: &Services, service: &Service) -> Self {
         Self {
             announce: rules.announce,
             is_elected: rules.elected,
@@ -97,7 +97,7 @@ impl<'a> Pools<'a> {
         address: IpAddr,
         config: &Config,
     ) -> Result<Exposure, ServiceCondition> {
-        let mut exposure = Exposure::plain(self.rules, service);
+        let mut exposure = Exposure::from_settings(self.rules, service);
         let (pool, unlimited) =
             (self.pool(address, &mut exposure.warnings), Advertisement::default());
         let all = match pool {

@@ -106,7 +106,7 @@ pub(super) fn add(
             // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
             let need = |name: &Name, service: &Service| {
                 let vips = addresses::of(service, names).map_or(0, |(vips, _)| vips.len());
-                fair_share::need(service, vips, slices.of(name), &config.limits)
+                fair_share::required_share(service, vips, slices.of(name), &config.limits)
             };
             ours = fair_share::fair_order(&ours, need);
             had = Some(taken);
@@ -119,7 +119,7 @@ pub(super) fn add(
         config.services =
             evaluated.into_iter().chain(misspelt).map(|it| (it.name.clone(), it)).collect();
         let spare = backends.spare(capacity::for_pods(&config.limits));
-        memory.learn(changed, &ours, (!is_full).then_some(spare));
+        memory.store(changed, &ours, (!is_full).then_some(spare));
         return ports.into_iter().collect();
     }
 }
@@ -196,7 +196,7 @@ impl<'a> Builder<'a, '_> {
         for (name, service) in ours {
             let slices = slices.of(name);
             let last = memory.of(name);
-            let before = last.filter(|it| it.is_of(service, slices));
+            let before = last.filter(|it| it.is_derived_from(service, slices));
             if before.is_some_and(|it| self.add_cached(name, it)) {
                 continue;
             }
@@ -212,7 +212,7 @@ impl<'a> Builder<'a, '_> {
             };
             let known = last.map_or(&[][..], |it| &it.balancers);
             let balancers = self.service(&mut evaluated, name, service, slices, known);
-            self.backends.end(balancers.is_ok());
+            self.backends.commit_or_roll_back(balancers.is_ok());
             let newly_taken = std::mem::take(&mut self.newly_taken);
             let balancers = balancers.unwrap_or_else(|condition| {
                 evaluated.troubles.push(condition);
@@ -226,7 +226,7 @@ impl<'a> Builder<'a, '_> {
                 evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
                 let admitted = evaluated.true_status.take();
                 evaluated.true_status = admitted.map_or_else(
-                    || addresses::true_status(service),
+                    || addresses::corrected_status(service),
                     |status| Some(status).filter(|it| !addresses::is_published(service, it)),
                 );
             }
@@ -276,29 +276,29 @@ impl<'a> Builder<'a, '_> {
             && self.slots + more <= MAX_EXTRA_SLOTS
             && self.taken.len() + addresses().count() <= self.config.limits.frontends as usize
             && !evaluated.vips.iter().any(|vip| self.nodes.contains_key(vip))
-            && !addresses().any(|address| self.other(&address, name).is_some());
+            && !addresses().any(|address| self.conflicting_service(&address, name).is_some());
         let most = capacity::for_pods(&self.config.limits);
         let mut balancers = known.balancers.iter();
         let fits = fits && balancers.all(|it| self.backends.take(it, &self.ports, most));
-        self.backends.end(fits);
+        self.backends.commit_or_roll_back(fits);
         if !fits {
             return false;
         }
         self.taken.extend(addresses().map(|address| (address, name)));
-        self.open(&known.balancers);
-        self.hold(name, &known.service, exposures);
+        self.register_ports(&known.balancers);
+        self.upsert(name, &known.service, exposures);
         self.evaluated.push(Arc::clone(evaluated));
         true
     }
 
     /// The other Service that holds this port, if any.
-    fn other(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
+    fn conflicting_service(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
         let had = self.had.and_then(|had| had.get(address)).filter(|it| **it != name);
         self.taken.get(address).or(had).copied()
     }
 
     /// Records that a capacity limit was hit, and returns the error.
-    fn full(&mut self, most: usize, what: &str, remedy: &str) -> ServiceCondition {
+    fn capacity_exceeded(&mut self, most: usize, what: &str, remedy: &str) -> ServiceCondition {
         self.is_full = true;
         let why = format!(
             "the limit of {most} {what} is reached, and namespaces that use fewer have \
@@ -308,7 +308,7 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// Registers each load balancer on all its VIPs.
-    fn open(&mut self, balancers: &[Arc<LoadBalancer>]) {
+    fn register_ports(&mut self, balancers: &[Arc<LoadBalancer>]) {
         for balancer in balancers {
             let address = |vip: &IpAddr| (*vip, balancer.port, balancer.protocol);
             self.slots += capacity::slots(balancer);
@@ -329,7 +329,7 @@ impl<'a> Builder<'a, '_> {
         evaluated
             .troubles
             .extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
-        evaluated.troubles.extend(left_out(name, slices));
+        evaluated.troubles.extend(dropped_slice_condition(name, slices));
         let (vips, lost) = addresses::of(service, self.names)?;
         let of_node = |vip: &IpAddr| Some((*vip, *self.nodes.get(vip)?));
         if let Some((vip, node)) = vips.iter().find_map(of_node) {
@@ -360,7 +360,11 @@ impl<'a> Builder<'a, '_> {
         evaluated.troubles.extend(self.lacks_local_pod(service, &exposures, slices));
         let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
         if self.vips.len() + new > LEASES {
-            return Err(self.full(LEASES, "addresses", "several Services may share one"));
+            return Err(self.capacity_exceeded(
+                LEASES,
+                "addresses",
+                "several Services may share one",
+            ));
         }
         let (sources, wrong) = source_ranges::read(&service.source_ranges);
         evaluated
@@ -372,12 +376,12 @@ impl<'a> Builder<'a, '_> {
         let ranges = self.ranges + each * service.ports.len() * vips.len();
         if ranges > RANGES {
             let what = "source ranges (counted per port and address)";
-            return Err(self.full(RANGES, what, "use fewer ranges"));
+            return Err(self.capacity_exceeded(RANGES, what, "use fewer ranges"));
         }
-        let more = capacity::larger(size) * service.ports.len() * vips.len();
+        let more = capacity::extra_slots(size) * service.ports.len() * vips.len();
         if self.slots + more > MAX_EXTRA_SLOTS {
             let what = "extra table slots";
-            evaluated.troubles.push(self.full(
+            evaluated.troubles.push(self.capacity_exceeded(
                 MAX_EXTRA_SLOTS,
                 what,
                 "using the default table size",
@@ -405,8 +409,8 @@ impl<'a> Builder<'a, '_> {
             }
         }
         if !ports.is_empty() || egress::is_requested(service) {
-            self.open(&balancers);
-            self.hold(name, service, exposures);
+            self.register_ports(&balancers);
+            self.upsert(name, service, exposures);
             self.ranges = ranges;
             (evaluated.vips, evaluated.ports) = (vips, ports);
         }
@@ -433,7 +437,7 @@ impl<'a> Builder<'a, '_> {
         };
         let mut free = Vec::new();
         for vip in vips {
-            match self.other(&(*vip, port.port, protocol), name) {
+            match self.conflicting_service(&(*vip, port.port, protocol), name) {
                 None => free.push(*vip),
                 // A Service may have thousands of conflicting ports.
                 Some(_) if evaluated.troubles.len() >= MAX_ERRORS => {}
@@ -451,13 +455,17 @@ impl<'a> Builder<'a, '_> {
             return Ok(None);
         }
         if self.taken.len() + free.len() > self.config.limits.frontends as usize {
-            return Err(self.full(self.config.limits.frontends as usize, "ports", CAPACITY_HINT));
+            return Err(self.capacity_exceeded(
+                self.config.limits.frontends as usize,
+                "ports",
+                CAPACITY_HINT,
+            ));
         }
         let balancer = made(free.clone(), protocol);
         evaluated.troubles.extend(unsupported(&balancer));
         let most = capacity::for_pods(&self.config.limits);
         if !self.backends.take(&balancer, &self.ports, most) {
-            return Err(self.full(most, "backends", CAPACITY_HINT));
+            return Err(self.capacity_exceeded(most, "backends", CAPACITY_HINT));
         }
         let addresses = free.iter().map(|vip| (*vip, port.port, protocol));
         self.taken.extend(addresses.clone().map(|address| (address, name)));
@@ -467,7 +475,7 @@ impl<'a> Builder<'a, '_> {
 }
 
 /// An error for one of the Service's endpoint slices that was dropped as invalid or over quota.
-fn left_out(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
+fn dropped_slice_condition(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
     let warnings = slices.iter().filter_map(|slice| match &slice.lacks {
         Some(Omission::Sense(why)) => {
             let why = format!("EndpointSlice {} is ignored: {why}", slice.name);

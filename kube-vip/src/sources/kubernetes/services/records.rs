@@ -23,18 +23,22 @@ impl Builder<'_, '_> {
         let of = |address: &IpAddr| {
             let mut exposure = match self.pools {
                 Some(pools) => pools.expose((name, service), *address, self.config)?,
-                None => Exposure::plain(self.rules, service),
+                None => Exposure::from_settings(self.rules, service),
             };
             if uses_bgp(&exposure) {
                 exposure.warnings.extend(routing::attributes(service).1);
             }
-            exposure.warnings.extend(self.overruled(*address, &exposure));
+            exposure.warnings.extend(self.overridden_rule_condition(*address, &exposure));
             Ok((*address, exposure))
         };
         vips.iter().map(of).collect()
     }
 
-    fn overruled(&self, address: IpAddr, exposure: &Exposure) -> Option<ServiceCondition> {
+    fn overridden_rule_condition(
+        &self,
+        address: IpAddr,
+        exposure: &Exposure,
+    ) -> Option<ServiceCondition> {
         let applied = self.address_rules.get(&address).map(Arc::as_ref);
         let differs = exposure.rule != AddressRule::default() && applied != Some(&exposure.rule);
         (differs && self.vips.contains_key(&address)).then(|| {
@@ -56,7 +60,7 @@ impl Builder<'_, '_> {
     }
 
     /// Creates or updates the records.
-    pub(super) fn hold(&mut self, name: &Name, service: &Service, exposures: Exposures) {
+    pub(super) fn upsert(&mut self, name: &Name, service: &Service, exposures: Exposures) {
         let own = own_lease(self.rules, name, service);
         let guards = self.rules.guards && !service.annotations.is_on("ignore-service-security");
         for (address, exposure) in exposures {

@@ -171,7 +171,7 @@ fn incremental_pod_updates_equal_a_full_evaluation() {
         ("none", &[("10.1.1.2", "n2", '+')], Some(0)),
     ] {
         slices.add(name(service), slice(service, pods).1);
-        let changed = memory.follow(&name(service), slices.of(&name(service)));
+        let changed = memory.apply_slices(&name(service), slices.of(&name(service)));
         assert_eq!(changed.as_ref().map(Vec::len), expected, "{service} {pods:?}");
         let followed = changed.map(|changed| {
             ports.extend(changed);

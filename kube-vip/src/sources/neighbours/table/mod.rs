@@ -111,7 +111,7 @@ impl Table {
     }
 
     /// Replaces the set of wanted addresses.
-    pub(super) fn want(&mut self, addresses: &BTreeSet<IpAddr>) {
+    pub(super) fn set_targets(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.0
             .retain(|target, _| target.router_on.is_some() || addresses.contains(&target.address));
         for address in addresses {
@@ -122,7 +122,7 @@ impl Table {
     }
 
     /// Records the result of a lookup.
-    pub(super) fn found(&mut self, target: Target, path: Route, neighbour: Neighbour) {
+    pub(super) fn record_lookup(&mut self, target: Target, path: Route, neighbour: Neighbour) {
         if let Some(entry) = self.0.get_mut(&target) {
             *entry = Entry { path: Some(path), neighbour, dirty: false };
             if let Some(router) = entry.router() {
@@ -138,11 +138,11 @@ impl Table {
         self.0.retain(|target, _| target.router_on.is_none() || routers.contains(target));
     }
 
-    pub(super) fn dirty(&mut self, target: Target) {
+    pub(super) fn mark_dirty(&mut self, target: Target) {
         self.0.entry(target).and_modify(|entry| entry.dirty = true);
     }
 
-    pub(super) fn all_dirty(&mut self) {
+    pub(super) fn mark_all_dirty(&mut self) {
         self.0.values_mut().for_each(|entry| entry.dirty = true);
     }
 
@@ -259,7 +259,7 @@ impl Table {
             | Message::DelAddress(_)
             | Message::NewRule(_)
             | Message::DelRule(_) => {
-                self.all_dirty();
+                self.mark_all_dirty();
                 Effect::Nothing
             }
             _ => Effect::Nothing,

@@ -10,8 +10,8 @@ fn peer() -> IpAddr {
 
 fn known() -> Table {
     let mut table = Table::default();
-    table.want(&[peer()].into());
-    table.found(peer().into(), Route::OnLink { interface: 3 }, Neighbour::Known(MAC));
+    table.set_targets(&[peer()].into());
+    table.record_lookup(peer().into(), Route::OnLink { interface: 3 }, Neighbour::Known(MAC));
     table
 }
 
@@ -96,8 +96,8 @@ fn the_gateway_is_resolved_too() {
     let far: IpAddr = [203, 0, 113, 7].into();
     let routed = |mac| Hop::Routed { gateway: peer(), interface: 3, mac, mtu: None };
     let mut table = Table::default();
-    table.want(&[far].into());
-    table.found(
+    table.set_targets(&[far].into());
+    table.record_lookup(
         far.into(),
         Route::Via { gateway: peer(), interface: 3, mtu: None },
         Neighbour::Missing,
@@ -105,7 +105,7 @@ fn the_gateway_is_resolved_too() {
     assert_eq!(table.hops(), [(far, routed(None))].into());
     let router = Target { address: peer(), router_on: Some(3) };
     assert_eq!(table.dirty_targets(), [router]);
-    table.found(router, Route::OnLink { interface: 3 }, Neighbour::Missing);
+    table.record_lookup(router, Route::OnLink { interface: 3 }, Neighbour::Missing);
     assert_eq!(table.unresolved(), [router]);
     // An entry for the same address on another interface is ignored.
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(4, NeighbourState::Stale, Some(MAC))));
@@ -113,7 +113,7 @@ fn the_gateway_is_resolved_too() {
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(3, NeighbourState::Stale, Some(MAC))));
     assert_eq!(table.hops(), [(far, routed(Some(MAC)))].into());
     // The gateway is dropped once no route uses it.
-    table.found(far.into(), Route::None, Neighbour::Missing);
+    table.record_lookup(far.into(), Route::None, Neighbour::Missing);
     table.drop_unused_routers();
     assert!(table.dirty_targets().is_empty() && !table.has_unresolved());
     assert!(table.confirmable().is_empty());
@@ -126,7 +126,7 @@ fn a_deleted_entry_of_a_crowded_table_keeps_its_address_and_waits() {
     table.apply(&deleted);
     assert_eq!((table.unresolved(), table.deferred()), (vec![peer().into()], vec![]));
     let others = (0..CROWDED as u32).map(|host| IpAddr::V4((0x0a00_0000 + host).into()));
-    table.want(&others.chain([peer()]).collect());
+    table.set_targets(&others.chain([peer()]).collect());
     assert_eq!((table.unresolved(), table.deferred()), (vec![], vec![peer().into()]));
     assert_eq!(table.hops(), known().hops());
 }

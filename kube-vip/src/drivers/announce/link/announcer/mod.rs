@@ -167,12 +167,12 @@ impl State {
         }
         let cadence = Cadence::new(interval.min(MAX_INTERVAL), desired.len());
         if std::mem::replace(&mut self.cadence, cadence).period() > cadence.period() {
-            self.shorten(now);
+            self.reschedule_for_interval(now);
         }
     }
 
     /// Reschedules announcements that are due later than the new interval allows.
-    fn shorten(&mut self, now: Instant) {
+    fn reschedule_for_interval(&mut self, now: Instant) {
         let latest = now + self.cadence.period();
         for (announcement, entry) in &mut self.running {
             if entry.pace.settled() && entry.due > latest {

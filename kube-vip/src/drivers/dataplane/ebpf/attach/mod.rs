@@ -17,7 +17,7 @@ use tracing::{info, warn};
 pub(crate) use self::bridge_ports::{BridgePorts, is_bridge_port};
 pub(crate) use self::clsact::Filters;
 use self::tc::TcLink;
-pub(crate) use self::tc::{Order, attach_first, egress_obstacle};
+pub(crate) use self::tc::{Order, attach_first, egress_attach_error};
 use self::xdp::XdpLink;
 use super::object::{Direction, Object};
 use super::pins::{Pins, entries};
@@ -320,12 +320,12 @@ impl Attachment {
     }
 
     /// Leaves the programs attached for the next attachment to replace.
-    pub(crate) fn leave_to_next(self) {
-        self.tc_ingress.into_iter().chain(self.tc_egress).for_each(TcLink::keep);
+    pub(crate) fn keep_attached(self) {
+        self.tc_ingress.into_iter().chain(self.tc_egress).for_each(TcLink::keep_attached);
     }
 
     /// The name of a program that another process has detached.
-    pub(crate) fn lost(&self, target: &Target<'_>) -> Option<&'static str> {
+    pub(crate) fn detached_program(&self, target: &Target<'_>) -> Option<&'static str> {
         let is_lost = |link: &Option<TcLink>| {
             link.as_ref().is_some_and(|it| it.order(target) == Order::Detached)
         };
@@ -339,7 +339,7 @@ impl Attachment {
     }
 
     /// Forgets the links that another process has detached, and returns whether there were any.
-    pub(crate) fn forget_lost(&mut self, target: &Target<'_>) -> bool {
+    pub(crate) fn drop_detached_links(&mut self, target: &Target<'_>) -> bool {
         // If a pin cannot be removed, the next attach reports it.
         let xdp = self.xdp.take_if(|link| link.is_detached(target)).map(XdpLink::detach);
         let tc = [&mut self.tc_ingress, &mut self.tc_egress]

@@ -84,9 +84,9 @@ impl TcLink {
         }
         let added_qdisc = qdisc_add_clsact(target.name).is_ok();
         if let Some(pins) = target.pins {
-            pins.note_filter(target.ifindex);
+            pins.record_filter(target.ifindex);
             if added_qdisc {
-                pins.note_qdisc(target.ifindex);
+                pins.record_qdisc(target.ifindex);
             }
         }
         let link = Filters::read(target.name, direction, target.tag)?.install(program)?;
@@ -147,7 +147,7 @@ impl TcLink {
     }
 
     /// Leaves the program attached for the next [`attach`](Self::attach).
-    pub(super) fn keep(self) {
+    pub(super) fn keep_attached(self) {
         if let Handle::Clsact(filter) = self.handle {
             std::mem::forget(filter);
         }
@@ -155,7 +155,7 @@ impl TcLink {
 }
 
 /// Why the egress program cannot be attached to an interface, if that is known in advance.
-pub(crate) fn egress_obstacle(name: &str, ifindex: u32) -> Option<String> {
+pub(crate) fn egress_attach_error(name: &str, ifindex: u32) -> Option<String> {
     let has_tcx = !is_clsact_forced() && sys::tcx_programs(ifindex, false).is_ok();
     (!has_tcx && has_ingress_qdisc(ifindex)).then(|| ingress_qdisc_error(name))
 }
@@ -171,7 +171,7 @@ fn ingress_qdisc_error(name: &str) -> String {
 pub(super) fn detach_inherited(target: &Target<'_>, direction: Direction) -> Result<()> {
     if let Some(pin) = pin(target, direction).filter(|pin| pin.exists()) {
         // Closing the last descriptor detaches at once; removing a pin alone does so later.
-        let _link = sys::pinned(&pin);
+        let _link = sys::open_pinned(&pin);
         fs::remove_file(pin)?;
     }
     Filters::read(target.name, direction, target.tag)?.remove()?;

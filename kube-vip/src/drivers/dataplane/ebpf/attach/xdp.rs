@@ -91,7 +91,7 @@ pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
         .pins
         .zip(pinned_mode(target))
         .map(|(pins, mode)| pins.link(pin_name(mode), target.ifindex));
-    let _link = pin.map(|pin| sys::pinned(&pin));
+    let _link = pin.map(|pin| sys::open_pinned(&pin));
     Ok(position(target).as_ref().map_or(Ok(()), ChainPosition::leave)?)
 }
 

@@ -36,7 +36,7 @@ struct Pair {
 
 impl Pair {
     fn of(name: &'static str, directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
-        let live = RawMap::pinned(&directory.join(name), name)?;
+        let live = RawMap::open_pinned(&directory.join(name), name)?;
         Ok(Self { name, live, own: RawMap::of(owned_fd(programs, name)?, name)? })
     }
 

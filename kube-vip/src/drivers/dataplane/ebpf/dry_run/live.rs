@@ -68,7 +68,7 @@ impl Live {
 
     fn map(&self, name: &'static str) -> Result<OwnedFd, SysError> {
         let error = |source| SysError { call: "BPF_OBJ_GET", what: name, source };
-        sys::pinned(&self.place.join(name)).map_err(error)
+        sys::open_pinned(&self.place.join(name)).map_err(error)
     }
 
     fn get<K: aya::Pod, V: aya::Pod + Default>(
@@ -161,8 +161,9 @@ impl Live {
             ["FLOWS6", "HALF6", "NAT6", "STRAYS6"]
         };
         let key = Key::of(flow.client, flow.vip, flow.protocol);
-        let value =
-            |name: &'static str| RawMap::pinned(&self.place.join(name), name)?.get(key.bytes());
+        let value = |name: &'static str| {
+            RawMap::open_pinned(&self.place.join(name), name)?.get(key.bytes())
+        };
         let kinds: [(_, Kind); 3] = [
             (flows, FlowRecord::Delivered),
             (half_open, FlowRecord::HalfOpen),

@@ -133,7 +133,7 @@ impl DryRun {
             loader.map_pin_path(name, path);
         }
         for name in SIZED {
-            let entries = RawMap::pinned(&directory.join(name), name)?.info.max_entries;
+            let entries = RawMap::open_pinned(&directory.join(name), name)?.info.max_entries;
             loader.map_max_entries(name, entries);
         }
         for name in flow_state::MAPS.into_iter().flatten() {
@@ -148,7 +148,7 @@ impl DryRun {
         {
             return Err(DryRunError::Other);
         }
-        let filter = RawMap::pinned(&directory.join(FILTER), FILTER)?;
+        let filter = RawMap::open_pinned(&directory.join(FILTER), FILTER)?;
         let own = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
         filter.read(|keys, values| own.write(keys, values))?;
         Ok(Self {
@@ -174,14 +174,14 @@ impl DryRun {
     ) -> Result<Outcome, DryRunError> {
         self.memory.begin(flow)?;
         loop {
-            let outcome = self.once(frame, interface)?;
+            let outcome = self.run_once(frame, interface)?;
             if !self.memory.has_missed()? {
                 return Ok(outcome);
             }
         }
     }
 
-    fn once(&mut self, frame: &[u8], interface: u32) -> Result<Outcome, DryRunError> {
+    fn run_once(&mut self, frame: &[u8], interface: u32) -> Result<Outcome, DryRunError> {
         let mut out = vec![0; frame.len() + MAX_GROWTH];
         let context = context(frame.len() as u32, interface);
         let options = TestRunOptions {

@@ -147,7 +147,7 @@ impl FlowTables {
                 let (table, error) = (self.of(group)[0].spec.name, chain(error));
                 warn!(table, %error, "failed to grow a flow table, so new flows may evict old ones; raise the memory limit");
             }
-            let _ = self.grant(group, None, 0);
+            let _ = self.renew_budget(group, None, 0);
         }
         load.has_failed = result.is_err();
     }
@@ -163,11 +163,11 @@ impl FlowTables {
         };
 
         let stored = self.count(group, capacity().is_some())?;
-        let flows = stored.max(self.recent(group, load)?).saturating_add(incoming);
+        let flows = stored.max(self.recent_flows(group, load)?).saturating_add(incoming);
         let growing: Vec<_> = too_small(flows).collect();
         let started =
             concurrently(&growing, |table| table.begin_growth(size(table, flows), pins.as_deref()));
-        let granted = started.and_then(|()| self.grant(group, capacity(), flows));
+        let granted = started.and_then(|()| self.renew_budget(group, capacity(), flows));
         concurrently(&growing, |table| table.finish_growth(pins.as_deref())).and(granted)?;
         if let Some(table) = growing.first().filter(|_| flows > 0) {
             info!(table = table.spec.name, entries = table.max_entries(), "grew a flow table");
@@ -198,7 +198,7 @@ impl FlowTables {
     }
 
     /// The flows that began recently; the maximum if they have outrun the agent.
-    fn recent(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
+    fn recent_flows(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
         let new = self.new_flows(group)?;
@@ -215,7 +215,12 @@ impl FlowTables {
     }
 
     /// Renews the budget. `capacity` is `None` if the group cannot grow.
-    fn grant(&self, group: Group, capacity: Option<u32>, flows: u32) -> Result<(), SysError> {
+    fn renew_budget(
+        &self,
+        group: Group,
+        capacity: Option<u32>,
+        flows: u32,
+    ) -> Result<(), SysError> {
         // The last quarter is for the CPUs' reserves, handshakes in progress and the agent's own entries.
         let remaining = capacity.map_or(0, |capacity| (capacity / 4 * 3).saturating_sub(flows));
         let step = capacity.map_or(u32::MAX, |capacity| capacity / CHECKS);

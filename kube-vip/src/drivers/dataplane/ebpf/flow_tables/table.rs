@@ -106,7 +106,7 @@ impl FlowTable {
             self.outer.as_fd(),
             self.spec.outer,
             &slots,
-            &maps.map(|it| sys::number(it.map().as_fd())),
+            &maps.map(|it| sys::fd_number(it.map().as_fd())),
         )
     }
 
@@ -165,12 +165,12 @@ impl FlowTable {
     /// Completes a growth during which the previous agent exited.
     pub(super) fn recover(spec: Spec, pins: &Path) -> Result<(), SysError> {
         let [Ok(outer), Ok(map)] =
-            [spec.outer, spec.name].map(|name| sys::pinned(&pins.join(name)))
+            [spec.outer, spec.name].map(|name| sys::open_pinned(&pins.join(name)))
         else {
             return Ok(());
         };
         let table = Self::new(spec, outer, map)?;
-        if let Ok(new) = RawMap::pinned(&table.new_pin(pins), spec.name) {
+        if let Ok(new) = RawMap::open_pinned(&table.new_pin(pins), spec.name) {
             table.switch_to(new)?;
             table.finish_growth(Some(pins))?;
         } else if sys::inner_id(table.outer.as_fd(), spec.outer, PREVIOUS)?.is_some() {

@@ -190,8 +190,8 @@ impl Records {
     /// Updates the next hop of NAT replies to these clients. If a client's flag marks it as routed, all flows that
     /// shared its old next hop move too. Returns the number of changed flows.
     pub fn lead_back(&self, ways: &BTreeMap<IpAddr, (Link, bool)>) -> Result<usize, SysError> {
-        Ok(nat::lead_back::<V4>(self.table(Group::Nat4), ways)?
-            + nat::lead_back::<V6>(self.table(Group::Nat6), ways)?)
+        Ok(nat::update_client_next_hops::<V4>(self.table(Group::Nat4), ways)?
+            + nat::update_client_next_hops::<V6>(self.table(Group::Nat6), ways)?)
     }
 
     /// Visits the open flows to local backends.

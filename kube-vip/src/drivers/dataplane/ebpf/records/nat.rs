@@ -76,7 +76,7 @@ pub(super) fn all<V: Version>(
 }
 
 /// Updates a known flow if a peer reports a later connection state.
-fn follow<V: Version>(
+fn advance_state<V: Version>(
     map: &FlowTable,
     known: &Translation,
     to: &Translation,
@@ -89,7 +89,7 @@ fn follow<V: Version>(
     put::<V>(map, &Translation { state: to.state, ..*known }, false)
 }
 
-pub(super) fn lead_back<V: Version>(
+pub(super) fn update_client_next_hops<V: Version>(
     map: &FlowTable,
     ways: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
@@ -146,7 +146,7 @@ pub(super) fn put<V: Version>(
     let back_key = V::tuple(to.server, source, protocol);
     if keeps {
         if let Some(known) = get::<V>(map, &there_key)? {
-            return follow::<V>(map, &known, to);
+            return advance_state::<V>(map, &known, to);
         }
         // Claim the NAT port with the reply entry first, or replies could reach another client.
         let free = map.insert(&back_key, &back)?;

@@ -140,7 +140,7 @@ impl MapSync {
     fn owners(&self, desired: &DataPlane) -> BTreeMap<Symbol, Option<u32>> {
         let number = |name: &String| self.node_id(desired, name);
         let hosts = desired.nodes.keys();
-        let known = hosts.map(|it| (it.into(), number(it).filter(|_| is_reached(desired, it))));
+        let known = hosts.map(|it| (it.into(), number(it).filter(|_| is_reachable(desired, it))));
         known.collect()
     }
 
@@ -250,7 +250,7 @@ fn own_addresses(desired: &DataPlane) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Whether a node is local or has a known next hop.
-fn is_reached(desired: &DataPlane, node: &str) -> bool {
+fn is_reachable(desired: &DataPlane, node: &str) -> bool {
     let node = desired.nodes.get(node);
     node.is_some_and(|it| it.local || it.hop(true).or(it.hop(false)).is_some())
 }

@@ -90,14 +90,14 @@ impl MapSync {
         delta: &Delta,
         recipes: &[(TransportAddr, Arc<TableSpec>)],
     ) -> Result<Vec<Entries>, SyncError> {
-        delta.gone.iter().for_each(|port| self.affinities.sessions.forget(port));
+        delta.gone.iter().for_each(|port| self.affinities.sessions.remove_frontend(port));
         for ((port, frontend), (_, recipe)) in delta.changed.iter().zip(recipes) {
             let sessions = &self.affinities.sessions;
             match frontend.affinity {
                 frontend::Affinity::ClientIp => {
-                    sessions.follow(*port, frontend.affinity_timeout, recipe);
+                    sessions.configure_frontend(*port, frontend.affinity_timeout, recipe);
                 }
-                frontend::Affinity::None => sessions.forget(port),
+                frontend::Affinity::None => sessions.remove_frontend(port),
             }
         }
         if self.affinities.sessions.are_due()
@@ -108,7 +108,7 @@ impl MapSync {
         let due = self.affinities.sessions.due();
         let result = due.iter().try_for_each(|entries| self.add_entries(maps, entries));
         if result.is_err() {
-            self.affinities.sessions.remain_due(due.iter().map(|it| it.port));
+            self.affinities.sessions.mark_due(due.iter().map(|it| it.port));
         }
         result.map(|()| due)
     }

@@ -24,7 +24,7 @@ impl MapSync {
         changed: &[(TransportAddr, Arc<Frontend>)],
     ) -> Result<Vec<(TransportAddr, Arc<TableSpec>)>, SyncError> {
         let mut new = Vec::new();
-        let recipes = self.number_backends(desired, changed, &mut new).and_then(|recipes| {
+        let recipes = self.assign_backend_ids(desired, changed, &mut new).and_then(|recipes| {
             let ids: Vec<u32> = new.iter().map(|(_, id, _)| *id).collect();
             let values: Vec<Backend> = new.iter().map(|(.., value)| *value).collect();
             for id in ids.iter().filter(|id| self.backends.take_reused(**id)) {
@@ -42,7 +42,7 @@ impl MapSync {
         recipes
     }
 
-    fn number_backends(
+    fn assign_backend_ids(
         &mut self,
         desired: &DataPlane,
         changed: &[(TransportAddr, Arc<Frontend>)],

@@ -37,7 +37,7 @@ pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> 
 
 impl Drains {
     /// Starts or cancels the drain timers of the local backends in `touched`.
-    pub(super) fn note(&mut self, here: &BTreeSet<TransportAddr>, touched: &[Touched]) {
+    pub(super) fn update_timers(&mut self, here: &BTreeSet<TransportAddr>, touched: &[Touched]) {
         let now = Instant::now();
         for Touched { server, uses, .. } in touched {
             if uses.serves() {
@@ -49,7 +49,7 @@ impl Drains {
     }
 
     /// Deletes the flows of backends whose drain has timed out, so that their next segment is reset.
-    pub(super) fn end(&mut self, maps: &Maps, desired: &DataPlane) -> Result<(), SysError> {
+    pub(super) fn expire(&mut self, maps: &Maps, desired: &DataPlane) -> Result<(), SysError> {
         let Some(limit) = desired.drain_timeout else {
             return Ok(());
         };
@@ -61,12 +61,12 @@ impl Drains {
             return Ok(());
         }
         for map in forward_tables(maps, Group::Flows4) {
-            forget(map, |tuple: &Tuple4, endpoint: &Endpoint4| {
+            delete_flows(map, |tuple: &Tuple4, endpoint: &Endpoint4| {
                 ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
             })?;
         }
         for map in forward_tables(maps, Group::Flows6) {
-            forget(map, |tuple: &Tuple6, endpoint: &Endpoint6| {
+            delete_flows(map, |tuple: &Tuple6, endpoint: &Endpoint6| {
                 ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
             })?;
         }
@@ -84,7 +84,7 @@ fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
     (address, port, protocol_of(protocol as u16))
 }
 
-fn forget<K: Pod + Default, V: Pod + Default>(
+fn delete_flows<K: Pod + Default, V: Pod + Default>(
     map: &FlowTable,
     ended: impl Fn(&K, &V) -> bool,
 ) -> Result<(), SysError> {

@@ -53,7 +53,7 @@ enum Storage {
 impl Filled {
     fn own_map(&self) -> Option<(u32, u32)> {
         let Storage::Map { table, .. } = &self.storage else { return None };
-        Some((self.id, sys::number(table.as_fd())))
+        Some((self.id, sys::fd_number(table.as_fd())))
     }
 
     fn pooled(&self) -> Option<&PooledTable> {
@@ -84,7 +84,7 @@ impl MapSync {
     ) -> Result<usize, SyncError> {
         let known = HistoryInputs { kept, all_kept: self.remembered.is_subset(kept) };
         if !known.all_kept {
-            self.add_others(&mut recipes);
+            self.add_unchanged(&mut recipes);
         }
         self.remembered.extend(kept);
         let mut numbered = Vec::with_capacity(recipes.len());
@@ -119,13 +119,13 @@ impl MapSync {
             while let Some(some) = parts.next() {
                 let filled = self.fill_all(maps, some, known);
                 if let Some(before) = under_way.take() {
-                    placed.extend(joined(before)?);
+                    placed.extend(join_thread(before)?);
                 }
                 let filled = filled?;
                 if parts.peek().is_some() {
-                    under_way = Some(scope.spawn(|| self.place(maps, filled)));
+                    under_way = Some(scope.spawn(|| self.install_tables(maps, filled)));
                 } else {
-                    placed.extend(self.place(maps, filled)?);
+                    placed.extend(self.install_tables(maps, filled)?);
                 }
                 (self.progress)();
             }
@@ -134,7 +134,7 @@ impl MapSync {
     }
 
     /// Installs tables in the outer maps.
-    fn place(
+    fn install_tables(
         &self,
         maps: &Maps,
         filled: Vec<Filled>,
@@ -178,7 +178,7 @@ impl MapSync {
             let parts: Vec<_> = parts.map(|some| scope.spawn(move || fill(some))).collect();
             let mut filled = Vec::with_capacity(recipes.len());
             for part in parts {
-                filled.extend(joined(part)?);
+                filled.extend(join_thread(part)?);
             }
             Ok(filled)
         })
@@ -197,8 +197,8 @@ impl MapSync {
             return Ok(None);
         }
         let kept = |node: u16| kept.contains(&node.into());
-        let before = self.table_before(maps, id, recipe.size)?;
-        if same && before.as_ref().is_none_or(|before| !before.names_other_than(kept)) {
+        let before = self.read_previous_table(maps, id, recipe.size)?;
+        if same && before.as_ref().is_none_or(|before| !before.references_removed_host(kept)) {
             return Ok(None);
         }
         let mut new = recipe.table();
@@ -206,7 +206,7 @@ impl MapSync {
             Some(others) => PreviousTable::of(&others.table().nodes),
             None => PreviousTable::of(&new.nodes),
         });
-        let pasts = before.follow(&mut new, kept, |node| self.is_hop(node.into()));
+        let pasts = before.carry_over(&mut new, kept, |node| self.is_hop(node.into()));
         let filled = |storage| Ok(Some(Filled { id, recipe: Arc::clone(recipe), storage }));
         if id >= FIRST_POOLED_ID
             && let Some(table) = PooledTable::new(&new.slots, &new.locals, &pasts, clock::seconds())
@@ -228,7 +228,7 @@ impl MapSync {
     }
 
     /// Appends the table inputs of all unchanged frontends.
-    fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
+    fn add_unchanged(&self, recipes: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
         let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
         let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
         let known =
@@ -237,7 +237,7 @@ impl MapSync {
     }
 
     /// Reads the frontend's current table from the kernel.
-    fn table_before(
+    fn read_previous_table(
         &self,
         maps: &Maps,
         id: u32,
@@ -342,7 +342,7 @@ impl MapSync {
     }
 }
 
-fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 

@@ -20,11 +20,11 @@ impl MapSync {
     /// `LEASES` is full.
     pub fn number_leases(&mut self, desired: &DataPlane) -> Result<Vec<Placed>, SyncError> {
         let all: Vec<IpAddr> = desired.vips.keys().copied().collect();
-        self.number_leases_of(&all, desired)
+        self.assign_lease_indices(&all, desired)
     }
 
     /// Allocates lease indices for the given VIPs.
-    pub(crate) fn number_leases_of(
+    pub(crate) fn assign_lease_indices(
         &mut self,
         addresses: &[IpAddr],
         desired: &DataPlane,

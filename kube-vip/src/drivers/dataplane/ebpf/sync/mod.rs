@@ -384,11 +384,11 @@ impl MapSync {
         let delta = self.delta(desired, sure);
         let recipes = self.add_backends(maps, desired, &delta.changed)?;
         let here = local_backends(&delta.changed);
-        self.number_leases_of(addresses, desired)?;
+        self.assign_lease_indices(addresses, desired)?;
         let served = here.into_iter().chain(closed_ports(desired, closed));
         let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
         let changes = self.change_ports(maps, desired, &delta, &recipes, sure)?;
-        self.note_balanced(&delta);
+        self.update_snapshot_frontends(&delta);
         // The remaining steps only remove unreferenced entries.
         self.remove_vips(maps, desired, &unwanted)?;
         self.release_nodes(maps, desired)?;
@@ -426,9 +426,9 @@ impl MapSync {
         if let Some(sources) = sources {
             self.remove_sources(maps, sources)?;
         }
-        self.drains.note(&self.served, &touched);
+        self.drains.update_timers(&self.served, &touched);
         self.release_backends(maps, &touched)?;
-        self.drains.end(maps, desired)?;
+        self.drains.expire(maps, desired)?;
         Ok(Changes { tables, frontends, vips: 0 })
     }
 

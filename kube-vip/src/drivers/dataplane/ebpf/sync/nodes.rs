@@ -57,8 +57,8 @@ impl MapSync {
             let value = Node {
                 hop4: hop(true).unwrap_or_default(),
                 hop6: hop(false).unwrap_or_default(),
-                v4: first(node, true),
-                v6: first(node, false),
+                v4: first_address(node, true),
+                v6: first_address(node, false),
                 rank,
                 ..pods(node)
             };
@@ -66,8 +66,10 @@ impl MapSync {
             let peer = Peer { node: if node.linked { id | LINKED } else { id } };
             for address in addresses(node) {
                 if self.peer_ips.get(&address) != Some(&peer.node)
-                    && self
-                        .fits("PEER_IPS", maps.peer_ips.insert(Address::from(address), peer, 0))?
+                    && self.check_inserted(
+                        "PEER_IPS",
+                        maps.peer_ips.insert(Address::from(address), peer, 0),
+                    )?
                 {
                     self.peer_ips.insert(address, peer.node);
                 }
@@ -75,7 +77,7 @@ impl MapSync {
         }
         for (mac, id) in self.senders(desired) {
             if self.peers.get(&mac) != Some(&id)
-                && self.fits(
+                && self.check_inserted(
                     "PEERS",
                     maps.peers.insert(PeerKey::new(mac.octets), Peer { node: id }, 0),
                 )?
@@ -93,7 +95,11 @@ impl MapSync {
     }
 
     /// Whether an insertion has found room.
-    fn fits(&mut self, map: &'static str, result: Result<(), MapError>) -> Result<bool, SyncError> {
+    fn check_inserted(
+        &mut self,
+        map: &'static str,
+        result: Result<(), MapError>,
+    ) -> Result<bool, SyncError> {
         match result {
             Err(MapError::SyscallError(error))
                 if error.io_error.raw_os_error() == Some(libc::E2BIG) =>
@@ -190,7 +196,7 @@ impl MapSync {
         self.leftover_nodes = hops;
         let remote = desired.nodes.iter().filter(|(_, node)| !hosts.is_empty() && !node.local);
         let by_address: BTreeMap<_, _> =
-            remote.map(|it| ([true, false].map(|v4| first(it.1, v4).octets), it)).collect();
+            remote.map(|it| ([true, false].map(|v4| first_address(it.1, v4).octets), it)).collect();
         for (id, old) in hosts {
             let met = by_address.get(&[old.v4.octets, old.v6.octets]).copied();
             let name = met.and_then(|(name, node)| self.matching_path(desired, (name, node), &old));
@@ -212,7 +218,8 @@ impl MapSync {
             alternate_paths.map(|(name, alternate)| (name, alternate.hop4.as_ref()));
         let ways = std::iter::once((name, node.hop4.as_ref())).chain(alternate_paths);
         let free: Vec<_> = ways.filter(|(name, _)| self.nodes.get(name).is_none()).collect();
-        let is_same = |hop: &NextHop| (hop.interface, way(hop)) == (old.hop4.ifindex, old.hop4.way);
+        let is_same =
+            |hop: &NextHop| (hop.interface, hop_kind(hop)) == (old.hop4.ifindex, old.hop4.way);
         let same = free.iter().find(|(_, hop)| hop.is_some_and(is_same));
         same.or(free.first()).map(|(name, _)| (*name).clone())
     }
@@ -261,7 +268,7 @@ impl MapSync {
 }
 
 /// The node's first IPv4 or IPv6 address.
-fn first(node: &plan::Node, v4: bool) -> Address {
+fn first_address(node: &plan::Node, v4: bool) -> Address {
     let mut family = node.addresses.iter().filter(|ip| ip.is_ipv4() == v4);
     family.next().copied().map(Address::from).unwrap_or_default()
 }
@@ -291,12 +298,12 @@ fn value(hop: &NextHop, local: bool, source_mac: MacAddress) -> Hop {
         source_mac,
         // Nothing is forwarded to this host.
         ifindex: if local { 0 } else { hop.interface },
-        way: way(hop),
+        way: hop_kind(hop),
         mtu: hop.mtu,
     }
 }
 
-fn way(hop: &NextHop) -> u32 {
+fn hop_kind(hop: &NextHop) -> u32 {
     match hop.through {
         HopKind::Link => LINK,
         HopKind::Tunnel => TUNNEL,

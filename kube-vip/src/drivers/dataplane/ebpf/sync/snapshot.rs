@@ -32,11 +32,11 @@ impl MapSync {
         for (name, node) in &desired.nodes {
             if let Some(id) = self.node_id(desired, name).filter(|_| !node.local) {
                 snapshot.nodes.insert(name.clone(), id);
-                snapshot.names.extend(near(id).map(|id| (id, name.into())));
+                snapshot.names.extend(near_node_id(id).map(|id| (id, name.into())));
             }
         }
         for (name, alternate) in &desired.detours {
-            if let Some(id) = self.node_id(desired, name).and_then(near) {
+            if let Some(id) = self.node_id(desired, name).and_then(near_node_id) {
                 snapshot.names.insert(id, (&alternate.peer).into());
             }
         }
@@ -57,7 +57,7 @@ impl MapSync {
     }
 
     /// Updates the snapshot entries of the changed frontends.
-    pub(super) fn note_balanced(&mut self, delta: &Delta) {
+    pub(super) fn update_snapshot_frontends(&mut self, delta: &Delta) {
         for (port, frontend) in &delta.changed {
             let recipe = self.ports.get(port).and_then(|it| self.recipes.get(&it.id));
             let balanced = recipe.map(|recipe| FrontendSnapshot {
@@ -72,7 +72,7 @@ impl MapSync {
     }
 }
 
-fn near(node: u32) -> Option<u8> {
+fn near_node_id(node: u32) -> Option<u8> {
     (node < FAR.into()).then_some(node as u8)
 }
 

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use super::elements::{BATCH_SIZE, Batch, NO_EXIST, NOT_SUPPORTED, Update};
 use super::{
-    ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, map_info, number, owned, pinned,
+    ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, fd_number, map_info, open_pinned,
+    owned,
 };
 
 /// A map whose keys and values are raw bytes.
@@ -21,9 +22,9 @@ pub(crate) struct RawMap {
 
 impl RawMap {
     /// Opens a pinned map.
-    pub(crate) fn pinned(path: &Path, what: &'static str) -> Result<Self, SysError> {
+    pub(crate) fn open_pinned(path: &Path, what: &'static str) -> Result<Self, SysError> {
         let error = |source| SysError { call: "BPF_OBJ_GET", what, source };
-        Self::of(pinned(path).map_err(error)?, what)
+        Self::of(open_pinned(path).map_err(error)?, what)
     }
 
     pub(crate) fn of(map: OwnedFd, what: &'static str) -> Result<Self, SysError> {
@@ -99,7 +100,7 @@ impl RawMap {
                 keys: keys.as_mut_ptr() as u64,
                 values: values.as_mut_ptr() as u64,
                 count: elements as u32,
-                map_fd: number(self.map.as_fd()),
+                map_fd: fd_number(self.map.as_fd()),
                 elem_flags: 0,
                 flags: 0,
             };
@@ -134,7 +135,7 @@ impl RawMap {
         let (mut key, mut next) = (None::<Vec<u8>>, vec![0_u8; self.sizes().0]);
         loop {
             let mut attr = Update {
-                map_fd: number(self.map.as_fd()),
+                map_fd: fd_number(self.map.as_fd()),
                 pad: 0,
                 key: key.as_ref().map_or(0, |key| key.as_ptr() as u64),
                 value: next.as_mut_ptr() as u64,
@@ -170,7 +171,7 @@ impl RawMap {
             keys: keys.as_ptr() as u64,
             values: values.as_ptr() as u64,
             count: count as u32,
-            map_fd: number(self.map.as_fd()),
+            map_fd: fd_number(self.map.as_fd()),
             elem_flags: 0,
             flags: 0,
         };
@@ -191,7 +192,7 @@ impl RawMap {
     /// Runs a command on one entry. `value` is the address of a value-sized buffer, or 0 if the command needs none.
     fn element(&self, call: c_long, key: &[u8], value: u64, flags: u64) -> io::Result<c_long> {
         assert_eq!(key.len(), self.sizes().0, "a whole key");
-        let (map_fd, key) = (number(self.map.as_fd()), key.as_ptr() as u64);
+        let (map_fd, key) = (fd_number(self.map.as_fd()), key.as_ptr() as u64);
         bpf(call, &mut Update { map_fd, pad: 0, key, value, flags })
     }
 

@@ -4,7 +4,7 @@ use std::os::fd::BorrowedFd;
 
 use aya::Pod;
 
-use super::{SysError, bpf, command, number};
+use super::{SysError, bpf, command, fd_number};
 
 /// `ENOTSUPP`, which the kernel returns but libc does not define (include/linux/errno.h).
 pub(super) const NOT_SUPPORTED: i32 = 524;
@@ -63,7 +63,7 @@ pub(crate) fn update_batch<K: Pod, V: Pod>(
         keys: keys.as_ptr() as u64,
         values: values.as_ptr() as u64,
         count: keys.len() as u32,
-        map_fd: number(map),
+        map_fd: fd_number(map),
         elem_flags: 0,
         flags: 0,
     };
@@ -84,7 +84,7 @@ pub(crate) fn update<K: Pod, V: Pod>(
     value: &V,
 ) -> Result<(), SysError> {
     let mut attr = Update {
-        map_fd: number(map),
+        map_fd: fd_number(map),
         pad: 0,
         key: std::ptr::from_ref(key) as u64,
         value: std::ptr::from_ref(value) as u64,
@@ -104,7 +104,7 @@ pub(crate) fn lookup<K: Pod, V: Pod + Default>(
 ) -> Result<Option<V>, SysError> {
     let mut value = V::default();
     let mut attr = Update {
-        map_fd: number(map),
+        map_fd: fd_number(map),
         pad: 0,
         key: std::ptr::from_ref(key) as u64,
         value: std::ptr::from_mut(&mut value) as u64,
@@ -125,7 +125,7 @@ pub(crate) fn insert<K: Pod, V: Pod>(
     value: &V,
 ) -> Result<bool, SysError> {
     let mut attr = Update {
-        map_fd: number(map),
+        map_fd: fd_number(map),
         pad: 0,
         key: std::ptr::from_ref(key) as u64,
         value: std::ptr::from_ref(value) as u64,
@@ -157,7 +157,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
             keys: keys.as_mut_ptr() as u64,
             values: values.as_mut_ptr() as u64,
             count: BATCH_SIZE as u32,
-            map_fd: number(map),
+            map_fd: fd_number(map),
             elem_flags: 0,
             flags: 0,
         };
@@ -183,7 +183,7 @@ pub(crate) fn remove<K: Pod>(
     key: &K,
 ) -> Result<(), SysError> {
     let key = std::ptr::from_ref(key) as u64;
-    let mut attr = Update { map_fd: number(map), pad: 0, key, value: 0, flags: 0 };
+    let mut attr = Update { map_fd: fd_number(map), pad: 0, key, value: 0, flags: 0 };
     match bpf(command::MAP_DELETE_ELEM, &mut attr) {
         Err(source) if source.raw_os_error() != Some(libc::ENOENT) => {
             Err(SysError { call: "BPF_MAP_DELETE_ELEM", what, source })
@@ -201,7 +201,7 @@ pub(crate) fn remove_batch<K: Pod>(
     let mut attr = Batch {
         keys: keys.as_ptr() as u64,
         count: keys.len() as u32,
-        map_fd: number(map),
+        map_fd: fd_number(map),
         ..Batch::default()
     };
     match bpf(command::MAP_DELETE_BATCH, &mut attr) {

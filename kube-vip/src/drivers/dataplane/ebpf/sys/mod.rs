@@ -158,7 +158,7 @@ fn owned(fd: c_long) -> OwnedFd {
 }
 
 /// A descriptor as the `u32` that `bpf_attr` uses.
-pub(crate) fn number(fd: BorrowedFd<'_>) -> u32 {
+pub(crate) fn fd_number(fd: BorrowedFd<'_>) -> u32 {
     fd.as_raw_fd().cast_unsigned()
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn number(fd: BorrowedFd<'_>) -> u32 {
 pub(crate) fn map_info(map: BorrowedFd<'_>, what: &'static str) -> Result<MapInfo, SysError> {
     let mut info = MapInfo::default();
     let mut attr = GetInfo {
-        fd: number(map),
+        fd: fd_number(map),
         length: size_of::<MapInfo>() as u32,
         info: std::ptr::from_mut(&mut info) as u64,
     };
@@ -183,7 +183,7 @@ pub(crate) fn program_id(program: BorrowedFd<'_>) -> Result<u32, SysError> {
     // `struct bpf_prog_info` begins with the type and the id.
     let mut info = [0_u32; 2];
     let mut attr = GetInfo {
-        fd: number(program),
+        fd: fd_number(program),
         length: size_of_val(&info) as u32,
         info: std::ptr::from_mut(&mut info) as u64,
     };
@@ -283,7 +283,7 @@ pub(crate) fn map_by_id(id: u32) -> io::Result<OwnedFd> {
 }
 
 /// Opens a pinned map, program or link.
-pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
+pub(crate) fn open_pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = GetPinned { path: path.as_ptr() as u64, fd: 0, flags: 0 };
     bpf(command::OBJ_GET, &mut attr).map(owned)
@@ -292,7 +292,7 @@ pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
 /// Pins a map or program. The path must not exist.
 pub(crate) fn pin(path: &Path, object: BorrowedFd<'_>) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    let mut attr = GetPinned { path: path.as_ptr() as u64, fd: number(object), flags: 0 };
+    let mut attr = GetPinned { path: path.as_ptr() as u64, fd: fd_number(object), flags: 0 };
     bpf(command::OBJ_PIN, &mut attr).map(drop)
 }
 
@@ -305,10 +305,10 @@ pub(crate) fn pin(path: &Path, object: BorrowedFd<'_>) -> io::Result<()> {
 /// The pin does not exist, or the link's target is gone (`ENOLINK`).
 pub(crate) fn update_link(pin: &Path, program: BorrowedFd<'_>) -> Result<(), SysError> {
     let error = |call| move |source| SysError { call, what: "a link", source };
-    let link = pinned(pin).map_err(error("BPF_OBJ_GET"))?;
+    let link = open_pinned(pin).map_err(error("BPF_OBJ_GET"))?;
     let mut attr = LinkUpdate {
-        link_fd: number(link.as_fd()),
-        program_fd: number(program),
+        link_fd: fd_number(link.as_fd()),
+        program_fd: fd_number(program),
         flags: 0,
         old_program_fd: 0,
     };

@@ -42,8 +42,8 @@ impl Transfer {
     ) -> Result<Option<Self>, TakeoverError> {
         let Some(known) = old_layout.0.get(name) else { return Ok(None) };
         let known_here = new_layout.0.get(name).ok_or(TakeoverError::Untyped(name))?;
-        let from = RawMap::pinned(&old.map(name), name)?;
-        let to = RawMap::pinned(&new.maps().join(name), name)?;
+        let from = RawMap::open_pinned(&old.map(name), name)?;
+        let to = RawMap::open_pinned(&new.maps().join(name), name)?;
         let sizes = |map: &RawMap| [map.info.key_size, map.info.value_size].map(|it| it as usize);
         let conversion = Conversion::new((known, sizes(&from)), (known_here, sizes(&to)))
             .map_err(|why| TakeoverError::Conversion { map: name, why })?;
@@ -131,7 +131,7 @@ pub(super) fn reuse_tables(
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
     let is_same = |name| old_layout.0.get(name) == new_layout.0.get(name);
-    let (from, to) = (old.tables(), TablePins::beside(new));
+    let (from, to) = (old.tables(), TablePins::create(new));
     let chunks = from.chunks();
     if !is_same("TABLE") || !chunks.is_empty() && !is_same("POOL_CHUNK") {
         return Err(TakeoverError::Tables);
@@ -140,7 +140,7 @@ pub(super) fn reuse_tables(
     table_pool::install(maps, 0, &chunks)?;
 
     let frontends: Vec<_> = maps.frontends.iter().filter_map(|entry| Some(entry.ok()?.1)).collect();
-    if let Ok(cells) = sys::pinned(&old.map("POOL_CELLS")) {
+    if let Ok(cells) = sys::open_pinned(&old.map("POOL_CELLS")) {
         for Frontend { id, .. } in &frontends {
             let cell: u32 = sys::lookup(cells.as_fd(), "POOL_CELLS", id)?.unwrap_or(0);
             sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", id, &cell)?;
@@ -149,7 +149,7 @@ pub(super) fn reuse_tables(
     for (map, name, is_usual) in
         [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)]
     {
-        let outer = RawMap::pinned(&old.map(name), name)?;
+        let outer = RawMap::open_pinned(&old.map(name), name)?;
         for batch in frontends.chunks(TABLES_PER_BATCH) {
             let mut tables = Vec::new();
             for &Frontend { id, .. } in
@@ -164,7 +164,7 @@ pub(super) fn reuse_tables(
                 tables.push((id, table));
             }
             let (ids, fds): (Vec<_>, Vec<_>) =
-                tables.iter().map(|(id, table)| (*id, sys::number(table.as_fd()))).unzip();
+                tables.iter().map(|(id, table)| (*id, sys::fd_number(table.as_fd()))).unzip();
             sys::update_batch(map.fd().as_fd(), name, &ids, &fds)?;
         }
     }

@@ -92,13 +92,14 @@ pub(crate) enum TakeoverError {
 
 /// Reads the map layout that a previous agent pinned, if any.
 pub(crate) fn read_layout(left: &Leftover) -> Option<Layout> {
-    let text = RawMap::pinned(&left.map(LAYOUT), LAYOUT).ok()?.get(&0_u32.to_ne_bytes()).ok()??;
+    let text =
+        RawMap::open_pinned(&left.map(LAYOUT), LAYOUT).ok()?.get(&0_u32.to_ne_bytes()).ok()??;
     Layout::read(std::str::from_utf8(&text).ok()?)
 }
 
 /// Derives the layout of the maps that this agent has just pinned.
 pub(crate) fn pinned_layout(pins: &Pins) -> Layout {
-    layout_of(|name| Some(RawMap::pinned(&pins.maps().join(name), "a map").ok()?.info))
+    layout_of(|name| Some(RawMap::open_pinned(&pins.maps().join(name), "a map").ok()?.info))
 }
 
 /// Pins the layout description next to the maps.
@@ -125,7 +126,7 @@ pub(crate) fn take_over(
     let known: Option<Vec<_>> = left.iter().map(read_layout).collect();
     let known = known.ok_or(TakeoverError::Unknown)?;
     let began = Instant::now();
-    let next = pins.next()?;
+    let next = pins.create_staging()?;
     let mut object = Object::load_for(hook, limits, Some(next.maps()))?;
     // The verifier must not run between the copies.
     let has_xdp = left.iter().any(|it| it.map(PROGRAM).exists())
@@ -167,7 +168,7 @@ pub(crate) fn take_over(
     next.go_live()?;
     // There is no rollback from here on, so failures are only logged.
     let live = Instant::now();
-    let places: Vec<_> = left.iter().map(|left| left.place().clone()).collect();
+    let places: Vec<_> = left.iter().map(|left| left.path().clone()).collect();
     publish_xdp_program(&mut object, &places, &next);
     if has_xdp && let Ok(program) = object.xdp()?.fd() {
         XDP_HOOKS.iter().for_each(|hook| switch_links(left, hook, program.as_fd()));
@@ -191,7 +192,7 @@ pub(crate) fn take_over(
     let program = object.egress()?;
     ahead.into_iter().for_each(|one| log_failure(one.replace_old(program)));
     log_failure(set_takeover_flag(&mut object, false));
-    log_failure(pins.put_in_place(&next, left));
+    log_failure(pins.promote(&next, left));
     let records: usize = moving.iter().map(Transfer::records).sum();
     info!(
         records,
@@ -205,8 +206,9 @@ pub(crate) fn take_over(
 /// Grows the new tables to hold the entries of the old ones.
 fn reserve(tables: &FlowTables, left: &[Leftover]) -> Result<(), SysError> {
     for (group, spec) in sizes::all() {
-        let old =
-            left.iter().filter_map(|left| RawMap::pinned(&left.map(spec.name), spec.name).ok());
+        let old = left
+            .iter()
+            .filter_map(|left| RawMap::open_pinned(&left.map(spec.name), spec.name).ok());
         let entries: u32 = old.map(|map| map.count()).sum::<Result<_, _>>()?;
         tables.reserve(group, entries / spec.entries_per_flow);
     }

@@ -180,7 +180,7 @@ fn addresses<'a>(estate: &AddressSources<'a>) -> HashMap<IpAddr, AddressOwner<'a
         }
     }
     let networks = links.values().flat_map(|link| &link.addresses).filter(|it| is_network(it));
-    all.extend(networks.flat_map(ends));
+    all.extend(networks.flat_map(reserved_addresses));
     for (name, networks) in estate.service_networks {
         let single = networks.0.iter().filter(|it| is_single(it));
         all.extend(single.map(|it| (it.addr(), AddressOwner::Service(name))));
@@ -201,7 +201,9 @@ fn is_single(network: &IpNet) -> bool {
 
 /// A subnet's reserved addresses: network and broadcast (RFC 1122 §3.2.1.3), or subnet-router anycast (RFC 4291
 /// §2.6.1). Point-to-point subnets have none (RFC 3021, RFC 6164).
-fn ends<'a>(network: &IpNet) -> impl Iterator<Item = (IpAddr, AddressOwner<'a>)> + use<'a> {
+fn reserved_addresses<'a>(
+    network: &IpNet,
+) -> impl Iterator<Item = (IpAddr, AddressOwner<'a>)> + use<'a> {
     let is_wide = network.prefix_len() + 1 < network.max_prefix_len();
     let first = (network.network(), AddressOwner::Network);
     let last = (network.broadcast(), AddressOwner::Broadcast);

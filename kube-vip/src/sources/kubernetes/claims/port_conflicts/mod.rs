@@ -39,7 +39,7 @@ pub(super) struct Reservation {
 
 impl Reservation {
     /// When the reservation expires.
-    fn end(&self) -> Instant {
+    fn expires_at(&self) -> Instant {
         self.since + RESERVATION_TIME
     }
 }
@@ -141,7 +141,7 @@ impl<'a> Contest<'a, '_> {
             let was_served = reservation
                 .is_some_and(|it| it.vips.contains(&self.vip) && it.ports.contains(&self.port));
             // A reservation is noted only after the first evaluation without endpoints.
-            let end = reservation.map_or(now + RESERVATION_TIME, Reservation::end);
+            let end = reservation.map_or(now + RESERVATION_TIME, Reservation::expires_at);
             ((was_served || self.is_listed(number)) && now < end).then_some((number, Some(end)))
         })
     }
@@ -183,7 +183,7 @@ fn serves(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
 
 /// Reserves the ports of Services that have begun to wait for endpoints, and releases obsolete reservations. Returns
 /// the affected addresses.
-pub(super) fn note(
+pub(super) fn update_reservations(
     reservations: &mut BTreeMap<Name, Reservation>,
     served: &ServicesByName,
     now: &ServicesByName,

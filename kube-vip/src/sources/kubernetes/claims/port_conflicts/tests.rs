@@ -117,7 +117,11 @@ fn a_service_without_pods_keeps_its_port_for_a_while() {
         ServicesByName::from([(name("shop/web"), service)])
     };
     let mut reservations = BTreeMap::new();
-    note(&mut reservations, &published("", &[VIP], &[]), &published("", &[], &["NoEndpoints"]));
+    update_reservations(
+        &mut reservations,
+        &published("", &[VIP], &[]),
+        &published("", &[], &["NoEndpoints"]),
+    );
     let all = [("other/new", &[80][..], &[][..], true), ("shop/web", &[80], &[], false)];
     let taken = "other/new [] TCP port 80 of 10.0.0.9 is used by shop/web";
     assert_eq!(lost(&all, &reservations), [taken]);
@@ -125,7 +129,7 @@ fn a_service_without_pods_keeps_its_port_for_a_while() {
     assert_eq!(lost(&later, &reservations), [taken], "whatever was made first");
     let near = [("shop/new", &[80][..], &[][..], true), all[1]];
     assert_eq!(lost(&near, &reservations), [loss("shop/web", "shop/new")]);
-    assert!(reservations[&name("shop/web")].end() > Instant::now() + RESERVATION_TIME / 2);
+    assert!(reservations[&name("shop/web")].expires_at() > Instant::now() + RESERVATION_TIME / 2);
     // A reservation does not pass to a recreated Service, and ends when the Service is served again.
     let other = BTreeMap::from([(
         name("shop/web"),
@@ -133,14 +137,18 @@ fn a_service_without_pods_keeps_its_port_for_a_while() {
     )]);
     assert_eq!(lost(&all, &other), [loss("shop/web", "other/new")]);
     let mut reservations = other;
-    note(&mut reservations, &ServicesByName::new(), &published("", &[VIP], &[]));
+    update_reservations(&mut reservations, &ServicesByName::new(), &published("", &[VIP], &[]));
     assert!(reservations.is_empty());
 
     // A status holds a port only as long, also for a Service that was never served.
     let waiting = published("", &[], &["NoEndpoints"]);
-    note(&mut reservations, &ServicesByName::new(), &waiting);
-    let end = reservations[&name("shop/web")].end();
-    note(&mut reservations, &waiting, &published("", &[], &["NoEndpoints", "AnnotationUnclear"]));
+    update_reservations(&mut reservations, &ServicesByName::new(), &waiting);
+    let end = reservations[&name("shop/web")].expires_at();
+    update_reservations(
+        &mut reservations,
+        &waiting,
+        &published("", &[], &["NoEndpoints", "AnnotationUnclear"]),
+    );
     let listed = [("shop/web", &[80][..], &[80][..], false), all[0]];
     assert_eq!(lost_at(&listed, &reservations, Instant::now()), (vec![taken.into()], Some(end)));
     assert_eq!(lost_at(&listed, &reservations, end), (vec![loss("shop/web", "other/new")], None));
