@@ -12,7 +12,9 @@ use super::cluster::*;
 use super::frames::*;
 use super::halfopen::establish;
 use super::kernel::*;
-use super::nat::{FAMILIES, MARK, SERVER, SOURCE, answer, back, open, owner, tcp_from, there};
+use super::nat::{
+    FAMILIES, MARK, SERVER, SOURCE, after_nat, after_reverse_nat, answer, open, owner, tcp_from,
+};
 
 const THIRD: Mac = Mac([2, 0, 0, 0, 0, 3]);
 /// Position of the last hop.
@@ -75,7 +77,7 @@ fn a_stray_is_forwarded_to_its_host() {
 }
 
 #[test]
-fn a_stray_of_a_host_that_is_gone_is_none() {
+fn a_stray_record_for_an_unknown_host_is_ignored() {
     let mut kernel = Kernel::new(&here());
     let records = kernel.records();
     for v6 in FAMILIES {
@@ -109,7 +111,7 @@ fn replicated_records_precede_slot_history() {
 }
 
 #[test]
-fn of_two_connections_with_the_same_ports_the_newer_is_the_clients() {
+fn the_newer_of_two_records_with_the_same_tuple_wins() {
     let desired = here();
     let mut kernel = Kernel::new(&desired);
     let (records, third) = (kernel.records(), kernel.node(&desired, "third"));
@@ -172,8 +174,8 @@ fn a_replicated_nat_flow_continues() {
             let data = tcp_from(v6, SOURCE, ACK, b"more");
             let reply = answer(tcp_from(v6, SOURCE, ACK, b"and more"), port);
             let ways = [
-                (data.frame(), there(&data, port).frame()),
-                (reply.frame(), back(&reply, SOURCE).frame()),
+                (data.frame(), after_nat(&data, port).frame()),
+                (reply.frame(), after_reverse_nat(&reply, SOURCE).frame()),
             ];
             let order = if first_is_reply { [1, 0, 1] } else { [0, 1, 0] };
             for way in order {
@@ -196,25 +198,25 @@ fn a_silent_client_is_located_again_when_it_sends() {
         let reply = answer(tcp_from(v6, SOURCE, ACK, b"and more"), 50000);
         kernel.xdp(&reply.frame()).dropped(&[Reason::NatClientUnknown]);
         let data = tcp_from(v6, SOURCE, ACK, b"");
-        kernel.xdp(&data.frame()).transmitted(&there(&data, 50000).frame(), &[]);
-        kernel.xdp(&reply.frame()).transmitted(&back(&reply, SOURCE).frame(), &[]);
+        kernel.xdp(&data.frame()).transmitted(&after_nat(&data, 50000).frame(), &[]);
+        kernel.xdp(&reply.frame()).transmitted(&after_reverse_nat(&reply, SOURCE).frame(), &[]);
     }
 }
 
 #[test]
-fn a_port_that_another_hosts_connection_has_is_taken() {
+fn a_replicated_nat_port_is_not_allocated_again() {
     let mut kernel = owning(&owner(&[SERVER]));
     let records = kernel.records();
     for v6 in FAMILIES {
         records.put_translation(&translation(v6, SOURCE, SOURCE + 1), true).unwrap();
         assert_ne!(open(&mut kernel, v6, SOURCE + 1), SOURCE + 1, "it would have been the first");
         let data = tcp_from(v6, SOURCE, ACK, b"more");
-        kernel.xdp(&data.frame()).transmitted(&there(&data, SOURCE + 1).frame(), &[]);
+        kernel.xdp(&data.frame()).transmitted(&after_nat(&data, SOURCE + 1).frame(), &[]);
     }
 }
 
 #[test]
-fn an_owners_own_connections_are_not_written_over() {
+fn replication_does_not_overwrite_the_owners_flows() {
     let mut kernel = owning(&owner(&[SERVER]));
     let records = kernel.records();
     for v6 in FAMILIES {
@@ -297,7 +299,7 @@ fn a_full_ring_buffer_is_counted_and_drops_no_packet() {
     let (reset, ack) = (tcp_from(false, SOURCE, RST, b""), tcp_from(false, SOURCE, ACK, b""));
     while records.untold() == 0 {
         for packet in [&reset, &ack] {
-            let expected = there(packet, SOURCE).frame();
+            let expected = after_nat(packet, SOURCE).frame();
             assert_eq!(kernel.run_xdp(&packet.frame()), (Verdict::Transmit, expected));
         }
     }

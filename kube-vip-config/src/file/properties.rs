@@ -18,7 +18,7 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
 }
 
 /// Asserts that any error is a single, non-empty line of bounded length.
-fn says_something(result: &Result<Config, ConfigError>) {
+fn assert_error_is_readable(result: &Result<Config, ConfigError>) {
     if let Err(error) = result {
         let text = error.to_string();
         assert!(!error.problems().is_empty() && text.len() > "f: ".len(), "{text}");
@@ -395,23 +395,23 @@ fn render_check(lb: &LoadBalancer) -> String {
 
 proptest! {
     #[test]
-    fn any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        says_something(&Config::parse_bytes(&bytes, "f", "host"));
+    fn arbitrary_bytes_parse_or_give_an_error(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        assert_error_is_readable(&Config::parse_bytes(&bytes, "f", "host"));
     }
 
     #[test]
-    fn any_text(text in any::<String>()) {
-        says_something(&parse(&text));
+    fn arbitrary_text_parses_or_gives_an_error(text in any::<String>()) {
+        assert_error_is_readable(&parse(&text));
     }
 
     #[test]
-    fn any_pieces(text in fragments()) {
-        says_something(&parse(&text));
-        says_something(&parse(&format!("{SAMPLE}{text}")));
+    fn arbitrary_yaml_fragments_parse_or_give_an_error(text in fragments()) {
+        assert_error_is_readable(&parse(&text));
+        assert_error_is_readable(&parse(&format!("{SAMPLE}{text}")));
     }
 
     #[test]
-    fn a_damaged_sample(
+    fn a_corrupted_sample_parses_or_gives_an_error(
         damage in prop::collection::vec((any::<Index>(), 0..4usize, any::<u8>(), fragments()), 1..4),
     ) {
         let mut bytes = SAMPLE.as_bytes().to_vec();
@@ -424,7 +424,7 @@ proptest! {
                 _ => bytes.truncate(at.max(1)),
             }
         }
-        says_something(&Config::parse_bytes(&bytes, "f", "host"));
+        assert_error_is_readable(&Config::parse_bytes(&bytes, "f", "host"));
     }
 
     #[test]

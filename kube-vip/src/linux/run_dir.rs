@@ -43,13 +43,13 @@ fn is_read_only(path: &Path) -> bool {
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     if [DEFAULT_RUN_DIR, SHARED_MEMORY].iter().any(|usual| Path::new(usual) == dir) {
-        close(dir)
+        restrict_permissions(dir)
     } else {
         Ok(())
     }
 }
 
-fn close(dir: &Path) -> io::Result<()> {
+fn restrict_permissions(dir: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(dir)?;
     // Any user can create directories in `/dev/shm`.
     if !found.is_dir() || found.uid() != geteuid().as_raw() {
@@ -123,14 +123,14 @@ mod tests {
         fs::create_dir(&old).unwrap();
         fs::write(old.join("lock"), "x").unwrap();
         fs::set_permissions(old.join("lock"), Permissions::from_mode(0o644)).unwrap();
-        close(&old).unwrap();
+        restrict_permissions(&old).unwrap();
         open(&old.join("lock")).unwrap();
         assert_eq!((mode(&old), mode(&old.join("lock"))), (0o700, 0o600));
         assert_eq!(fs::read(old.join("lock")).unwrap(), b"x");
     }
 
     #[test]
-    fn a_link_is_not_followed() {
+    fn a_symlink_is_not_followed() {
         let dir = TempDir::new();
         let (target, link) = (dir.path().join("target"), dir.path().join("link"));
         fs::write(&target, "theirs").unwrap();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_are_read_from_the_kernels_list() {
+    fn lock_holders_are_parsed_from_proc_locks() {
         let device = libc::makedev(0, 0x1b);
         let line = "1: FLOCK  ADVISORY  WRITE 1234 00:1b:5678 0 EOF";
         assert_eq!(holder(line, device, 5678), Some(1234));

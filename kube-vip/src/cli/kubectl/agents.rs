@@ -80,11 +80,11 @@ impl Cluster {
         Ok(sample(agents))
     }
 
-    pub(super) fn ask(&self, agents: &[Agent], words: &[&str]) -> Answers<String> {
+    pub(super) fn query(&self, agents: &[Agent], words: &[&str]) -> Answers<String> {
         self.collect(agents, &|agent| self.exec(agent, words))
     }
 
-    pub(super) fn ask_json<T: DeserializeOwned + Send>(
+    pub(super) fn query_json<T: DeserializeOwned + Send>(
         &self,
         agents: &[Agent],
         words: &[&str],
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sample_has_the_unready_agents_and_spans_the_others() {
+    fn sampling_takes_unready_agents_first_and_spreads_over_the_rest() {
         let pod = |number: usize| {
             let ready = if number == 4321 { "False" } else { "True" };
             json!({

@@ -49,7 +49,7 @@ impl Drop for PendingRequest {
 
 impl Interim {
     /// Forwards the backend's interim responses to `request` until the guard is dropped.
-    pub(super) fn follow<B>(&self, request: &mut Request<B>) -> PendingRequest {
+    pub(super) fn forward_for<B>(&self, request: &mut Request<B>) -> PendingRequest {
         let unanswered = PendingRequest(self.clone());
         // HTTP/1.0 clients must not receive 1xx responses (RFC 9110 §15.2).
         if request.version() < Version::HTTP_11 {
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn clients_that_know_no_interim_responses_get_none() {
+    async fn http_1_0_clients_get_no_interim_responses() {
         let (_listener, at, backend) = start().await;
         let mut client = TcpStream::connect(at).await.unwrap();
         client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();

@@ -62,7 +62,7 @@ fn given(texts: &[(&str, &str)], services: &[(&str, Service)]) -> String {
 }
 
 #[test]
-fn each_gets_the_next_free_address() {
+fn each_service_gets_the_next_free_address() {
     let all = [("a", service(json!({}))), ("b", annotated("10.0.0.2")), ("c", service(json!({})))];
     // 10.0.0.1 is reserved for a node.
     assert_eq!(given(&[("cidr-global", "10.0.0.0/24")], &all), "10.0.0.3 10.0.0.2 10.0.0.4");
@@ -80,7 +80,7 @@ fn assigned_addresses_are_stable() {
     let reported =
         |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
     let mut done = annotated("10.0.0.8");
-    done.assignment = done.assignment.labelled();
+    done.assignment = done.assignment.with_label();
     let all = [
         ("annotation", annotated("shop.example")),
         ("done", done),
@@ -137,7 +137,7 @@ fn ip_versions_follow_the_service() {
 }
 
 #[test]
-fn services_of_a_namespace_that_shares_have_an_address_together_on_different_ports() {
+fn allow_share_reuses_an_address_for_different_ports() {
     let ports = |ports: &[u16]| {
         let ports: Vec<Value> = ports.iter().map(|port| json!({ "port": port })).collect();
         service(json!({ "spec": { "ports": ports } }))
@@ -154,7 +154,7 @@ fn services_of_a_namespace_that_shares_have_an_address_together_on_different_por
 }
 
 #[test]
-fn a_service_that_the_go_program_knew_can_be_deleted() {
+fn go_kube_vip_finalizers_are_removed() {
     let finalizers = ["service.kubernetes.io/load-balancer-cleanup", "other"];
     let gone = |label: &str, kind: &str| {
         let mut object = json!({
@@ -248,18 +248,18 @@ proptest! {
 
         for name in &new {
             let service = &services[name];
-            let own: Vec<IpAddr> = service.assignment.own().collect();
+            let own: Vec<IpAddr> = service.assignment.specified_addresses().collect();
             prop_assert_eq!(own.is_empty(), problems.contains_key(name));
             let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();
             prop_assert!(own.iter().all(|address| pool.contains(*address)), "{name}: {own:?}");
             for (other, held) in services.iter().filter(|(other, _)| *other != name) {
-                let shared = held.assignment.own().any(|address| own.contains(&address));
-                let allowed = pools.by_namespace.shares(&name.namespace) && pools.by_namespace.shares(&other.namespace);
+                let shared = held.assignment.specified_addresses().any(|address| own.contains(&address));
+                let allowed = pools.by_namespace.allows_sharing(&name.namespace) && pools.by_namespace.allows_sharing(&other.namespace);
                 prop_assert!(!shared || allowed && service.ports.is_disjoint(&held.ports), "{name}, {other}");
             }
         }
         // Allocation fails only if the pool has no free address.
-        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.own().collect::<Vec<_>>()).collect();
+        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.specified_addresses().collect::<Vec<_>>()).collect();
         for (name, problem) in problems {
             let Problem::Exhausted { family, .. } = problem else { panic!("{name}: {problem}") };
             let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();

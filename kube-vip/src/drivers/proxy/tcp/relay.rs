@@ -15,7 +15,10 @@ thread_local! {
 }
 
 /// Returns once both sides have closed. A half-close is passed on.
-pub(super) async fn both_ways(client: &mut TcpStream, server: &mut TcpStream) -> io::Result<()> {
+pub(super) async fn copy_bidirectional(
+    client: &mut TcpStream,
+    server: &mut TcpStream,
+) -> io::Result<()> {
     let (mut request, mut response) = (Direction::default(), Direction::default());
     poll_fn(|context| {
         let sent = request.poll(context, client, server, &response)?;
@@ -101,14 +104,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reset_that_a_write_finds_is_no_clean_end() -> io::Result<()> {
+    async fn a_reset_during_a_write_is_reported_as_an_error() -> io::Result<()> {
         let ((mut client, mut front), (mut back, mut server)) = (pair().await?, pair().await?);
         server.write_u8(7).await?;
         SockRef::from(&server).set_linger(Some(Duration::ZERO))?;
         drop(server);
         client.write_u8(1).await?;
         front.readable().await?;
-        let result = both_ways(&mut front, &mut back).await;
+        let result = copy_bidirectional(&mut front, &mut back).await;
         assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
         assert_eq!(client.read_u8().await?, 7);
         Ok(())
