@@ -25,9 +25,11 @@ pub(crate) fn once(
     inputs.to_text().hash(&mut hasher);
     let cache = cache()?;
     let kept = cache.join(format!("{name}-{:016x}", hasher.finish()));
-    // Serialise concurrent checkouts; the second reuses the first one's result.
+    // Serialise concurrent builds; the second reuses the first one's result. A hit waits for none.
     let lock = File::create(cache.join("lock"))?;
-    lock.lock().with_context(|| format!("failed to lock {}", cache.display()))?;
+    if !kept.is_dir() {
+        lock.lock().with_context(|| format!("failed to lock {}", cache.display()))?;
+    }
     if kept.is_dir() {
         File::open(&kept)?.set_modified(SystemTime::now())?;
         return Ok(kept);

@@ -57,7 +57,7 @@ pub enum ClaimKind {
     Displaced = 7,
     /// It leaves a free Lease to any agent that does not say the same.
     Reserve = 8,
-    /// The holder's host ignores its probes, and it cannot take over itself. For agents that do not probe.
+    /// The holder's host ignores its probes, and it leaves the Lease to others. For agents that do not probe.
     Suspicion = 9,
 }
 

@@ -308,17 +308,34 @@ pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec
             "postgresql:",
             "command:",
         ];
-        let fix = match stages.iter().any(|stage| error.is_some_and(|it| it.starts_with(stage))) {
-            true => format!(
-                "unless {} is a standby, compare its answer with `healthCheck`",
-                address.ip()
-            ),
-            false => format!(
-                "on {}, start the server and open the port that is checked; `ss -ltunp` shows listeners",
-                address.ip()
-            ),
+        let (error, host) = ((*error)?, address.ip());
+        let fix = if stages.iter().any(|stage| error.starts_with(stage)) {
+            format!("unless {host} is a standby, compare its answer with `healthCheck`")
+        } else if error.contains(" has no agent") {
+            "run an agent on that node, or move the Pod".to_owned()
+        } else if error.contains(" does not answer at ") {
+            "check that the node runs and is connected".to_owned()
+        } else {
+            format!(
+                "on {host}, start the server and open the port that is checked; `ss -ltunp` shows listeners"
+            )
         };
-        Some(report(Topic::Backend, format!("{address} of {name}: {}", (*error)?), fix))
+        Some(report(Topic::Backend, format!("{address} of {name}: {error}"), fix))
     };
     states.iter().filter_map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_backend_is_not_blamed_for_its_node() {
+        for (error, remedy) in [
+            ("n2 has no agent", "run an agent"),
+            ("n2 does not answer at 10.0.0.2", "check that the node runs"),
+            ("connection refused", "start the server"),
+        ] {
+            let found = super::backends("web", &[(([10, 0, 0, 2], 80).into(), Some(error))]);
+            assert!(found[0].fix.contains(remedy), "{found:?}");
+        }
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
+use kube_vip_kubernetes::lease::Group;
 use lab::{Burst, Lab, Server, Services, Topology, eventually};
 use serde_json::{Value, json};
 
@@ -182,4 +183,58 @@ fn rarely_probed_nodes_learn_of_a_death_and_can_take_over() -> Result<()> {
             })
         },
     )
+}
+
+/// Whether a node becomes a delegate before another.
+fn precedes(node: &str, other: &str) -> bool {
+    let mut group = Group::with_delegates(node.to_owned(), 1);
+    group.set_members([(other.to_owned(), true)].into());
+    group.is_delegate()
+}
+
+/// Adds Nodes whose agents never speak, so that all real ones from `first_quiet` on are no delegates.
+fn add_delegates(cluster: &Services, first_quiet: &str) -> Result<()> {
+    let metadata = cluster.admin.get("/api/v1/nodes/n1")?["metadata"].take();
+    let card = metadata["annotations"][SERVICES_PEER].as_str().context("no annotation")?;
+    let mut card: Value = serde_json::from_str(card)?;
+    (card["addresses"], card["claims"]) = (json!([]), json!(format!("{}=", "A".repeat(43))));
+    let names = || (0..).map(|number| format!("a{number}"));
+    let delegates = names().filter(|name| precedes(name, first_quiet)).take(62);
+    let quiet = names().filter(|name| !precedes(name, first_quiet)).take(100);
+    delegates.chain(quiet).try_for_each(|name| {
+        let node = json!({
+            "apiVersion": "v1", "kind": "Node",
+            "metadata": {"name": name, "annotations": {SERVICES_PEER: card.to_string()}},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        });
+        cluster.admin.apply(&node.to_string())
+    })
+}
+
+#[test]
+fn a_delegate_tells_the_only_eligible_node_that_the_owner_has_died() -> Result<()> {
+    let (vip, mut nodes) = (addresses()[0], NODES);
+    nodes.sort_by_key(|node| NODES.iter().filter(|it| it != &node && precedes(it, node)).count());
+    let [_, quiet @ ..] = nodes;
+    Services::start_in(Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?, &[])?.explain(|cluster| {
+        for node in quiet {
+            let label = json!({"metadata": {"labels": {"edge": "true"}}});
+            cluster.admin.merge(&format!("/api/v1/nodes/{node}"), &label)?;
+        }
+        add_delegates(cluster, quiet[0])?;
+        cluster.run_pod(nodes[0], "web")?;
+        let annotations = format!("kube-vip.io/loadbalancerIPs: {vip}, kube-vip.io/nodes: edge");
+        cluster.serve("web", "web", &format!("annotations: {{{annotations}}}"))?;
+        cluster.expect_all_pods(vip)?;
+        let owner = cluster.lab.owner_of(vip)?;
+        let successor = quiet.into_iter().find(|it| *it != owner).context("no successor")?;
+        keeping_connections(cluster, |cluster| {
+            cluster.lab.unplug(&owner)?;
+            eventually(TIMEOUT, "a successor", || cluster.lab.owner_of(vip)).map(drop)
+        })?;
+        let log = cluster.agent(successor).log();
+        let decision = format!("taking over from {owner}, whose host has stopped answering");
+        ensure!(log.contains(&decision), "{successor} did not learn of the death");
+        Ok(())
+    })
 }

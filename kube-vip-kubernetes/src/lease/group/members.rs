@@ -199,11 +199,18 @@ impl Members {
 
     /// This agent's message interval while it holds nothing.
     pub(super) fn heartbeat(&self) -> Duration {
-        HEARTBEAT * slowdown(if self.is_delegate { self.delegates.len() } else { self.len() })
+        match self.is_delegate {
+            true => HEARTBEAT * self.heartbeat_factor(),
+            false => HEARTBEAT * self.len().div_ceil(MESSAGES_PER_HEARTBEAT) as u32,
+        }
     }
 
     fn lifetime(&self) -> Duration {
-        CLAIM_LIFETIME * slowdown(self.delegates.len())
+        CLAIM_LIFETIME * self.heartbeat_factor()
+    }
+
+    fn heartbeat_factor(&self) -> u32 {
+        (self.delegates.len() / MESSAGES_PER_HEARTBEAT).max(1) as u32
     }
 
     pub(crate) fn contains(&self, node: &str) -> bool {
@@ -325,11 +332,6 @@ impl Members {
             Rule::Strict(_) => None,
         }
     }
-}
-
-/// The factor by which this many agents stretch their heartbeats.
-fn slowdown(agents: usize) -> u32 {
-    (agents / MESSAGES_PER_HEARTBEAT).max(1) as u32
 }
 
 #[cfg(test)]

@@ -89,8 +89,10 @@ impl Succession {
                 _ => is_reserve.then_some(ClaimKind::Reserve),
             };
             let claim = kind.map(|kind| Claim { kind, epoch: least.unwrap_or_default() });
+            let leaves_to_others =
+                !is_vacant || self.candidate.defers() && matches!(phase, Phase::Waiting(_));
             let suspect = rival.filter(|it| {
-                !is_vacant
+                leaves_to_others
                     && rank < SUCCESSORS
                     && step.members.has_quiet_agents()
                     && it.claim.kind.is_active()

@@ -34,6 +34,25 @@ fn quiet_successors(run: Run) -> Result<(), String> {
     expect_overlap_within(&world, 0)
 }
 
+/// The delegates are eligible, but prefer the others.
+fn preferred_quiet_successor(run: Run) -> Result<(), String> {
+    let mut world = run.start(&[Kind::Current; 12], Network::default());
+    let delegates = world.delegates.clone();
+    delegates.iter().for_each(|host| world.set_waiting(*host));
+    let owner = world.clients.owner.ok_or("no owner")?;
+    // Quiet agents of a low rank would probe the owner themselves.
+    for host in (0..12).filter(|it| *it != owner && !delegates.contains(it)) {
+        let probes = world.hosts[host].group().is_some_and(|it| !it.monitored().is_empty());
+        set(&mut world, Drain, host, probes);
+    }
+    world.run_for(SECOND);
+    set(&mut world, PowerLoss, owner, true);
+    world.run_for(10 * SECOND);
+    let clients = &world.clients;
+    let is_quiet = clients.owner.is_some_and(|it| !delegates.contains(&it));
+    ensure(is_quiet && clients.downtime < SECOND, || format!("{clients:?}"))
+}
+
 #[test]
 fn no_client_sees_two_owners() {
     check(|run| match run.seed % 3 {
@@ -51,6 +70,7 @@ fn an_api_outage_neither_interrupts_nor_moves_an_address() {
 #[test]
 fn a_quiet_agent_takes_over_within_a_second() {
     check(|run| quiet_successors(with_three_delegates(run)));
+    check(|run| preferred_quiet_successor(with_three_delegates(run)));
 }
 
 #[test]

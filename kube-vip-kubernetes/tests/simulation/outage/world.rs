@@ -135,6 +135,11 @@ impl World {
         self.send(0, host, Input::Election(Event::Fit(is_eligible)));
     }
 
+    /// Lets the other hosts go first.
+    pub(super) fn set_waiting(&mut self, host: usize) {
+        self.send(0, host, Input::Election(Event::Waits(true)));
+    }
+
     /// Delivers a frame of some host that is no agent.
     pub(super) fn hear_link(&mut self, host: usize) {
         let now = self.hosts[host].clock.now(self.time).boot;

@@ -16,7 +16,7 @@ use super::model::{
 use super::routing::{self, RouteStatus};
 use super::services::ServiceStatus;
 use crate::features;
-use crate::text::words::printable;
+use crate::text::words::{abridge, printable};
 
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {
@@ -331,6 +331,7 @@ fn services(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&columns);
     let shared = status.vips.iter().filter(|vip| vip.route.as_ref().is_some_and(|it| it.everyone));
     let shared: BTreeSet<_> = shared.map(|vip| vip.address).collect();
+    let max_nodes = if style.wide { usize::MAX } else { 5 };
     for service in &status.services {
         let ServiceStatus { namespace, name, addresses, owner, ports, policy, .. } = service;
         let is_shared = addresses.first().is_some_and(|address| shared.contains(address));
@@ -345,7 +346,7 @@ fn services(out: &mut String, status: &Status, style: Style) {
             Cell::plain(owner.as_deref().unwrap_or(ownerless)),
             Cell::plain(or_none(ports.join(" "))),
             Cell::plain(or_none(policy.clone())),
-            Cell::plain(or_none(pods.collect::<Vec<_>>().join(", "))),
+            Cell::plain(or_none(abridge(&Vec::from_iter(pods), max_nodes))),
             count(service.packets),
             conditions.next().unwrap_or_else(|| Cell::plain("")),
         ]);
