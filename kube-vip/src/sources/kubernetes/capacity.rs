@@ -64,7 +64,7 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
 /// The limits for an agent that serves no Services.
 pub(super) fn of_api_servers(limits: &Limits, balances: bool) -> Limits {
     let flows = if balances { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
-    let limits = Limits { flows, half_open: flows, nat: flows, grows: balances, ..limits.clone() };
+    let limits = Limits { flows, half_open: flows, nat: flows, grows: true, ..limits.clone() };
     match balances {
         true => limits,
         false => Limits { frontends: UNUSED_ENTRIES, backends: UNUSED_ENTRIES, ..limits },
@@ -222,5 +222,15 @@ mod tests {
             others.insert((vip, 80, Protocol::Tcp), Arc::new(balancer.clone()));
         }
         assert_eq!(count as usize, MAX_SHARING_FACTOR * capacity / 50 - 1);
+    }
+
+    #[test]
+    fn an_agent_that_balances_nothing_has_minimal_limits() {
+        let [idle, balancing] = [false, true].map(|it| of_api_servers(&Limits::default(), it));
+        let sizes = |it: &Limits| [it.frontends, it.backends, it.flows, it.half_open, it.nat];
+        assert_eq!(sizes(&idle), [UNUSED_ENTRIES; 5]);
+        assert!(sizes(&balancing).iter().all(|size| *size >= 1024));
+        // Otherwise the tables without a limit, such as that of fragments, start at their full size.
+        assert!(idle.grows);
     }
 }
