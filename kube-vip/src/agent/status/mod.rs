@@ -241,8 +241,8 @@ fn unfenced(state: &State) -> Option<String> {
 
 pub(super) fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
-    // The main VIP interface is listed first.
-    let names = state.config.interfaces();
+    // The main VIP interface is listed first. A newer configuration may not have been applied yet.
+    let names = state.view.config.interfaces();
     let names = names.filter(|name| state.desired.dataplane.uplinks.contains_key(*name));
     names
         .map(|name| match attached.get(name) {
