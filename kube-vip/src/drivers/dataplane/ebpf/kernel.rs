@@ -72,7 +72,7 @@ impl Kernel {
             match found.leftovers() {
                 Ok(left) if left.is_empty() => {}
                 Ok(left) if found.is_only_leftover(&left) && fits(found, &left[0], &limits)? => {
-                    adopt = true
+                    adopt = true;
                 }
                 Ok(left) => match take_over(found, &left, &limits, hook, tag(instance)) {
                     Ok(object) => (adopt, taken) = (true, Some(object)),

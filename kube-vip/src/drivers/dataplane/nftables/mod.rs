@@ -435,7 +435,7 @@ impl Writer {
             (true, true) => {}
             (true, false) => balance::remove(batch, &self.balance),
             (false, true) => {
-                balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now)
+                balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now);
             }
             (false, false) => {
                 balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
