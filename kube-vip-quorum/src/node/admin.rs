@@ -173,14 +173,16 @@ impl Inner {
         }
     }
 
-    /// Fails if the host still sends grant requests.
+    /// Fails if the host keeps sending grant requests. The last ones of a host that has stopped may arrive late.
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
-        // A host that has just stopped counts as alive until `dead_after` has passed.
-        sleep(self.settings.timing.dead_after).await;
         let began = Instant::now();
-        while began.elapsed() < UNRESPONSIVE_TIMEOUT {
+        let mut silent_since = began;
+        while silent_since.elapsed() < UNRESPONSIVE_TIMEOUT {
             let asks = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
             if asks.ok_or_else(not_leading)? {
+                silent_since = Instant::now();
+            }
+            if silent_since - began >= UNRESPONSIVE_TIMEOUT {
                 let why = format!(
                     "{name} is still active; remove it with `kube-vip peers remove {name}`"
                 );

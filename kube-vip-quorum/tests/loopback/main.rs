@@ -477,9 +477,13 @@ async fn a_live_host_is_not_retired_and_a_silent_one_may_rejoin() {
     let retire = AdminCommand::Retire { host: other.clone() };
     let refused = hosts.node(&leader).order(retire.clone()).await.unwrap_err();
     assert!(refused.to_string().contains("is still active"), "{refused}");
-    hosts.kill(&other).await;
-    hosts.until("a leader", |it| it.leader().is_some()).await;
-    hosts.node(&leader).order(retire).await.unwrap();
+    // Its last requests reach the leader after the command.
+    let stopping = hosts.take(&other);
+    let stop = async {
+        sleep(Duration::from_millis(300)).await;
+        stopping.abort().await;
+    };
+    tokio::join!(hosts.node(&leader).order(retire), stop).0.unwrap();
     hosts.until("two voters", |it| it.standing(&leader).voters().count() == 2).await;
     hosts.start(&other).await;
     hosts.settled(3).await;
