@@ -199,7 +199,7 @@ where
 {
     let page = Arc::new(AtomicU32::new(PAGE_SIZE));
     let next = Arc::clone(&page);
-    let events = relist::watch(server, move |client| {
+    let events = relist::watch(server, relist::Connection::Shared, move |client| {
         watcher(api(client), config.clone().page_size(next.load(Ordering::Relaxed)))
     });
     let too_long = ResponseTooLarge.to_string();

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt as _, unfold};
+use http::StatusCode;
 use kube::Client;
 use kube::runtime::watcher;
 use tokio::time::{Instant, sleep};
@@ -30,8 +31,18 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 type Events<T> = Pin<Box<dyn Stream<Item = watcher::Result<T>> + Send>>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Connection {
+    Shared,
+    /// For Leases, whose renewals must not wait behind a large list.
+    Dedicated,
+}
+
 struct Watching<B, T> {
     server: Access,
+    connection: Connection,
+    /// The server rejected the last attempt. A new connection may reach another server, or use a renewed certificate.
+    was_rejected: bool,
     tracker: Tracker,
     begin: B,
     events: Option<Events<T>>,
@@ -42,6 +53,7 @@ struct Watching<B, T> {
 /// Runs the watch that `begin` creates, and restarts it with backoff after each error.
 pub(crate) fn watch<B, S, T>(
     server: Access,
+    connection: Connection,
     begin: B,
 ) -> impl Stream<Item = Result<T, String>> + Send
 where
@@ -51,7 +63,16 @@ where
 {
     let (started, pause) = (Instant::now(), Duration::ZERO);
     let tracker = server.freshness().track();
-    let watching = Watching { server, tracker, begin, events: None, begun: started, pause };
+    let watching = Watching {
+        server,
+        connection,
+        was_rejected: false,
+        tracker,
+        begin,
+        events: None,
+        begun: started,
+        pause,
+    };
     unfold(watching, async |mut watching| {
         let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
         Some((event, watching))
@@ -73,7 +94,10 @@ where
                 self.begun = Instant::now();
                 self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
                 let config = self.server.look().await.map_err(|error| error.to_string())?;
-                let client = self.server.client(config);
+                let client = match self.connection {
+                    Connection::Shared if !self.was_rejected => self.server.shared_client(config),
+                    _ => self.server.client(config),
+                };
                 let client = client.map_err(|error| error::of_request(&error))?;
                 let events = (self.begin)(self.tracker.observe(client));
                 self.events.insert(Box::pin(events))
@@ -81,7 +105,10 @@ where
         };
         let error = match events.next().await {
             Some(Ok(event)) => return Ok(event),
-            Some(Err(error)) => error::of_watch(&error),
+            Some(Err(error)) => {
+                self.was_rejected = is_rejection(&error);
+                error::of_watch(&error)
+            }
             None => "the watch has ended".to_owned(),
         };
         self.events = None;
@@ -93,6 +120,15 @@ where
         }
         Err(error)
     }
+}
+
+/// Too Many Requests is none: more connections would add to the overload.
+fn is_rejection(error: &watcher::Error) -> bool {
+    use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
+    let (InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error)) = error else {
+        return false;
+    };
+    matches!(error, kube::Error::Api(status) if status.code != StatusCode::TOO_MANY_REQUESTS)
 }
 
 /// Logs the restarts of a watch.

@@ -12,6 +12,8 @@ use super::connect::connect_as_super_admin;
 use super::fallback_credentials::{FallbackLayer, unconfigured_client};
 use super::kubeconfig::{ADMIN, SUPER_ADMIN};
 use super::response_limit::ResponseLimitLayer;
+use super::shared::SharedSlot;
+use super::transport::Slot;
 use super::{ClientOptions, ConnectError, connect, transport};
 use crate::freshness::Freshness;
 use crate::requests::Requests;
@@ -30,6 +32,7 @@ pub struct Access {
     lease_errors: Arc<Mutex<BTreeMap<String, String>>>,
     /// Whether the use of fallback credentials has been logged.
     fallback_logged: Arc<AtomicBool>,
+    shared: Arc<SharedSlot>,
 }
 
 impl Access {
@@ -82,8 +85,18 @@ impl Access {
     ///
     /// The configuration's certificates or token cannot be used.
     pub fn client(&self, config: Config) -> kube::Result<Client> {
+        self.client_on(config, Arc::default())
+    }
+
+    /// Like [`Self::client`], on the connection of other such clients.
+    pub(crate) fn shared_client(&self, config: Config) -> kube::Result<Client> {
+        let slot = self.shared.join(&config);
+        self.client_on(config, slot)
+    }
+
+    fn client_on(&self, config: Config, slot: Arc<Slot>) -> kube::Result<Client> {
         let fallback = FallbackLayer::new(self.clone(), config.connect_timeout);
-        let client = transport::builder(config).map_err(add_v1_certificate_hint)?;
+        let client = transport::builder(config, slot).map_err(add_v1_certificate_hint)?;
         let client = client.with_layer(&self.requests);
         Ok(client.with_layer(&fallback).with_layer(&ResponseLimitLayer).build())
     }
@@ -100,7 +113,8 @@ impl Access {
     ) -> Option<Client> {
         let mut config = connect_as_super_admin(&self.options).await?;
         config.connect_timeout = connect_timeout;
-        transport::builder(config).ok().map(|client| client.with_layer(&self.requests).build())
+        let client = transport::builder(config, Arc::default()).ok()?;
+        Some(client.with_layer(&self.requests).build())
     }
 
     /// Logs the first use of the fallback credentials.

@@ -22,9 +22,10 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{BoxError, ServiceExt as _};
 
 use super::Response;
+use super::shared::MAX_CLIENTS;
 use super::timeouts::{self, Timeout, with_timeout};
 
-/// Flow-control window: the most data that a ping's reply can queue behind.
+/// A response's flow-control window: the most of its data that a ping's reply can queue behind.
 const WINDOW: u32 = 512 << 10;
 
 /// Opens connections to one server.
@@ -61,7 +62,8 @@ impl Connector {
             .enable_push(false)
             .initial_max_send_streams(100)
             .initial_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW)
+            // A response that is not being read must not hold up the others.
+            .initial_connection_window_size(WINDOW * MAX_CLIENTS)
             .handshake(tls)
             .await?;
         let pings = connection.ping_pong().ok_or("failed to enable HTTP/2 pings")?;

@@ -8,6 +8,7 @@ mod fallback_credentials;
 mod http2;
 mod kubeconfig;
 mod response_limit;
+mod shared;
 mod timeouts;
 mod transport;
 

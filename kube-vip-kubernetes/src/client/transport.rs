@@ -1,5 +1,6 @@
 //! Sends a client's requests, and replaces connections that have gone silent.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,8 +24,8 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 
 type Service = BoxService<Request<Body>, Response, BoxError>;
 
-/// A client that sends each request once. It connects on first use.
-pub(super) fn builder(mut config: Config) -> kube::Result<ClientBuilder<Service>> {
+/// A client that sends each request once. It connects on first use, unless `slot` has a connection.
+pub(super) fn builder(mut config: Config, slot: Arc<Slot>) -> kube::Result<ClientBuilder<Service>> {
     config.default_retry = false;
     let namespace = config.default_namespace.clone();
     let transport = Arc::new(Transport {
@@ -32,7 +33,7 @@ pub(super) fn builder(mut config: Config) -> kube::Result<ClientBuilder<Service>
         auth: config.auth_layer()?,
         headers: config.extra_headers_layer()?,
         config,
-        current: Mutex::default(),
+        slot,
     });
     let service = service_fn(move |request| Arc::clone(&transport).send(request));
     Ok(ClientBuilder::new(BoxService::new(service), namespace))
@@ -43,8 +44,22 @@ struct Transport {
     connector: http2::Connector,
     auth: Option<AuthLayer>,
     headers: ExtraHeadersLayer,
-    current: Mutex<Option<Arc<Channel>>>,
+    slot: Arc<Slot>,
 }
+
+/// The connection of one or more clients.
+#[derive(Default)]
+pub(super) struct Slot(Mutex<Option<Attempt>>);
+
+/// The result of connecting.
+struct Attempt {
+    ended: Instant,
+    result: Result<Arc<Channel>, ConnectFailed>,
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(transparent)]
+struct ConnectFailed(Arc<dyn Error + Send + Sync>);
 
 struct Channel {
     protocol: Protocol,
@@ -70,14 +85,24 @@ impl Transport {
         Ok(response)
     }
 
-    async fn channel(&self) -> Result<Arc<Channel>, BoxError> {
-        let mut current = self.current.lock().await;
-        if let Some(channel) = current.as_ref()
-            && channel.is_usable().await
-        {
-            return Ok(Arc::clone(channel));
+    /// Requests that wait for one attempt to connect share its result.
+    async fn channel(&self) -> Result<Arc<Channel>, ConnectFailed> {
+        let began = Instant::now();
+        let mut last = self.slot.0.lock().await;
+        match &*last {
+            Some(Attempt { result: Ok(channel), .. }) if channel.is_usable().await => {
+                return Ok(Arc::clone(channel));
+            }
+            Some(Attempt { result: Err(error), ended }) if *ended > began => {
+                return Err(error.clone());
+            }
+            _ => *last = None,
         }
-        *current = None;
+        let result = self.connect().await.map_err(|error| ConnectFailed(error.into()));
+        last.insert(Attempt { ended: Instant::now(), result }).result.clone()
+    }
+
+    async fn connect(&self) -> Result<Arc<Channel>, BoxError> {
         let is_direct = self.config.proxy_url.is_none()
             && self.config.cluster_url.scheme() == Some(&Scheme::HTTPS);
         let connection = if is_direct { self.connector.connect().await? } else { None };
@@ -85,8 +110,7 @@ impl Transport {
             Some(connection) => Protocol::Http2(connection),
             None => Protocol::Http1(Client::try_from(self.config.clone())?),
         };
-        let channel = Arc::new(Channel { protocol, retired: AtomicBool::new(false) });
-        Ok(Arc::clone(current.insert(channel)))
+        Ok(Arc::new(Channel { protocol, retired: AtomicBool::new(false) }))
     }
 
     async fn send_http2(

@@ -346,7 +346,7 @@ fn changes(settings: &Settings) -> Changes {
         return Box::pin(many.follow(&settings.server, &settings.lease).map(Ok));
     }
     let LeaseName { namespace, name } = settings.lease.clone();
-    Box::pin(relist::watch(settings.server.clone(), move |client| {
+    Box::pin(relist::watch(settings.server.clone(), relist::Connection::Dedicated, move |client| {
         watcher::watch_object(Api::<Lease>::namespaced(client, &namespace), &name)
     }))
 }

@@ -112,7 +112,7 @@ impl Drop for Namespace {
 
 async fn listen(server: Access, namespace: String, followed: Subscriptions) {
     let named = namespace.clone();
-    let events = relist::watch(server, move |client| {
+    let events = relist::watch(server, relist::Connection::Dedicated, move |client| {
         watcher(Api::<Lease>::namespaced(client, &namespace), watcher::Config::default())
     });
     let mut events = pin!(events);

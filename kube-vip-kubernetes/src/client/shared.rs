@@ -1,0 +1,67 @@
+//! Lets clients share a connection. A TLS handshake for each watch of each agent can overload an API server.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use http::Uri;
+use kube::Config;
+
+use super::transport::Slot;
+
+/// Well below the 100 streams that an API server allows on a connection.
+pub(super) const MAX_CLIENTS: u32 = 32;
+
+/// The newest shared connection. It closes when its last client is dropped.
+#[derive(Default)]
+pub(super) struct SharedSlot(Mutex<Option<(Identity, Weak<Slot>)>>);
+
+/// The settings that a TLS handshake depends on. Tokens are sent with each request.
+#[derive(PartialEq)]
+struct Identity {
+    urls: (Uri, Option<Uri>),
+    server: (Option<String>, Option<Vec<Vec<u8>>>),
+    certificate: (Option<String>, Option<String>),
+}
+
+impl SharedSlot {
+    pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
+        let user = &config.auth_info;
+        let identity = Identity {
+            urls: (config.cluster_url.clone(), config.proxy_url.clone()),
+            server: (config.tls_server_name.clone(), config.root_cert.clone()),
+            certificate: (user.client_certificate.clone(), user.client_certificate_data.clone()),
+        };
+        let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let slot = newest
+            .take()
+            .filter(|(known, slot)| {
+                *known == identity && slot.strong_count() < MAX_CLIENTS as usize
+            })
+            .and_then(|(_, slot)| slot.upgrade())
+            .unwrap_or_default();
+        *newest = Some((identity, Arc::downgrade(&slot)));
+        slot
+    }
+}
+
+impl fmt::Debug for SharedSlot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedSlot").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_is_shared_by_a_limited_number_of_clients_with_one_identity() {
+        let (shared, mut config) = (SharedSlot::default(), Config::new(Uri::from_static("/")));
+        let first: Vec<_> = (0..MAX_CLIENTS).map(|_| shared.join(&config)).collect();
+        assert!(first.iter().all(|slot| Arc::ptr_eq(slot, &first[0])));
+        let second = shared.join(&config);
+        assert!(!Arc::ptr_eq(&second, &first[0]));
+        config.auth_info.client_certificate_data = Some("renewed".to_owned());
+        assert!(!Arc::ptr_eq(&shared.join(&config), &second));
+    }
+}
