@@ -40,7 +40,7 @@ pub(crate) fn measure() -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
+fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 7]> {
     progress(&format!("{count} Services: an agent starts"));
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let launch = managing(node, &server.kubeconfig(), &[("cp_enable", "false")]);
@@ -52,7 +52,9 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
     let all: Vec<Ipv4Addr> = numbers.into_iter().map(address).collect();
     let (served, refused) = all.split_at(LEASES);
     let mut missing = served.to_vec();
+    let mut slowest = Duration::ZERO;
     let took = eventually(TIMEOUT, "answers for as many as there is room for", || {
+        slowest = slowest.max(timed(|| agent.cli(&["status", "--service", "default/s1"])));
         let asked = if missing.len() == LEASES { &missing[..1] } else { &missing };
         let sweep = first_answers(client, asked)?;
         missing.retain(|it| sweep.owners.get(it).is_none_or(BTreeSet::is_empty));
@@ -66,6 +68,7 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
         eventually(TIMEOUT, "the status", || agent.cli(&["status", "--service", "default/s9999"]))?;
     let settled = from.elapsed();
     ensure!(status.contains(&LEASES.to_string()), "the limit is not named:\n{status}");
+    let (table, doctor) = (timed(|| agent.cli(&["status"])), timed(|| agent.cli(&["doctor"])));
     std::thread::sleep(WARM_UP.saturating_sub(from.elapsed()));
     let peak = agent.process().peak()? as f64 / f64::from(1 << 20);
     agent.process().terminate(TIMEOUT)?;
@@ -75,6 +78,16 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
         row(&format!("{LEASES} held after the start"), "s", took.as_secs_f64()).at_most(30.0),
         row("the agent's CPU until then", "s", cpu.as_secs_f64()),
         row("the limit named in the status", "s", settled.as_secs_f64()).at_most(30.0),
+        row("slowest status of one Service meanwhile", "s", slowest.as_secs_f64()).at_most(1.0),
+        row("the whole status", "s", table.as_secs_f64()),
+        row("doctor", "s", doctor.as_secs_f64()).at_most(10.0),
         row("peak of resident memory", "MiB", peak).at_most(300.0),
     ])
+}
+
+/// A command that fails counts too, since it may have timed out.
+fn timed(command: impl FnOnce() -> Result<String>) -> Duration {
+    let began = Instant::now();
+    drop(command());
+    began.elapsed()
 }

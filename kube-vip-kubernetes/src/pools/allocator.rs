@@ -68,8 +68,37 @@ pub struct Settings {
 pub struct Allocator {
     end: watch::Sender<()>,
     task: JoinHandle<()>,
+    obstacles: Obstacles,
+}
+
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Obstacles {
     pools: PolicyWatch,
     problems: watch::Receiver<Problems>,
+}
+
+impl Obstacles {
+    /// Only the allocating host knows that a pool is exhausted.
+    pub fn of(&self, service: &Name) -> Option<String> {
+        let policy = self.pools.policy.borrow();
+        let policy = policy.as_ref()?;
+        let pool = policy.by_namespace.of(&service.namespace);
+        let cause = match (self.problems.borrow().get(service), pool) {
+            (Some(problem), _) => problem.to_string(),
+            _ if policy.metallb.as_ref().is_some_and(|it| it.has_controller) => {
+                return Some("MetalLB's controller allocates while it runs".to_owned());
+            }
+            _ if policy.metallb.is_some() || policy.pools().next().is_some() => {
+                return Some("no pool has one for it, as its events explain".to_owned());
+            }
+            (None, Err(problem)) => problem.to_string(),
+            (None, Ok((key, _))) => format!(
+                "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
+            ),
+        };
+        Some(format!("{cause} ({})", self.pools.sources))
+    }
 }
 
 /// The result of the last allocation pass, while this host allocates.
@@ -89,28 +118,17 @@ impl Allocator {
         let (end, ended) = watch::channel(());
         let (found, problems) = watch::channel(Problems::new());
         let task = tokio::spawn(run(client, settings, pools.clone(), found, ended));
-        Self { end, task, pools, problems }
+        Self { end, task, obstacles: Obstacles { pools, problems } }
     }
 
-    /// Why a Service that waits for an address gets none. Only the allocating host knows that a pool is exhausted.
+    /// Why a Service that waits for an address gets none.
     pub fn obstacle(&self, service: &Name) -> Option<String> {
-        let policy = self.pools.policy.borrow();
-        let policy = policy.as_ref()?;
-        let pool = policy.by_namespace.of(&service.namespace);
-        let cause = match (self.problems.borrow().get(service), pool) {
-            (Some(problem), _) => problem.to_string(),
-            _ if policy.metallb.as_ref().is_some_and(|it| it.has_controller) => {
-                return Some("MetalLB's controller allocates while it runs".to_owned());
-            }
-            _ if policy.metallb.is_some() || policy.pools().next().is_some() => {
-                return Some("no pool has one for it, as its events explain".to_owned());
-            }
-            (None, Err(problem)) => problem.to_string(),
-            (None, Ok((key, _))) => format!(
-                "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
-            ),
-        };
-        Some(format!("{cause} ({})", self.pools.sources))
+        self.obstacles.of(service)
+    }
+
+    #[doc(hidden)]
+    pub fn obstacles(&self) -> Obstacles {
+        self.obstacles.clone()
     }
 
     /// Finishes the writes in flight and releases the Lease, waiting at most `time_limit`.

@@ -18,7 +18,7 @@ mod problem;
 mod service;
 mod usage;
 
-pub use allocator::{Allocator, Serves, Settings};
+pub use allocator::{Allocator, Obstacles, Serves, Settings};
 #[doc(hidden)]
 pub use usage::PoolUsage;
 

@@ -11,6 +11,9 @@ use crate::plan;
 use crate::sources::Change;
 use crate::sources::preflight::{check_change, check_host, check_host_ports, keep_uplinks};
 
+/// The tables of this many ports are replaced before a status request would notice.
+const MAX_QUICK_CHANGES: usize = 64;
+
 impl Agent {
     /// Applies a change from the source. Returns `true` if no reconciliation is needed.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
@@ -37,6 +40,9 @@ impl Agent {
     ) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
+        if changed.len() > MAX_QUICK_CHANGES {
+            self.snapshot.save(state);
+        }
         let applied = state.connections.revert(&mut state.desired.dataplane);
         let before = changed.iter().filter_map(|(address, _)| state.view.ports.get(address));
         let mut all = before.chain(changed.iter().map(|(_, balancer)| balancer));
@@ -99,6 +105,7 @@ impl Agent {
     async fn configure(&mut self, read: Result<Config, ConfigError>) {
         let state = Arc::clone(&self.state);
         let mut state = state.lock().await;
+        self.snapshot.save(&state);
         let links = without_held_vips(
             self.sources.links.borrow_and_update().clone(),
             &state.desired.addresses,

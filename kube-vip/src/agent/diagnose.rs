@@ -5,10 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use tokio::sync::Mutex;
 
 use super::kubernetes::api;
-use super::state::State;
+use super::status::{Reader, Snapshot};
 use super::{check_file, status};
 use crate::config::Config;
 use crate::plan::Vip;
@@ -21,82 +20,80 @@ use crate::text::quote;
 use crate::tools::doctor::{Examination, Running, Subject, examine};
 
 /// The running agent, with those of its addresses that are relevant.
-fn subject(state: &State, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
+fn subject(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
     let addresses = |is_wanted: &dyn Fn(&Vip) -> bool| {
-        let vips = state.desired.dataplane.vips.iter();
+        let vips = snapshot.desired.dataplane.vips.iter();
         vips.filter(|(address, vip)| is_wanted(vip) && is_relevant(address))
             .map(|it| *it.0)
             .collect()
     };
-    let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
     Subject {
-        config: Arc::clone(&state.config),
-        links: state.view.links.clone(),
-        kubernetes: state.cluster.as_ref().map(|it| (it.manager.clone(), api::access(&it.manager))),
+        config: Arc::clone(&snapshot.config),
+        links: snapshot.view.links.clone(),
+        kubernetes: snapshot.manager.as_ref().map(|it| (it.clone(), api::access(it))),
         running: Some(Running {
             owned: addresses(&|vip| vip.grant.is_some()),
             owned_elsewhere: addresses(&|vip| {
                 vip.grant.is_none()
-                    && (vip.owner.is_some() || !state.config.election.fails_over())
+                    && (vip.owner.is_some() || !snapshot.config.election.fails_over())
                     && !vip.routed
                     && !vip.host_address
             }),
-            uplinks: status::uplinks(state),
-            connections: state.connections.clone(),
-            peers: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
-            blocked_replies: status::blocked_replies(state).collect(),
+            uplinks: snapshot.summary.uplinks.clone(),
+            connections: snapshot.connections.clone(),
+            peers: snapshot.reached.clone(),
+            blocked_replies: status::blocked_replies(snapshot).collect(),
         }),
     }
 }
 
 /// Follows the connections of a Service or load balancer.
-pub(super) async fn steps(state: Arc<Mutex<State>>, name: String) -> StepsResponse {
-    let result = diagnose_service(&state, &name).await;
+pub(super) async fn steps(reader: Reader, name: String) -> StepsResponse {
+    let result = diagnose_service(&reader, &name).await;
     result.map_or_else(|error| StepsResponse::Refused(format!("{error:#}")), StepsResponse::Steps)
 }
 
-async fn diagnose_service(state: &Mutex<State>, name: &str) -> Result<Vec<Step>> {
-    let select = |state: &State| match status::of_balancer(state, name) {
+async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
+    let select = |snapshot: &Snapshot| match status::of_balancer(snapshot, name) {
         Some(status) => Ok(status),
-        None if state.config.http_balancers.iter().any(|it| it.name == name) => {
+        None if snapshot.config.http_balancers.iter().any(|it| it.name == name) => {
             bail!(
                 "{} is an HTTP proxy, whose backends `kube-vip doctor` tests without a name",
                 quote(name)
             )
         }
-        None if state.cluster.is_none() => {
+        None if snapshot.manager.is_none() => {
             bail!("unknown load balancer {}; `kube-vip status` lists them", quote(name))
         }
-        None => status::of_service(state, name).map_err(|error| {
-            match status::agent_health(state).unready {
-                Some(cause) => {
-                    anyhow!("{} is not known, and the agent is not ready: {cause}", quote(name))
-                }
-                None => anyhow!(error),
+        None => status::of_service(snapshot, name).map_err(|error| match &snapshot.unready {
+            Some(cause) => {
+                anyhow!("{} is not known, and the agent is not ready: {cause}", quote(name))
             }
+            None => anyhow!(error),
         }),
     };
     let (subject, ports) = {
-        let state = state.lock().await;
-        let (status, inputs) = (select(&state)?, state.connections.inputs());
+        let snapshot = reader.read(Some(name)).await;
+        let (status, inputs) = (select(&snapshot)?, snapshot.connections.inputs());
         let services = status.services.iter().map(|it| format!("{}/{}", it.namespace, it.name));
         let names: BTreeSet<_> =
             services.chain(status.frontends.iter().map(|it| it.name.clone())).collect();
         let ports = inputs.all_ports().filter(|port| names.contains(inputs.name(*port))).collect();
-        (subject(&state, |address| status.vips.iter().any(|vip| vip.address == *address)), ports)
+        (subject(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address)), ports)
     };
     let running = subject.running.as_ref().context("the agent is not running")?;
     let (examination, duplicates) = Examination::of(&subject, running, ports).await?;
-    let steps = examination.steps(&subject, running, &select(&*state.lock().await)?, &duplicates);
+    let status = select(&*reader.read(Some(name)).await)?;
+    let steps = examination.steps(&subject, running, &status, &duplicates);
     ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
     Ok(steps)
 }
 
-pub(super) async fn diagnose_agent(state: &Mutex<State>) -> Vec<Finding> {
-    let subject = subject(&*state.lock().await, |_| true);
+pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Finding> {
+    let subject = subject(&*reader.read(None).await, |_| true);
     let mut found = examine(subject).await;
     // The data plane intercepts answers to the address probes, so the status is read after them.
-    found.extend(status::findings(&*state.lock().await));
+    found.extend(status::findings(&*reader.read(None).await));
     Finding::rank(found)
 }
 

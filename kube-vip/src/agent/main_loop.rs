@@ -152,6 +152,7 @@ impl Agent {
     /// Housekeeping that runs once a second.
     async fn tick(&mut self) {
         self.record_heartbeat();
+        self.snapshot.clear();
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_priority(&state, &state.view);
         let ports = state.view.ports.clone();

@@ -31,6 +31,7 @@ impl Agent {
     pub(super) async fn reconcile(&mut self) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
+        self.snapshot.save(state);
         self.add_members(state);
         let (dataplane, ipv6) = (&state.drivers.dataplane, state.config.limits.ipv6);
         let is_partial = self.ipv6_upgrade.is_pending(dataplane, ipv6);

@@ -1,49 +1,49 @@
 //! Handles requests from the control socket, the HTTP endpoints and SIGUSR1.
 
 use std::io::Write as _;
-use std::sync::Arc;
 
 use kube_vip_quorum::node::{AdminClient, AdminCommand};
 use tokio::signal::unix::Signal;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::{diagnose, status};
+use super::diagnose;
+use super::status::{self, Reader, Snapshot};
 use crate::agent::state::State;
 use crate::status::{Answer, HttpQuery, Reply, Request};
 
 /// Handles a control socket request. `beat` is the time of the main loop's last iteration.
 pub(super) async fn reply(
-    state: &Arc<Mutex<State>>,
+    reader: &Reader,
     beat: &watch::Receiver<Instant>,
     orders: Option<&watch::Receiver<Option<AdminClient>>>,
     request: Request,
 ) -> Reply {
     let order = match request {
         Request::Status => {
-            let now = state.lock().await;
-            return match status::in_parts(state, &now) {
+            let snapshot = reader.read(None).await;
+            return match status::in_parts(&snapshot) {
                 Some(status) => Reply::Long(Box::new(status)),
-                None => Reply::Now(Answer::Status(Box::new(status::of(&now)))),
+                None => Reply::Now(Answer::Status(Box::new(status::of(&snapshot)))),
             };
         }
         Request::Service(name) => {
-            let status = status::of_service(&*state.lock().await, &name);
+            let status = status::of_service(&*reader.read(Some(&name)).await, &name);
             return Reply::Now(status.map_or_else(Answer::Refused, |it| Answer::Status(it.into())));
         }
         Request::Silence => return Reply::Now(Answer::Silence(beat.borrow().elapsed())),
         Request::Diagnose => {
-            let state = Arc::clone(state);
+            let reader = reader.clone();
             return Reply::Later(Box::pin(async move {
-                Answer::Findings(diagnose::diagnose_agent(&state).await)
+                Answer::Findings(diagnose::diagnose_agent(&reader).await)
             }));
         }
         Request::Order(order) => order,
     };
     let Some(orders) = orders else {
         if let AdminCommand::Drain { host, drained } = &order
-            && let Some(answer) = drain(&mut *state.lock().await, host, *drained)
+            && let Some(answer) = drain(&mut *reader.state.lock().await, host, *drained)
         {
             return Reply::Now(answer);
         }
@@ -86,32 +86,32 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
 }
 
 /// Handles queries from the HTTP endpoints in order, skipping those that have timed out.
-pub(super) async fn serve_queries(state: &Mutex<State>, mut queries: mpsc::Receiver<HttpQuery>) {
-    while let Some(question) = queries.recv().await {
-        let state = state.lock().await;
-        match question {
+pub(super) async fn serve_queries(reader: &Reader, mut queries: mpsc::Receiver<HttpQuery>) {
+    while let Some(query) = queries.recv().await {
+        match query {
+            // A saved snapshot would not do: Prometheus takes a counter that goes back for a restart.
             HttpQuery::Status(answer) if !answer.is_closed() => {
-                drop(answer.send(status::of(&state)));
+                let snapshot = Snapshot::of(&*reader.state.lock().await, None);
+                drop(answer.send(status::of(&snapshot)));
             }
-            HttpQuery::Verdict(answer) if !answer.is_closed() => {
-                drop(answer.send(status::agent_health(&state)));
-            }
+            HttpQuery::Verdict(mut answer) => tokio::select! {
+                biased;
+                () = answer.closed() => {}
+                state = reader.state.lock() => drop(answer.send(status::agent_health(&state))),
+            },
             HttpQuery::Overview(search, answer) if !answer.is_closed() => {
-                drop(answer.send(status::overview(&state, &search)));
+                drop(answer.send(status::overview(&*reader.read(None).await, &search)));
             }
-            HttpQuery::Status(_) | HttpQuery::Verdict(_) | HttpQuery::Overview(..) => {}
+            HttpQuery::Status(_) | HttpQuery::Overview(..) => {}
         }
     }
 }
 
 /// Prints the state dump to standard output on each `signal`.
-pub(super) async fn dump(state: &Mutex<State>, mut signal: Signal) {
+pub(super) async fn dump(reader: &Reader, mut signal: Signal) {
     while signal.recv().await.is_some() {
-        let text = {
-            let state = state.lock().await;
-            let manager = state.cluster.as_ref().map(|cluster| &cluster.manager);
-            crate::status::dump(&status::of(&state), manager)
-        };
+        let snapshot = reader.read(None).await;
+        let text = crate::status::dump(&status::of(&snapshot), snapshot.manager.as_ref());
         if let Err(error) = std::io::stdout().lock().write_all(text.as_bytes()) {
             debug!(%error, "failed to write the state dump");
         }

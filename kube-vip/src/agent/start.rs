@@ -28,6 +28,7 @@ use super::signals::Signals;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use super::state::{Agent, Phase, State};
+use super::status::SavedSnapshot;
 use super::{affinity, clock, nat_next_hops, requests};
 use crate::config::{self, Config};
 use crate::connections::Monitor;
@@ -204,6 +205,7 @@ pub(super) async fn run(
     let (ask, queries) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
         state: Arc::new(Mutex::new(state)),
+        snapshot: SavedSnapshot::default(),
         sources,
         election,
         conflict_detector,
@@ -376,16 +378,16 @@ impl Agent {
             peers.as_ref().map(Arc::downgrade),
         ));
         tasks.set.spawn(memory::release_startup_pages());
-        let (state, heartbeat) = (Arc::clone(&self.state), self.heartbeat.subscribe());
+        let (reader, heartbeat) = (self.snapshot.reader(&self.state), self.heartbeat.subscribe());
         let orders = self.election.member().map(|member| member.orders());
         tasks.set.spawn(async move {
             tokio::join!(
                 socket.serve_with_steps(
-                    |request| requests::reply(&state, &heartbeat, orders.as_ref(), request),
-                    |name| diagnose::steps(Arc::clone(&state), name),
+                    |request| requests::reply(&reader, &heartbeat, orders.as_ref(), request),
+                    |name| diagnose::steps(reader.clone(), name),
                 ),
-                requests::serve_queries(&state, queries),
-                requests::dump(&state, dump),
+                requests::serve_queries(&reader, queries),
+                requests::dump(&reader, dump),
             );
         });
         (tasks, heard)

@@ -16,6 +16,7 @@ use super::handover::Handover;
 use super::kubernetes::Cluster;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
+use super::status::SavedSnapshot;
 use crate::config::{Config, ServicePorts};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
@@ -32,6 +33,7 @@ use crate::view::{Mac, Probes, View};
 /// State private to the main loop.
 pub(super) struct Agent {
     pub(super) state: Arc<Mutex<State>>,
+    pub(super) snapshot: SavedSnapshot,
     pub(super) sources: Sources,
     pub(super) election: Box<dyn Election>,
     pub(super) conflict_detector: Option<ConflictDetector>,

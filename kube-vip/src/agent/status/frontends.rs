@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::Snapshot;
 use crate::agent::state::State;
-use crate::config::TransportAddr;
+use crate::config::{Config, TransportAddr};
 use crate::connections::{Port, Verdict};
 use crate::drivers::dataplane::{self, Balancer};
 use crate::drivers::proxy::Traffic;
@@ -17,12 +18,12 @@ use crate::status::{
 use crate::view::Health;
 
 pub(super) fn frontends<'a>(
-    state: &State,
+    snapshot: &Snapshot,
     planned: impl Iterator<Item = (&'a TransportAddr, &'a Arc<Frontend>)>,
 ) -> Vec<FrontendStatus> {
     planned
         .map(|(port, frontend)| {
-            let traffic = state.drivers.dataplane.frontend_traffic(port);
+            let traffic = snapshot.traffic.frontend(*port, frontend.size);
             FrontendStatus {
                 name: frontend.name.to_string(),
                 address: port.0,
@@ -30,7 +31,7 @@ pub(super) fn frontends<'a>(
                 protocol: port.2.name().to_owned(),
                 packets: traffic.packets,
                 bytes: traffic.bytes,
-                backends: backends(state, port, frontend),
+                backends: backends(snapshot, port, frontend),
             }
         })
         .collect()
@@ -84,8 +85,8 @@ pub(super) fn proxies(state: &State) -> Vec<ProxyStatus> {
 }
 
 /// Why a healthy backend gets no connections, if it is a backup.
-fn standby(state: &State, balancer: &str, backend: &SocketAddr, weight: u16) -> Option<String> {
-    let is_backup = state.config.options_of(balancer).backup_rank(backend).is_some();
+fn standby(config: &Config, balancer: &str, backend: &SocketAddr, weight: u16) -> Option<String> {
+    let is_backup = config.options_of(balancer).backup_rank(backend).is_some();
     (is_backup && weight == 0).then(|| "backup, not in use".to_owned())
 }
 
@@ -100,7 +101,7 @@ fn proxied(state: &State, proxy: &Proxy, upstream: &Upstream, total: u32) -> Pro
         address: upstream.backend.address,
         state: if upstream.excluded { BackendState::NotReady } else { BackendState::Ready },
         reason: fails.or_else(|| {
-            standby(state, &proxy.name, &upstream.backend.address, upstream.backend.weight)
+            standby(&state.config, &proxy.name, &upstream.backend.address, upstream.backend.weight)
         }),
         health: upstream.health.as_ref().map(health),
         weight: upstream.backend.weight,
@@ -116,8 +117,8 @@ fn health(health: &Health) -> HealthStatus {
     }
 }
 
-fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
-    let (port, verdicts) = (Port::of(key), state.connections.verdicts());
+fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
+    let (port, verdicts) = (Port::of(key), snapshot.connections.verdicts());
     let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
         ForwardingPath::None(_) => 0,
         ForwardingPath::Here
@@ -129,15 +130,15 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
     };
     let backends = frontend.served_by();
     let total: u32 = backends.iter().map(weight_of).sum();
-    let unavailable = match state.drivers.dataplane.balancer() {
+    let unavailable = match &snapshot.balancer {
         Balancer::Programs | Balancer::Rules => None,
-        Balancer::Nobody(reason) => Some(reason),
+        Balancer::Nobody(reason) => Some(reason.clone()),
     };
     backends
         .iter()
         .map(|(address, backend)| {
             let server = dataplane::server(key.2, *address);
-            let traffic = state.drivers.dataplane.backend_traffic(&server);
+            let traffic = snapshot.traffic.backend(&server);
             let (path, reason) = match &backend.way {
                 ForwardingPath::Here => (BackendPath::Here, None),
                 ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
@@ -147,7 +148,7 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
             };
             let reason = reason.or_else(|| unavailable.clone());
             let seen = backend.health.as_deref().filter(|health| !health.up);
-            let others = match state.quorum {
+            let others = match snapshot.summary.quorum {
                 Some(_) => "reported down by a majority of hosts",
                 None => "reported down by the owner",
             };
@@ -159,7 +160,7 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
             let verdict = port.and_then(|port| verdicts.verdict(port, *address));
             let has_failed = matches!(verdict, Some(Verdict::Fails(_)));
             let problem = port.filter(|_| has_failed || reason.is_none());
-            let problem = problem.and_then(|port| state.connections.problem(port, *address));
+            let problem = problem.and_then(|port| snapshot.connections.problem(port, *address));
             let failure = problem.as_ref().filter(|_| has_failed);
             let reason = failure.map(|finding| finding.evidence.clone()).or(reason);
             let share = f64::from(weight_of((address, backend))) / f64::from(total.max(1));
@@ -173,7 +174,8 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
                 } else {
                     BackendState::NotReady
                 },
-                reason: reason.or_else(|| standby(state, &frontend.name, address, backend.weight)),
+                reason: reason
+                    .or_else(|| standby(&snapshot.config, &frontend.name, address, backend.weight)),
                 health: backend.health.as_deref().map(health),
                 agreed: backend.agreed,
                 weight: backend.weight,
@@ -183,8 +185,8 @@ fn backends(state: &State, key: &TransportAddr, frontend: &Frontend) -> Vec<Back
                 reply_packets: traffic.replies.packets,
                 reply_bytes: traffic.replies.bytes,
                 connections: ConnectionStatus {
-                    handshakes: state.connections.handshakes(&server),
-                    shared: state.drivers.dataplane.is_shared(&server),
+                    handshakes: snapshot.connections.handshakes(&server),
+                    shared: snapshot.traffic.is_shared(&server),
                     problem,
                 },
             }

@@ -7,17 +7,18 @@ mod peers;
 mod quorum;
 mod routing;
 mod services;
+mod snapshot;
+mod vips;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-
-use tokio::time::Instant;
 
 use self::frontends::{all_down, frontends, proxies, proxy_down};
 pub(super) use self::overview::{findings, overview};
 pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
+pub(super) use self::snapshot::{Reader, SavedSnapshot, Snapshot};
+use self::vips::{conflicts, vips};
 use super::kubernetes::api;
 use crate::agent::state::State;
 use crate::config::LocalClients;
@@ -27,33 +28,26 @@ use crate::features::Applied;
 use crate::linux::process::{self, Usage};
 use crate::linux::reverse_path;
 use crate::plan;
-use crate::status::history::conflicts::{Claim, ClaimTimes};
-use crate::status::history::owners::Changes;
 use crate::status::{
-    AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, ConflictStatus, DataPlaneKind,
-    DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, LeaseStatus, ProcessStatus,
-    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus,
-    VipStatus, VrrpStatus, XdpMode, version,
+    AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus,
+    EgressMode, FenceStatus, FenceStrength, ProcessStatus, ReplicationHostStatus,
+    ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus, VrrpStatus, XdpMode,
+    version,
 };
 
 /// Builds the full status, reading counters from the kernel.
-pub(super) fn of(state: &State) -> Status {
-    let planned = &state.desired.dataplane;
+pub(super) fn of(snapshot: &Snapshot) -> Status {
+    let planned = &snapshot.desired.dataplane;
     Status {
-        vips: vips(state, planned.vips.iter()),
-        services: services::services(state, state.config.services.values()),
-        frontends: frontends(state, planned.frontends.iter()),
-        ..summary(state)
+        vips: vips(snapshot, planned.vips.iter()),
+        services: services::services(snapshot, snapshot.config.services.values()),
+        frontends: frontends(snapshot, planned.frontends.iter()),
+        ..snapshot.head()
     }
 }
 
-/// Builds the status without the lists that grow with the number of Services.
-fn summary(state: &State) -> Status {
-    summary_for(state, None)
-}
-
-/// Like [`summary`], but features report only on the selected Services.
-fn summary_for(state: &State, selection: Option<&BTreeSet<String>>) -> Status {
+/// Builds the status without the lists that grow with the number of Services. Features report on the selected ones.
+fn summary(state: &State, selection: Option<&BTreeSet<String>>) -> Status {
     let mut status = without_features(state);
     let applied = Applied { selection, ..state.applied() };
     state.drivers.features.iter().for_each(|feature| feature.report(&applied, &mut status));
@@ -141,22 +135,20 @@ pub(super) fn agent_health(state: &State) -> AgentHealth {
     let no_interface = |name: &&String| !state.view.links.contains_key(*name);
     let missing = state.config.interfaces().find(no_interface);
     let missing = missing.map(|name| format!("{name}: no such interface"));
-    let error = state.quorum.as_ref().and_then(|quorum| quorum.trouble.clone());
-    let beginning = || (!state.ready).then(|| "the agent is starting".to_owned());
-    AgentHealth {
-        broken: missing.or_else(|| state.drivers.dataplane.trouble()),
-        unready: state
-            .failures
-            .first()
-            .cloned()
-            .or(error)
-            .or_else(|| lease_error(state))
-            .or_else(|| forwarding_error(state))
-            .or_else(beginning)
-            .or_else(|| feature_error(state))
-            .or_else(|| state.drivers.announce_error())
-            .or_else(|| api::staleness(state.api.as_ref()?)),
-    }
+    let broken = missing.or_else(|| state.drivers.dataplane.trouble());
+    AgentHealth { broken, unready: unready(state) }
+}
+
+fn unready(state: &State) -> Option<String> {
+    let failure = state.failures.first().cloned();
+    failure
+        .or_else(|| state.quorum.as_ref()?.trouble.clone())
+        .or_else(|| lease_error(state))
+        .or_else(|| forwarding_error(state))
+        .or_else(|| (!state.ready).then(|| "the agent is starting".to_owned()))
+        .or_else(|| feature_error(state))
+        .or_else(|| state.drivers.announce_error())
+        .or_else(|| api::staleness(state.api.as_ref()?))
 }
 
 fn no_service_proxy(state: &State) -> Option<String> {
@@ -239,7 +231,7 @@ fn unfenced(state: &State) -> Option<String> {
     (state.quorum.is_some() && !fenced).then(note)
 }
 
-pub(super) fn uplinks(state: &State) -> Vec<UplinkStatus> {
+fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
     // The main VIP interface is listed first. A newer configuration may not have been applied yet.
     let names = state.view.config.interfaces();
@@ -341,62 +333,4 @@ fn process(usage: Usage) -> ProcessStatus {
         most_files: usage.most_files,
         started: usage.started,
     }
-}
-
-fn vips<'a>(
-    state: &State,
-    planned: impl Iterator<Item = (&'a IpAddr, &'a plan::Vip)>,
-) -> Vec<VipStatus> {
-    let (fence, announce_error) = (state.drivers.dataplane.fence(), state.drivers.announce_error());
-    let deadlines = state.is_fenced();
-    let desired = planned.filter(|(_, vip)| !vip.host_address);
-    let for_all = state.cluster.as_ref().and_then(|cluster| cluster.lease.as_deref());
-    let lease_name = |vip: &IpAddr| {
-        let own = state.config.vips.lease(vip).map(ToString::to_string);
-        own.or_else(|| for_all.map(str::to_owned))
-    };
-    desired
-        .map(|(address, vip)| {
-            let lease =
-                vip.grant.zip(fence.remaining(address)).map(|(grant, nanoseconds)| LeaseStatus {
-                    epoch: grant.epoch,
-                    remaining_ms: (nanoseconds != u64::MAX).then_some(nanoseconds / 1_000_000),
-                });
-            let route = routing::route(state, address, announce_error.as_deref());
-            let tunnel = state.config.tunnel(address).map(|it| &it.name);
-            let is_elected = route.as_ref().is_none_or(|route| !route.everyone);
-            let Changes { transitions, takeovers } = state.owners.changes(address);
-            VipStatus {
-                address: *address,
-                // Without a fence, the kernel holds no lease.
-                owned: vip.grant.is_some() && (lease.is_some() || !deadlines),
-                owner: vip.owner.map(|owner| owner.to_string()),
-                held: vip.held,
-                unassigned: plan::is_unassigned(&state.view, address),
-                interface: tunnel
-                    .or(state.config.interface_of(address))
-                    .map_or("none", String::as_str)
-                    .to_owned(),
-                lease_name: lease_name(address).filter(|_| is_elected),
-                route,
-                lease,
-                transitions,
-                takeovers,
-                conflicts: conflicts(state, *address),
-            }
-        })
-        .collect()
-}
-
-fn conflicts(state: &State, vip: IpAddr) -> Vec<ConflictStatus> {
-    let now = Instant::now();
-    let of = |(claim, heard): (&Claim, &ClaimTimes)| ConflictStatus {
-        mac: claim.mac.to_string(),
-        peer: state.member_at(claim.mac).map(str::to_owned),
-        interface: claim.interface.clone(),
-        by: claim.by.to_owned(),
-        since_seconds: now.duration_since(heard.first).as_secs(),
-        heard_seconds: now.duration_since(heard.last).as_secs(),
-    };
-    state.conflicts.of(vip, now).map(of).collect()
 }

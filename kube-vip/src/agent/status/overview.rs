@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::services::services;
-use super::{frontends, lease_error, summary, vips};
-use crate::agent::state::State;
+use super::{Snapshot, frontends, vips};
 use crate::config::Protocol;
 use crate::plan::{ForwardingPath, Frontend};
 use crate::sources::kubernetes::UNKNOWN_NODE;
@@ -15,33 +14,35 @@ use crate::status::{Finding, Overview, Severity, Status, Topic};
 const MAX_ROWS: usize = 50;
 
 /// The first VIPs and frontends whose name or address contains `search`.
-pub(in super::super) fn overview(state: &State, search: &str) -> Overview {
-    let (planned, search) = (&state.desired.dataplane, search.trim().to_lowercase());
+pub(in super::super) fn overview(snapshot: &Snapshot, search: &str) -> Overview {
+    let (planned, search) = (&snapshot.desired.dataplane, search.trim().to_lowercase());
     let has_address = |address: &IpAddr| search.is_empty() || address.to_string().contains(&search);
     let ports = planned
         .frontends
         .iter()
         .filter(|(port, it)| has_address(&port.0) || it.name.to_lowercase().contains(&search));
-    let frontends = frontends(state, ports.take(MAX_ROWS));
+    let frontends = frontends(snapshot, ports.take(MAX_ROWS));
     let listed: BTreeSet<_> = frontends.iter().map(|it| it.address).collect();
     let addresses = planned.vips.iter().filter(|(it, _)| listed.contains(it) || has_address(it));
     Overview {
-        status: Status { vips: vips(state, addresses.take(MAX_ROWS)), frontends, ..summary(state) },
-        findings: Finding::rank(findings(state)),
-        total_vips: state.config.vips.len(),
+        status: Status {
+            vips: vips(snapshot, addresses.take(MAX_ROWS)),
+            frontends,
+            ..snapshot.head()
+        },
+        findings: Finding::rank(findings(snapshot)),
+        total_vips: snapshot.config.vips.len(),
         total_frontends: planned.frontends.len(),
     }
 }
 
 /// Diagnoses the entries that may have a problem.
-pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
-    let (planned, now) = (&state.desired.dataplane, tokio::time::Instant::now());
-    let contested = planned
-        .vips
-        .iter()
-        .filter(|(address, _)| state.conflicts.of(**address, now).next().is_some());
+pub(in super::super) fn findings(snapshot: &Snapshot) -> Vec<Finding> {
+    let planned = &snapshot.desired.dataplane;
+    let contested =
+        planned.vips.iter().filter(|(address, _)| snapshot.conflicts.contains_key(address));
     let unowned = planned.vips.iter().filter(|(_, vip)| vip.owner.is_none());
-    let with_conditions = state.config.services.values().filter(|it| !it.troubles.is_empty());
+    let with_conditions = snapshot.config.services.values().filter(|it| !it.troubles.is_empty());
     let is_proxied_here = |vip: &IpAddr| {
         let mut ports = planned
             .frontends
@@ -51,35 +52,35 @@ pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
         planned.vips.get(vip).is_some_and(|it| it.grant.is_some())
             && (ports.peek().is_none() || ports.any(|(_, it)| it.delegated.is_some()))
     };
-    let local = state.config.services.values().filter(|it| {
+    let local = snapshot.config.services.values().filter(|it| {
         it.troubles.is_empty() && &*it.policy == "Local" && it.vips.iter().any(is_proxied_here)
     });
-    let mut with_problems = services(state, with_conditions.take(MAX_ROWS));
-    let local = local.flat_map(|it| services(state, std::iter::once(it)));
+    let mut with_problems = services(snapshot, with_conditions.take(MAX_ROWS));
+    let local = local.flat_map(|it| services(snapshot, std::iter::once(it)));
     with_problems.extend(local.filter(|it| !it.troubles.is_empty()).take(MAX_ROWS));
     let mut found =
         diagnose(&Status {
-            vips: vips(state, contested.chain(unowned.take(MAX_ROWS))),
+            vips: vips(snapshot, contested.chain(unowned.take(MAX_ROWS))),
             services: with_problems,
             // The first frontend shows whether anything needs balancing.
             frontends: frontends(
-                state,
+                snapshot,
                 planned.frontends.iter().take(1).chain(
                     planned.frontends.iter().filter(|(_, it)| is_degraded(it)).take(MAX_ROWS),
                 ),
             ),
-            ..summary(state)
+            ..snapshot.head()
         });
     found.extend(
-        state
+        snapshot
             .failures
             .iter()
             .map(|it| Topic::Agent.error(it, "the agent retries; its log has details")),
     );
-    found.extend(state.connections.problems());
-    found.extend(super::blocked_replies(state).take(MAX_ROWS).map(|(_, finding)| finding));
-    let unknown_node = state.config.notices.iter().find(|it| it.starts_with(UNKNOWN_NODE));
-    for error in lease_error(state).iter().chain(unknown_node) {
+    found.extend(snapshot.connections.problems());
+    found.extend(super::blocked_replies(snapshot).take(MAX_ROWS).map(|(_, finding)| finding));
+    let unknown_node = snapshot.config.notices.iter().find(|it| it.starts_with(UNKNOWN_NODE));
+    for error in snapshot.lease_error.iter().chain(unknown_node) {
         let (evidence, fix) = error.split_once("; ").unwrap_or((error, ""));
         found.push(Topic::Configuration.error(evidence, fix));
     }

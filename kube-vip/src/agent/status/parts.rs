@@ -3,27 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use kube_vip_base::CowMap;
-use tokio::sync::Mutex;
+use tokio::task::yield_now;
 
 use super::services::{ports, services};
-use super::{frontends, summary, summary_for, vips};
-use crate::agent::state::State;
-use crate::config::Service;
+use super::{Snapshot, frontends, vips};
+use crate::config::{Config, Service};
 use crate::status::{LongStatus, Parts, Status};
 use crate::text::{nearest, quote};
 
-/// Entries converted per chunk. The main loop is blocked meanwhile.
+/// Entries converted per chunk.
 const CHUNK_SIZE: usize = 128;
 
-/// The status with only the Services that match `NAMESPACE/NAME`, `NAME` in any namespace or a VIP, and their
-/// addresses and ports.
-///
-/// # Errors
-/// No Service matches.
-pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status, String> {
-    let (all, planned) = (&state.config.services, &state.desired.dataplane);
+/// The Services that match `NAMESPACE/NAME`, `NAME` in any namespace or a VIP.
+pub(super) fn select<'a>(config: &'a Config, asked: &str) -> Vec<&'a Arc<Service>> {
     let word = asked.trim().to_lowercase();
     let (namespace, name) = word.split_once('/').map_or((None, &*word), |(a, b)| (Some(a), b));
     let address = word.parse().ok();
@@ -32,8 +27,19 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
             || *it.name.name == *name
                 && namespace.is_none_or(|namespace| *it.name.namespace == *namespace)
     };
-    let found: Vec<&Arc<Service>> = all.values().filter(is_selected).collect();
+    config.services.values().filter(is_selected).collect()
+}
+
+/// The status with only the [selected](select) Services, and their addresses and ports.
+///
+/// # Errors
+/// No Service matches.
+pub(in super::super) fn of_service(snapshot: &Snapshot, asked: &str) -> Result<Status, String> {
+    let (all, planned) = (&snapshot.config.services, &snapshot.desired.dataplane);
+    let found = select(&snapshot.config, asked);
     if found.is_empty() {
+        let word = asked.trim().to_lowercase();
+        let name = word.split_once('/').map_or(&*word, |(_, name)| name);
         let names: Vec<&str> = all.keys().map(|it| &*it.name).collect();
         let near = nearest(name, &names).and_then(|near| all.keys().find(|it| *it.name == *near));
         let hint = near.map_or(
@@ -45,68 +51,68 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     }
     let addresses: BTreeSet<_> = found.iter().flat_map(|it| &it.vips).collect();
     let ports: BTreeSet<_> = found.iter().flat_map(|it| ports(it)).collect();
-    let names: BTreeSet<_> = found.iter().map(|it| it.name.to_string()).collect();
     Ok(Status {
-        vips: vips(state, addresses.into_iter().filter_map(|it| Some((it, planned.vips.get(it)?)))),
+        vips: vips(
+            snapshot,
+            addresses.into_iter().filter_map(|it| Some((it, planned.vips.get(it)?))),
+        ),
         frontends: frontends(
-            state,
+            snapshot,
             ports.iter().filter_map(|it| Some((it, planned.frontends.get(it)?))),
         ),
-        services: services(state, found.into_iter()),
-        ..summary_for(state, Some(&names))
+        services: services(snapshot, found.into_iter()),
+        ..snapshot.head()
     })
 }
 
 /// The status with only the ports and addresses of a configured load balancer.
-pub(in super::super) fn of_balancer(state: &State, name: &str) -> Option<Status> {
-    let planned = &state.desired.dataplane;
-    let name = &state
+pub(in super::super) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<Status> {
+    let planned = &snapshot.desired.dataplane;
+    let name = &snapshot
         .config
         .load_balancers
         .iter()
         .find(|it| it.name.eq_ignore_ascii_case(name.trim()))?
         .name;
-    let frontends = frontends(state, planned.frontends.iter().filter(|(_, it)| it.name == *name));
+    let frontends =
+        frontends(snapshot, planned.frontends.iter().filter(|(_, it)| it.name == *name));
     let used =
         planned.vips.iter().filter(|(vip, _)| frontends.iter().any(|it| it.address == **vip));
-    Some(Status { vips: vips(state, used), frontends, ..summary(state) })
+    Some(Status { vips: vips(snapshot, used), frontends, ..snapshot.head() })
 }
 
-/// Returns a chunked status, or `None` if the lists are short. Entries are taken from `now`; counters are read as
-/// each chunk is sent.
-pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Option<LongStatus> {
-    let (all, planned) = (&now.config.services, &now.desired.dataplane);
+/// Returns a chunked status, or `None` if the lists are short. Counters are read as each chunk is sent.
+pub(in super::super) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus> {
+    let (all, planned) = (&snapshot.config.services, &snapshot.desired.dataplane);
     (all.len().max(planned.frontends.len()) > CHUNK_SIZE).then(|| LongStatus {
-        head: summary(now),
-        vips: parts(state, &planned.vips, |state, part| vips(state, part.iter().copied())),
-        services: parts(state, all, |state, part| services(state, part.iter().map(|it| it.1))),
-        frontends: parts(state, &planned.frontends, |state, part| {
-            frontends(state, part.iter().copied())
+        head: snapshot.head(),
+        vips: parts(snapshot, &planned.vips, |it, part| vips(it, part.iter().copied())),
+        services: parts(snapshot, all, |it, part| services(it, part.iter().map(|entry| entry.1))),
+        frontends: parts(snapshot, &planned.frontends, |it, part| {
+            frontends(it, part.iter().copied())
         }),
     })
 }
 
 /// Converts map entries to status entries.
-type Convert<K, V, T> = fn(&State, &[(&K, &V)]) -> Vec<T>;
+type Convert<K, V, T> = fn(&Snapshot, &[(&K, &V)]) -> Vec<T>;
 
 fn parts<K, V, T>(
-    state: &Arc<Mutex<State>>,
+    snapshot: &Arc<Snapshot>,
     all: &CowMap<K, V>,
     convert: Convert<K, V, T>,
 ) -> Parts<T>
 where
     K: Clone + Send + Sync + 'static,
     V: Clone + Send + Sync + 'static,
-    T: 'static,
+    T: Send + 'static,
 {
-    let (state, all) = (Arc::clone(state), all.clone());
+    let (snapshot, all) = (Arc::clone(snapshot), all.clone());
     let starts = stream::iter((0..all.len()).step_by(CHUNK_SIZE));
     let part = move |start| {
-        let (state, all) = (Arc::clone(&state), all.clone());
-        async move {
-            let state = state.lock().await;
-            convert(&state, &all.iter().skip(start).take(CHUNK_SIZE).collect::<Vec<_>>())
-        }
+        let part = convert(&snapshot, &Vec::from_iter(all.iter().skip(start).take(CHUNK_SIZE)));
+        // The election shares this thread.
+        yield_now().map(|()| part)
     };
     starts.then(part).boxed()
 }

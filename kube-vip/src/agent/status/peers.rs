@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use super::Snapshot;
 use crate::agent::state::State;
 use crate::plan::{self, HopKind};
 use crate::status::{Finding, PeerPath, PeerStatus, Topic};
@@ -91,20 +92,22 @@ pub(super) fn agentless_warning(state: &State) -> Option<String> {
 }
 
 /// The addresses whose owner cannot send from a VIP. No other path helps their clients.
-pub(in super::super) fn blocked_replies(state: &State) -> impl Iterator<Item = (IpAddr, Finding)> {
+pub(in super::super) fn blocked_replies(
+    snapshot: &Snapshot,
+) -> impl Iterator<Item = (IpAddr, Finding)> {
     let (mut blocked, mut open) = (BTreeSet::new(), BTreeSet::new());
-    for peer in &state.config.remote_peers {
+    for peer in &snapshot.config.remote_peers {
         for address in &peer.addresses {
-            let Some(Probe::Answered(answer)) = state.view.probes.get(address) else { continue };
-            let [own, other] =
-                [&state.config.local_peer.id, &peer.id].map(|id| (id.as_str(), address.is_ipv4()));
+            let Some(Probe::Answered(answer)) = snapshot.view.probes.get(address) else { continue };
+            let [own, other] = [&snapshot.config.local_peer.id, &peer.id]
+                .map(|id| (id.as_str(), address.is_ipv4()));
             blocked.extend(answer.paths.report.filter(|it| it.replies_blocked).map(|_| other));
             blocked.extend((answer.paths.from_vip == PathState::Blocked).then_some(own));
             open.extend((answer.paths.from_vip == PathState::Open).then_some(own));
         }
     }
     let blocked = &blocked - &open;
-    state.desired.dataplane.vips.iter().filter_map(move |(address, vip)| {
+    snapshot.desired.dataplane.vips.iter().filter_map(move |(address, vip)| {
         let (owner, _) = blocked.get(&(vip.owner.as_deref()?, address.is_ipv4()))?;
         let evidence = format!(
             "the network drops packets with a VIP as their source address from the owner {owner}"

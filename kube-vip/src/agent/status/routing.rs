@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use kube_vip_bgp::{State as Bgp, bfd};
 
+use super::Snapshot;
 use crate::agent::state::State;
 use crate::config::Owner;
 use crate::drivers::announce::bgp::SessionReport;
@@ -19,25 +20,22 @@ pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
     })
 }
 
-/// A VIP's route status; `None` unless it is routed. `unheard` is the reason why no router receives routes.
-pub(super) fn route(
-    state: &State,
-    address: &IpAddr,
-    announce_error: Option<&str>,
-) -> Option<RouteStatus> {
-    state.view.config.routing.as_ref()?;
-    let vip = state
+/// A VIP's route status; `None` unless it is routed.
+pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus> {
+    snapshot.view.config.routing.as_ref()?;
+    let vip = snapshot
         .view
         .config
         .vips
         .get(address)
-        .filter(|vip| vip.is_routed() || state.view.config.routes_of(address).is_some())?;
-    let withheld = plan::withheld(&state.view, &state.desired.dataplane.vips, address);
-    let has_no_router = state.view.config.routes_of(address).is_some_and(<[_]>::is_empty);
+        .filter(|vip| vip.is_routed() || snapshot.view.config.routes_of(address).is_some())?;
+    let withheld = plan::withheld(&snapshot.view, &snapshot.desired.dataplane.vips, address);
+    let has_no_router = snapshot.view.config.routes_of(address).is_some_and(<[_]>::is_empty);
     let reason = has_no_router.then_some(
         "this node is not selected for it, or has no router for its pool and IP version",
     );
-    let reason = reason.or(withheld.map(plan::Withheld::words)).or(announce_error);
+    let reason =
+        reason.or(withheld.map(plan::Withheld::words)).or(snapshot.announce_error.as_deref());
     Some(RouteStatus {
         everyone: vip.owner == Owner::Everyone,
         announced: reason.is_none(),

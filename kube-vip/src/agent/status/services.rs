@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use kube_vip_kubernetes::services::{IngressPort, Name};
 
-use super::routing;
-use crate::agent::state::State;
+use super::{Snapshot, routing};
 use crate::config::{
     self, Forwarding, LoadBalancer, Protocol, ServiceCondition, ServicePorts, TransportAddr,
 };
@@ -16,26 +15,30 @@ use crate::plan::shared_address;
 use crate::status::{ServiceProblem, ServiceStatus};
 
 pub(super) fn services<'a>(
-    state: &State,
+    snapshot: &Snapshot,
     services: impl Iterator<Item = &'a Arc<config::Service>>,
 ) -> Vec<ServiceStatus> {
-    let (vips, announce_error) = (&state.desired.dataplane.vips, state.drivers.announce_error());
-    let owner = |vip: &IpAddr| vips.get(vip)?.owner.map(|owner| owner.to_string());
-    let packets = |port: &TransportAddr| state.drivers.dataplane.frontend_traffic(port).packets;
-    let (inputs, verdicts) = (state.connections.inputs(), state.connections.verdicts());
+    let planned = &snapshot.desired.dataplane;
+    let owner = |vip: &IpAddr| planned.vips.get(vip)?.owner.map(|owner| owner.to_string());
+    let packets = |port: &TransportAddr| {
+        planned
+            .frontends
+            .get(port)
+            .map_or(0, |it| snapshot.traffic.frontend(*port, it.size).packets)
+    };
+    let (inputs, verdicts) = (snapshot.connections.inputs(), snapshot.connections.verdicts());
     let with_routes = |service: &Arc<config::Service>| {
-        let route = |vip| routing::route(state, vip, announce_error.as_deref());
+        let route = |vip| routing::route(snapshot, vip);
         let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
-        let mut status = of(service, &state.view.ports, owner, packets);
-        status.troubles.extend(delegations(state, &inputs.frontends, service));
-        status.troubles.extend(no_local_pod(state, &service.name, &status));
+        let mut status = of(service, &snapshot.view.ports, owner, packets);
+        status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
+        status.troubles.extend(no_local_pod(snapshot, &service.name, &status));
         let condition = verdicts.condition(&inputs, ports(service).filter_map(|it| Port::of(&it)));
         status.troubles.extend(
             condition.map(|(reason, text)| ServiceProblem { reason: reason.to_owned(), text }),
         );
-        let pools = state.cluster.as_ref().and_then(|cluster| cluster.allocator.as_ref());
         if let Some(pending) = status.troubles.iter_mut().find(|it| it.reason == "NoAddress")
-            && let Some(cause) = pools.and_then(|pools| pools.obstacle(&service.name))
+            && let Some(cause) = snapshot.pools.as_ref().and_then(|pools| pools.of(&service.name))
         {
             pending.text = format!("it has no address yet: {cause}");
         }
@@ -45,17 +48,21 @@ pub(super) fn services<'a>(
 }
 
 /// With policy Local, the service proxy and tunnels drop traffic on a node without a Pod.
-fn no_local_pod(state: &State, name: &Name, service: &ServiceStatus) -> Option<ServiceProblem> {
-    let node = &state.config.local_peer.id;
-    let is_proxied = state.drivers.dataplane.unavailable.is_some()
-        || service.addresses.iter().any(|vip| state.config.tunnel(vip).is_some())
+fn no_local_pod(
+    snapshot: &Snapshot,
+    name: &Name,
+    service: &ServiceStatus,
+) -> Option<ServiceProblem> {
+    let node = &snapshot.config.local_peer.id;
+    let is_proxied = !snapshot.has_programs
+        || service.addresses.iter().any(|vip| snapshot.config.tunnel(vip).is_some())
             && !service.pods.is_empty()
         || service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
     let is_dropped = is_proxied && service.policy == "Local" && !service.pods.contains_key(node);
     (is_dropped && service.owner.as_ref() == Some(node)).then(|| ServiceProblem {
         reason: "NoLocalEndpoints".to_owned(),
-        text: shared_address(&state.config, name).unwrap_or_else(|| {
-            let tunnel = service.addresses.first().and_then(|vip| state.config.tunnel(vip));
+        text: shared_address(&snapshot.config, name).unwrap_or_else(|| {
+            let tunnel = service.addresses.first().and_then(|vip| snapshot.config.tunnel(vip));
             let remedy = if tunnel.is_some() {
                 "run a Pod on a node with an agent"
             } else {
@@ -68,12 +75,12 @@ fn no_local_pod(state: &State, name: &Name, service: &ServiceStatus) -> Option<S
 
 /// The ports that this node leaves to the service proxy, grouped by cause.
 fn delegations(
-    state: &State,
+    snapshot: &Snapshot,
     frontends: &Frontends,
     service: &config::Service,
 ) -> Vec<ServiceProblem> {
     let is_reported = service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
-    let cause = |port: &TransportAddr| match state.view.ports.get(port)?.forwarding {
+    let cause = |port: &TransportAddr| match snapshot.view.ports.get(port)?.forwarding {
         Forwarding::Bypass if is_reported && port.2 == Protocol::Sctp => None,
         Forwarding::Bypass => Some("svc_announce_only or kube-vip.io/announce-only is set"),
         _ => frontends.get(port)?.delegated.as_deref(),

@@ -16,6 +16,7 @@ use super::ebpf::attach::{Attachment, Egress, Ingress, Role, Target, chain};
 use super::ebpf::cgroup::Sockets;
 use super::ebpf::clock::ClockWriter;
 use super::ebpf::closed_port::ClosedPort;
+use super::ebpf::counters::TrafficReader;
 use super::ebpf::interfaces::{AttachContext, Interfaces};
 use super::ebpf::ipv6::{Loaded, Loading};
 use super::ebpf::kernel::{Kernel, clear, publish_xdp_program};
@@ -246,6 +247,7 @@ impl Driver {
         // Readers keep the map handles and ring buffer mappings that they already have.
         let maps = &mut object.maps;
         maps.flow_tables = Arc::clone(&kernel.object.maps.flow_tables);
+        maps.traffic = Arc::clone(&kernel.object.maps.traffic);
         maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
         (maps.events, maps.travels, maps.clock) = (None, None, None);
         maps.records = [None, None];
@@ -466,9 +468,8 @@ impl Driver {
         self.kernel.as_ref().and_then(count).unwrap_or_default()
     }
 
-    /// Whether several frontends add to a backend's counters.
-    pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
-        self.kernel.as_ref().is_some_and(|kernel| kernel.map_sync.is_shared(backend))
+    pub(crate) fn traffic(&self) -> TrafficReader {
+        self.kernel.as_ref().map(|it| it.map_sync.traffic(&it.object.maps)).unwrap_or_default()
     }
 
     pub(crate) fn handshakes(&self) -> Option<Arc<super::HandshakeCounters>> {

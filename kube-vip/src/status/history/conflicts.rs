@@ -67,8 +67,11 @@ impl Conflicts {
 
     /// Recent claims to `address`.
     pub fn of(&self, address: IpAddr, now: Instant) -> impl Iterator<Item = (&Claim, &ClaimTimes)> {
-        let claims = self.claims.iter().filter(move |(claim, _)| claim.address == address);
-        claims.filter(move |(_, heard)| now.duration_since(heard.last) < RETENTION)
+        self.recent(now).filter(move |(claim, _)| claim.address == address)
+    }
+
+    pub(crate) fn recent(&self, now: Instant) -> impl Iterator<Item = (&Claim, &ClaimTimes)> {
+        self.claims.iter().filter(move |(_, heard)| now.duration_since(heard.last) < RETENTION)
     }
 
     fn expire(&mut self, now: Instant) {

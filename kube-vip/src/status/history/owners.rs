@@ -1,12 +1,11 @@
 //! Counts the VIP ownership changes that this host observes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::UNIX_EPOCH;
 
 use kube_vip_base::{Change, CowMap, Symbol};
 
-use crate::linux::memory::pack;
 use crate::plan::Vip;
 use crate::status::FailoverStatus;
 
@@ -22,9 +21,9 @@ pub struct Changes {
 }
 
 /// The VIPs and their last owners.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Owners {
-    records: BTreeMap<IpAddr, OwnerRecord>,
+    records: CowMap<IpAddr, OwnerRecord>,
     /// The VIPs at the last update.
     vips: CowMap<IpAddr, Vip>,
     /// Newest first.
@@ -46,7 +45,7 @@ impl Owners {
                 self.records.remove(address);
                 continue;
             };
-            let known = self.records.entry(*address).or_default();
+            let mut known = self.records.get(address).copied().unwrap_or_default();
             // A period without an owner is not a transition.
             if vip.owner.is_some() && vip.owner != known.owner {
                 if let Some((from, to)) = known.owner.zip(vip.owner) {
@@ -64,10 +63,7 @@ impl Owners {
             }
             let epoch = vip.grant.map(|grant| grant.epoch);
             known.changes.takeovers += u64::from(epoch.is_some() && epoch != known.epoch);
-            known.epoch = epoch;
-        }
-        if vips.len() > 2 * self.vips.len() {
-            pack(&mut self.records);
+            self.records.insert(*address, OwnerRecord { epoch, ..known });
         }
         self.vips = vips.clone();
     }

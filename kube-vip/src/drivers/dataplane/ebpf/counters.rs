@@ -1,9 +1,61 @@
 //! Reads the eBPF programs' per-CPU counters.
 
+use std::sync::Arc;
+
 use aya::maps::{MapData, PerCpuArray, PerCpuValues};
+use kube_vip_base::CowMap;
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
+use kube_vip_common::table::TableSize;
 
 use super::maps::Maps;
+use crate::config::TransportAddr;
+
+pub(crate) struct TrafficMaps {
+    pub(super) frontends: PerCpuArray<MapData, Traffic>,
+    pub(super) backends: PerCpuArray<MapData, BackendTraffic>,
+}
+
+/// Reads traffic counters while the maps are being written, by the ids that were assigned when it was created.
+#[derive(Default)]
+pub(crate) struct TrafficReader {
+    pub(super) maps: Option<Arc<TrafficMaps>>,
+    pub(super) frontends: CowMap<(TransportAddr, TableSize), u32>,
+    pub(super) backends: CowMap<TransportAddr, u32>,
+    /// By backend id.
+    pub(super) shared: Vec<bool>,
+}
+
+impl TrafficReader {
+    pub(crate) fn frontend(&self, port: TransportAddr, size: TableSize) -> Traffic {
+        let id = self.frontends.get(&(port, size));
+        self.maps.as_ref().zip(id).map(|(maps, id)| maps.frontend(*id)).unwrap_or_default()
+    }
+
+    pub(crate) fn backend(&self, backend: &TransportAddr) -> BackendTraffic {
+        let id = self.backends.get(backend);
+        self.maps.as_ref().zip(id).map(|(maps, id)| maps.backend(*id)).unwrap_or_default()
+    }
+
+    /// Whether several frontends add to a backend's counters.
+    pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
+        self.backends.get(backend).and_then(|id| self.shared.get(*id as usize)) == Some(&true)
+    }
+}
+
+impl TrafficMaps {
+    fn frontend(&self, id: u32) -> Traffic {
+        let Ok(values) = self.frontends.get(&id, 0) else { return Traffic::default() };
+        values.iter().copied().fold(Traffic::default(), add)
+    }
+
+    fn backend(&self, id: u32) -> BackendTraffic {
+        let Ok(values) = self.backends.get(&id, 0) else { return BackendTraffic::default() };
+        values.iter().fold(BackendTraffic::default(), |sum, value| BackendTraffic {
+            sent: add(sum.sent, value.sent),
+            replies: add(sum.replies, value.replies),
+        })
+    }
+}
 
 /// The non-zero packet counters, by reason.
 pub fn reasons(maps: &Maps) -> Vec<(Reason, u64)> {
@@ -22,22 +74,12 @@ pub(crate) fn read(stats: &PerCpuArray<MapData, Count>) -> Vec<(Reason, u64)> {
 
 /// The packets and bytes received for a frontend.
 pub fn frontend(maps: &Maps, id: u32) -> Traffic {
-    let values = maps.frontend_stats.get(&id, 0);
-    values.map_or_else(
-        |_| Traffic::default(),
-        |values| values.iter().copied().fold(Traffic::default(), add),
-    )
+    maps.traffic.frontend(id)
 }
 
 /// The packets and bytes to and from a backend.
 pub fn backend(maps: &Maps, id: u32) -> BackendTraffic {
-    let Ok(values) = maps.backend_stats.get(&id, 0) else {
-        return BackendTraffic::default();
-    };
-    values.iter().fold(BackendTraffic::default(), |sum, value| BackendTraffic {
-        sent: add(sum.sent, value.sent),
-        replies: add(sum.replies, value.replies),
-    })
+    maps.traffic.backend(id)
 }
 
 /// Resets the counters of a reused id.

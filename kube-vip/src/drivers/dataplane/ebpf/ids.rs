@@ -1,8 +1,8 @@
 //! Allocates the ids of frontends, backends, nodes and leases.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use crate::linux::memory::pack;
+use kube_vip_base::CowMap;
 
 /// Assigns each key an id below a limit, which is stable until released.
 #[derive(Clone, Debug)]
@@ -10,7 +10,7 @@ pub(crate) struct Ids<K> {
     first: u32,
     limit: u32,
     next: u32,
-    taken: BTreeMap<K, u32>,
+    taken: CowMap<K, u32>,
     free: BTreeSet<u32>,
     /// Reused ids whose counters have not been reset yet.
     reused: BTreeSet<u32>,
@@ -43,7 +43,7 @@ impl<K: Ord + Clone> Ids<K> {
             first,
             limit,
             next: first,
-            taken: BTreeMap::new(),
+            taken: CowMap::new(),
             free: BTreeSet::new(),
             reused: BTreeSet::new(),
             is_old: false,
@@ -104,7 +104,8 @@ impl<K: Ord + Clone> Ids<K> {
     }
 
     pub(crate) fn release(&mut self, key: &K) -> Option<u32> {
-        let id = self.taken.remove(key)?;
+        let id = self.get(key)?;
+        self.taken.remove(key);
         self.free.insert(id);
         Some(id)
     }
@@ -114,9 +115,9 @@ impl<K: Ord + Clone> Ids<K> {
         (self.taken.len() as u64, (self.limit - self.first).into())
     }
 
-    /// Releases spare memory.
-    pub(crate) fn pack(&mut self) {
-        pack(&mut self.taken);
+    /// A cheap copy of the assignments.
+    pub(crate) fn all(&self) -> CowMap<K, u32> {
+        self.taken.clone()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, u32)> {

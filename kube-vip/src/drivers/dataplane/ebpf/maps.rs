@@ -19,6 +19,7 @@ use kube_vip_common::stats::{BackendTraffic, Count, Traffic};
 use kube_vip_common::vip::Vip;
 
 use super::affinity::Sessions;
+use super::counters::TrafficMaps;
 use super::flow_tables::{FlowTables, sizes};
 use super::handshakes::{self, HandshakeCounters};
 use super::object::LoadError;
@@ -79,6 +80,7 @@ pub struct Maps {
     pub frontend_stats: PerCpuArray<MapData, Traffic>,
     pub backend_stats: PerCpuArray<MapData, BackendTraffic>,
     pub(crate) handshakes: Arc<HandshakeCounters>,
+    pub(crate) traffic: Arc<TrafficMaps>,
     /// `None` once the event reader has taken it.
     pub events: Option<RingBuf<MapData>>,
 }
@@ -159,6 +161,10 @@ impl Maps {
             pool_cells: fd("POOL_CELLS")?,
             pool_chunk: fd("POOL_CHUNK")?,
             handshakes: Arc::new(HandshakeCounters::new(programs, Arc::clone(&flow_tables))?),
+            traffic: Arc::new(TrafficMaps {
+                frontends: duplicate(programs, "FRONTEND_STATS")?,
+                backends: duplicate(programs, "BACKEND_STATS")?,
+            }),
             flow_tables,
             records: own,
             travels: Some(ReplicationMaps {

@@ -23,6 +23,10 @@ impl RefCounts {
         self.all == 0
     }
 
+    pub(super) const fn is_shared(self) -> bool {
+        self.all > 1
+    }
+
     /// Whether the backend is down for all its frontends, whose health checks may differ.
     pub(super) const fn is_down(self) -> bool {
         self.down > 0 && self.down == self.all
@@ -56,11 +60,6 @@ pub(super) struct Touched {
 }
 
 impl MapSync {
-    pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
-        let uses = self.backends.get(backend).and_then(|id| self.uses.get(id as usize));
-        uses.is_some_and(|uses| uses.all > 1)
-    }
-
     /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `besides`.
     pub(super) fn count_uses(
         &mut self,

@@ -46,6 +46,7 @@ use self::delta::Delta;
 use self::drains::Drains;
 use self::far_nodes::FarNodes;
 use self::frontends::{port, protocol_of};
+use super::counters::TrafficReader;
 use super::frontend_cache::FrontendCache;
 use super::ids::{CapacityError, Ids};
 use super::maps::Maps;
@@ -315,6 +316,15 @@ impl MapSync {
         self.backends.get(backend)
     }
 
+    pub(crate) fn traffic(&self, maps: &Maps) -> TrafficReader {
+        TrafficReader {
+            maps: Some(Arc::clone(&maps.traffic)),
+            frontends: self.frontends.all(),
+            backends: self.backends.all(),
+            shared: self.uses.iter().map(|uses| uses.is_shared()).collect(),
+        }
+    }
+
     /// Updates the maps to match `desired`. `closed` is the port used for TCP resets, or 0.
     ///
     /// # Errors
@@ -346,9 +356,6 @@ impl MapSync {
 
     /// Releases spare memory after a bulk update.
     fn pack(&mut self) {
-        self.backends.pack();
-        self.frontends.pack();
-        self.leases.pack();
         self.places.pack();
         pack(&mut self.counted);
         pack(&mut self.ports);

@@ -1,0 +1,174 @@
+//! A copy of the agent's state, so that reports and the main loop do not wait for each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::pools::Obstacles;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep};
+
+use super::{conflicts, lease_error, parts, summary, unready};
+use crate::agent::state::State;
+use crate::config::Config;
+use crate::connections::Monitor;
+use crate::drivers::dataplane::counters::TrafficReader;
+use crate::drivers::dataplane::{Balancer, Fence};
+use crate::plan::Desired;
+use crate::settings::Manager;
+use crate::status::history::owners::Owners;
+use crate::status::{ConflictStatus, Status};
+use crate::view::View;
+
+/// How long a request waits for the main loop, before it takes the saved snapshot.
+const MAX_WAIT: Duration = Duration::from_millis(250);
+
+/// With fewer Services, every change is applied quickly.
+const MIN_SERVICES: usize = 128;
+
+/// The large collections share their memory with the state. Leases and traffic counters are read when they are needed.
+pub(in crate::agent) struct Snapshot {
+    pub(in crate::agent) config: Arc<Config>,
+    pub(in crate::agent) view: View,
+    pub(in crate::agent) desired: Desired,
+    pub(in crate::agent) connections: Monitor,
+    pub(in crate::agent) manager: Option<Manager>,
+    /// The peers whose agents are connected.
+    pub(in crate::agent) reached: BTreeSet<String>,
+    pub(in crate::agent) unready: Option<String>,
+    /// The status without the lists that grow with the number of Services.
+    pub(in crate::agent) summary: Status,
+    pub(super) failures: Vec<String>,
+    pub(super) main_lease: Option<String>,
+    pub(super) lease_error: Option<String>,
+    pub(super) announce_error: Option<String>,
+    pub(super) fence: Fence,
+    pub(super) is_fenced: bool,
+    pub(super) has_programs: bool,
+    pub(super) balancer: Balancer,
+    pub(super) traffic: TrafficReader,
+    pub(super) owners: Owners,
+    pub(super) conflicts: BTreeMap<IpAddr, Vec<ConflictStatus>>,
+    pub(super) pools: Option<Obstacles>,
+    /// When it was saved for the requests that would arrive during a change.
+    saved_at: Option<Instant>,
+}
+
+impl Snapshot {
+    /// With `service`, features report only on the Services that it selects.
+    pub(in crate::agent) fn of(state: &State, service: Option<&str>) -> Self {
+        let (dataplane, cluster) = (&state.drivers.dataplane, state.cluster.as_ref());
+        let selection = service.filter(|_| cluster.is_some()).map(|asked| {
+            parts::select(&state.config, asked).iter().map(|it| it.name.to_string()).collect()
+        });
+        let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
+        Self {
+            config: Arc::clone(&state.config),
+            view: state.view.clone(),
+            desired: state.desired.clone(),
+            connections: state.connections.clone(),
+            manager: cluster.map(|cluster| cluster.manager.clone()),
+            reached: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
+            unready: unready(state),
+            summary: summary(state, selection.as_ref()),
+            failures: state.failures.clone(),
+            main_lease: cluster.and_then(|cluster| cluster.lease.clone()),
+            lease_error: lease_error(state),
+            announce_error: state.drivers.announce_error(),
+            fence: dataplane.fence(),
+            is_fenced: state.is_fenced(),
+            has_programs: dataplane.unavailable.is_none(),
+            balancer: dataplane.balancer(),
+            traffic: dataplane.traffic(),
+            owners: state.owners.clone(),
+            conflicts: conflicts(state),
+            pools: cluster.and_then(|cluster| Some(cluster.allocator.as_ref()?.obstacles())),
+            saved_at: None,
+        }
+    }
+
+    /// The summary, with its age if it is not current.
+    pub(super) fn head(&self) -> Status {
+        let mut status = self.summary.clone();
+        status.warnings.extend(self.saved_at.map(|time| {
+            let seconds = time.elapsed().as_secs_f64();
+            format!(
+                "the agent is applying a change, so this is its state of {seconds:.1} s ago; repeat the command"
+            )
+        }));
+        status
+    }
+}
+
+/// The snapshot from before the change that is being applied.
+#[derive(Default)]
+pub(in crate::agent) struct SavedSnapshot(watch::Sender<Option<Arc<Snapshot>>>);
+
+impl SavedSnapshot {
+    /// Call this before a change that may take long. Changes in quick succession share a snapshot.
+    pub(in crate::agent) fn save(&self, state: &State) {
+        let is_recent = |it: &Snapshot| it.saved_at.is_some_and(|time| time.elapsed() < MAX_WAIT);
+        if state.config.services.len().max(state.view.config.services.len()) >= MIN_SERVICES
+            && !self.0.borrow().as_deref().is_some_and(is_recent)
+        {
+            let saved_at = Some(Instant::now());
+            self.0.send_replace(Some(Arc::new(Snapshot { saved_at, ..Snapshot::of(state, None) })));
+        }
+    }
+
+    pub(in crate::agent) fn clear(&self) {
+        self.0.send_replace(None);
+    }
+
+    pub(in crate::agent) fn reader(&self, state: &Arc<Mutex<State>>) -> Reader {
+        Reader { state: Arc::clone(state), saved: self.0.subscribe() }
+    }
+}
+
+#[derive(Clone)]
+pub(in crate::agent) struct Reader {
+    pub(in crate::agent) state: Arc<Mutex<State>>,
+    saved: watch::Receiver<Option<Arc<Snapshot>>>,
+}
+
+impl Reader {
+    pub(in crate::agent) async fn read(&self, service: Option<&str>) -> Arc<Snapshot> {
+        let take = |state: &State| Arc::new(Snapshot::of(state, service));
+        current_or_saved(&self.state, take, self.saved.clone()).await
+    }
+}
+
+async fn current_or_saved<S, T: Clone>(
+    state: &Mutex<S>,
+    take: impl FnOnce(&S) -> T,
+    mut saved: watch::Receiver<Option<T>>,
+) -> T {
+    let fallback = async {
+        sleep(MAX_WAIT).await;
+        saved.wait_for(Option::is_some).await.ok()?.clone()
+    };
+    tokio::select! {
+        biased;
+        state = state.lock() => take(&state),
+        Some(saved) = fallback => saved,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_gets_the_saved_state_only_while_the_current_one_is_locked() {
+        let (state, saved) = (Mutex::new("current"), watch::Sender::new(Some("saved")));
+        let read = || timeout(2 * MAX_WAIT, current_or_saved(&state, |it| *it, saved.subscribe()));
+        assert_eq!(read().await, Ok("current"));
+        let _change = state.lock().await;
+        assert_eq!(read().await, Ok("saved"));
+        saved.send_replace(None);
+        assert!(read().await.is_err());
+    }
+}
