@@ -12,6 +12,6 @@ jobs:
     container:
       image: rust:1.95.0-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
       - run: rustup component add clippy rustfmt
       - run: cargo xtask lint --advisories

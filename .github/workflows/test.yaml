@@ -15,13 +15,13 @@ jobs:
       options: --privileged --init
       volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
       - run: rustup component add clippy rustfmt
       - run: git config --global --add safe.directory "$PWD"
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       - run: cargo xtask test
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: logs
           path: target/xtask/tests

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Result;
 
@@ -19,14 +20,20 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    /// The program in PATH, or else the pinned version in the cache.
+    /// The pinned version, from PATH or else the cache.
     pub(crate) fn ensure(self) -> Result<PathBuf> {
-        if let Some(path) = paths::find_program(self.name) {
+        if let Some(path) = paths::find_program(self.name).filter(|it| self.is_pinned(it)) {
             return Ok(path);
         }
         let mut inputs = Fingerprint::default();
         inputs.value("version", self.version);
         Ok(store::once(self.name, &inputs, |root| self.install(root))?.join("bin").join(self.name))
+    }
+
+    fn is_pinned(self, program: &Path) -> bool {
+        let output = Command::new(program).arg("--version").output();
+        let text = output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+        text.is_ok_and(|text| text.split_whitespace().any(|word| word == self.version))
     }
 
     fn install(self, root: &Path) -> Result<()> {
