@@ -26,9 +26,9 @@ pub const DHCP_STORE: &str = "kube-vip-dhcp";
 /// The object that records which source ports each node uses for egress.
 pub const EGRESS_STORE: &str = "kube-vip-egress";
 
-/// The object that records the ports that have been opened on a gateway.
+/// The objects that every agent for Services may write, each with what it records.
 #[doc(hidden)]
-pub const FORWARDS_STORE: &str = "kube-vip-forwards";
+pub const SERVICE_STORES: &[(&str, &str)] = &[("kube-vip-forwards", "forwarded ports")];
 
 /// The object that records the last valid address pools.
 #[doc(hidden)]

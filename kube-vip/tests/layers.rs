@@ -136,10 +136,9 @@ fn modules_use_only_earlier_layers() {
 #[test]
 fn features_are_used_only_through_their_registry() {
     for (module, code) in modules(&source()) {
-        let is_exempt =
-            ["features", "compat", "fuzzing", "logging", "status::kubernetes", "status::model"]
-                .iter()
-                .any(|it| module.starts_with(it));
+        let is_exempt = ["features", "compat", "fuzzing", "logging", "status::model"]
+            .iter()
+            .any(|it| module.starts_with(it));
         let named = references(&module, &code).into_iter().find(|path| {
             locate(path).1.starts_with("features::") || planned_feature(path).is_some()
         });
@@ -172,19 +171,20 @@ fn the_example_feature_is_named_in_few_places() {
         for (module, code) in modules(&source().join(format!("../../{package}/src"))) {
             let is_expected =
                 ["upnp", "settings", "compat", "fuzzing"].iter().any(|it| module.contains(it));
-            if !is_expected && code.to_lowercase().contains("upnp") {
+            let names = ["upnp", "portforwards"];
+            if !is_expected && names.iter().any(|name| code.to_lowercase().contains(name)) {
                 found.push(format!("{package} {module}"));
             }
         }
     }
-    let registries = ["kube-vip features", "kube-vip-plan plan::features"];
+    let module_lists = ["kube-vip features", "kube-vip-plan plan::features"];
     let released_fields = [
         "kube-vip status::model",
         "kube-vip-config config",
         "kube-vip-config config::network",
         "kube-vip-plan plan::desired",
     ];
-    let mut expected = [&registries[..], &released_fields].concat();
+    let mut expected = [&module_lists[..], &released_fields].concat();
     expected.sort_unstable();
     found.sort_unstable();
     assert_eq!(found, expected);

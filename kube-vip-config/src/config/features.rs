@@ -6,9 +6,13 @@ use std::sync::Arc;
 
 use kube_vip_base::CowMap;
 use kube_vip_kubernetes::pools::policy::Labels;
-use kube_vip_kubernetes::services::{IngressPort, Name};
+use kube_vip_kubernetes::services::Name;
 
-use super::{AddressRule, HostOptions, PreferredNode, TunnelKey};
+use super::{AddressRule, FeatureData, HostOptions, PreferredNode, TunnelKey};
+
+/// The port of Services that exist only for egress (RFC 863).
+#[doc(hidden)]
+pub const DISCARD_PORT: u16 = 9;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -19,7 +23,9 @@ pub struct FeatureOptions {
     pub strict_egress: BTreeSet<Name>,
     /// The agent sees the Pods of only one namespace.
     pub is_namespaced: bool,
-    pub forwards: PortForwards,
+    /// What features keep in types of their own.
+    #[doc(hidden)]
+    pub data: FeatureData,
     /// Most addresses have none.
     pub rules: CowMap<IpAddr, Arc<AddressRule>>,
     /// By node, once a rule needs them.
@@ -60,16 +66,4 @@ impl TunnelOptions {
         let mark = Self::marks(listen_port).next().unwrap_or(u8::MAX);
         Self { preshared_key: None, keepalive: 5, mtu: 1420, host_ports: true, mark }
     }
-}
-
-/// What a gateway forwards to VIPs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PortForwards {
-    /// The addresses for which a port may be open.
-    pub recorded: BTreeSet<IpAddr>,
-    /// Those that no Service uses, but that are needed to close their ports; each with its named interface.
-    pub retained: BTreeMap<IpAddr, Option<String>>,
-    /// The ports at each Service's external address.
-    pub ports: BTreeMap<Name, Vec<IngressPort>>,
 }

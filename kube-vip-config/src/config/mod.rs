@@ -8,6 +8,7 @@ mod dataplane;
 mod egress;
 mod election;
 mod error;
+mod feature_data;
 mod features;
 mod health;
 mod host;
@@ -34,7 +35,9 @@ pub use egress::{Egress, EgressService, EgressSettings};
 pub use election::{Election, Quorum, SecretSource};
 pub use error::{ConfigError, Problem};
 #[doc(hidden)]
-pub use features::{FeatureOptions, PortForwards, TunnelOptions};
+#[doc(hidden)]
+pub use feature_data::{FeatureData, FeatureValue};
+pub use features::{DISCARD_PORT, FeatureOptions, TunnelOptions};
 pub use health::{HealthCheck, HttpProbe, Probe, Trust};
 pub use host::{Config, Peer};
 #[doc(hidden)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kube_vip_kubernetes::ownership::REGISTRY;
 use kube_vip_kubernetes::pools::policy::Kind;
-use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, FORWARDS_STORE, POOLS_STORE};
+use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, SERVICE_STORES};
 use serde_json::{Value, json};
 
 use super::rbac::Feature;
@@ -145,7 +145,7 @@ pub(super) fn leases(settings: &Settings, features: &[Feature]) -> BTreeMap<Stri
         add(DHCP_STORE);
     }
     if duties.services {
-        add(FORWARDS_STORE);
+        SERVICE_STORES.iter().for_each(|(name, _)| add(name));
     }
     if features.contains(&Feature::Egress) {
         add(EGRESS_STORE);

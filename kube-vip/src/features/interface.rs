@@ -14,13 +14,13 @@ use kube_vip_kubernetes::services::Services;
 use kube_vip_kubernetes::store::Store;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::config::{Config, ConfigError, DhcpBindings, PortForwards};
+use crate::config::{Config, ConfigError};
 use crate::drivers::Driver;
 use crate::drivers::dataplane::Fence;
 use crate::plan::Desired;
 use crate::settings::{Lease, Manager};
 use crate::sources::Change;
-use crate::sources::kubernetes::lease_name;
+use crate::sources::kubernetes::{Publisher, lease_name};
 use crate::sources::links::Links;
 use crate::status::{Finding, Status, Style};
 use crate::view::View;
@@ -58,7 +58,7 @@ pub(crate) trait Feature: Driver {
         None
     }
 
-    fn report(&self, applied: &Applied<'_>, status: &mut Status);
+    fn report(&self, _: &Applied<'_>, _: &mut Status) {}
 
     /// Appends its table to the output of `kube-vip status`.
     fn render(_: &mut String, _: &Status, _: Style)
@@ -75,6 +75,13 @@ pub(crate) trait Feature: Driver {
         Vec::new()
     }
 
+    fn gauges() -> &'static [Gauge]
+    where
+        Self: Sized,
+    {
+        &[]
+    }
+
     /// Removes what a killed agent has left, after its addresses.
     fn clean_up<'a>(_instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>>
     where
@@ -83,6 +90,42 @@ pub(crate) trait Feature: Driver {
         None
     }
 }
+
+type Started = Result<Option<Box<dyn Feature>>>;
+
+/// The functions of a [`Feature`] that need no instance.
+pub(crate) struct Registration {
+    pub(crate) name: &'static str,
+    pub(crate) check: fn(&Config, &Links) -> Option<String>,
+    pub(super) start: fn(&mut Startup<'_>) -> Started,
+    pub(crate) render: fn(&mut String, &Status, Style),
+    pub(crate) diagnose: fn(&Status) -> Vec<Finding>,
+    pub(crate) gauges: fn() -> &'static [Gauge],
+    pub(crate) clean_up: for<'a> fn(&'a str, &'a Links) -> Option<Cleanup<'a>>,
+}
+
+pub(super) const fn register<F: Feature + 'static>(name: &'static str) -> Registration {
+    Registration {
+        name,
+        check: F::check,
+        start: |startup| Ok(F::start(startup)?.map(|feature| Box::new(feature) as _)),
+        render: F::render,
+        diagnose: F::diagnose,
+        gauges: F::gauges,
+        clean_up: F::clean_up,
+    }
+}
+
+/// A metric, whose series are derived from the status on each scrape.
+pub(crate) struct Gauge {
+    pub(crate) name: &'static str,
+    pub(crate) labels: &'static [&'static str],
+    pub(crate) help: &'static str,
+    pub(crate) series: fn(&Status) -> Vec<Sample>,
+}
+
+/// The values of a series' labels, and its own.
+pub(crate) type Sample = (Vec<String>, f64);
 
 /// What is being removed, and whether there was any.
 pub(crate) type Cleanup<'a> = (&'static str, BoxFuture<'a, Result<bool>>);
@@ -101,10 +144,8 @@ pub(crate) struct Startup<'a> {
 pub(crate) struct ClusterAccess<'a> {
     pub(crate) manager: &'a Manager,
     pub(crate) server: &'a Access,
-    /// Addresses from outside the cluster, which the Kubernetes source turns into VIPs.
-    pub(crate) bindings: &'a watch::Sender<Option<DhcpBindings>>,
-    /// A gateway's state, which that source adds to the configuration.
-    pub(crate) forwards: &'a watch::Sender<PortForwards>,
+    /// For what the feature's pure part needs to know in the Kubernetes source.
+    pub(crate) publisher: &'a Publisher,
     /// `None` without Services.
     pub(crate) pools: Option<&'a PoolInputs>,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::features::pools::status::PoolsStatus;
+use super::feature_reports::FeatureReports;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesStatus {
@@ -17,8 +17,8 @@ pub struct KubernetesStatus {
     pub watches: Vec<WatchStatus>,
     #[serde(default)]
     pub outage: OutageStatus,
-    #[serde(default)]
-    pub pools: PoolsStatus,
+    #[serde(flatten)]
+    pub features: FeatureReports,
 }
 
 /// Whether the API server is unreachable, and what that does to ownership.

@@ -43,6 +43,7 @@ fn watches_and_requests_recover_from_a_silent_api_server() -> Result<()> {
         cluster.expect_ingress("web", &[WEB])?;
         expect_backend(cluster)?;
         expect_idle(cluster)?;
+        expect_few_connections(cluster.lab.host("n1"))?;
 
         drop_open_connections(cluster.lab.host("n1"), cluster.server.host())?;
         relays.iter().for_each(Relay::silence_open);
@@ -85,6 +86,16 @@ fn expect_idle(cluster: &Services) -> Result<()> {
     let after = counts()?;
     ensure!(before == after, "requests at rest: {before:?} became {after:?}");
     Ok(())
+}
+
+/// One for all watches but that of the Leases, and some for the writers.
+fn expect_few_connections(node: &Host) -> Result<()> {
+    eventually(TIMEOUT, "few connections", || {
+        let sockets = node.run(&["ss", "-Htn", "state", "established", "dport", "6443"])?;
+        println!("{sockets}");
+        ensure!(sockets.lines().count() <= 6, "{sockets}");
+        Ok(())
+    })
 }
 
 /// As if the API server behind the node's open connections had lost power.

@@ -6,9 +6,9 @@ use super::Feature;
 use crate::plan::{Desired, uplinks};
 use crate::view::View;
 
-pub(super) struct Mirror;
+pub(super) struct Planner;
 
-impl Feature for Mirror {
+impl Feature for Planner {
     fn plan(&self, view: &View, desired: &mut Desired) {
         let index = |name| Some(uplinks::find(view, name)?.index);
         desired.dataplane.mirror = view.config.mirror.as_ref().and_then(|names| {

@@ -1,43 +1,75 @@
 //! The pure parts of the optional features.
 
 pub mod annotation;
+mod dhcp;
 pub mod egress;
 mod mirror;
 pub mod slow_start;
 pub(super) mod sublinks;
-mod upnp;
+pub mod upnp;
 pub mod vip_routes;
 pub mod wireguard;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use kube_vip_config::settings;
-use kube_vip_kubernetes::services::{Name, Service};
+use kube_vip_kubernetes::services::{Name, Service, Services};
 
 use super::{Desired, Extras, Status};
-use crate::config::{self, Network, ServiceCondition};
+use crate::config::{self, Config, FeatureData, ServiceCondition};
 use crate::view::View;
 
-pub(super) const ALL: &[&dyn Feature] =
-    &[&sublinks::Sublinks, &wireguard::WireGuard, &mirror::Mirror, &egress::Egress, &upnp::Upnp];
+/// Passes the module names of all features to a macro, in the order in which they act. Each has a `REGISTRATION` in the
+/// agent, and those that are `planned` also have a `Planner` here.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! all_features {
+    ($register:ident) => {
+        $register! {
+            planned: [sublinks, wireguard, mirror, egress, dhcp, upnp],
+            others: [pools, vip_routes, slow_start]
+        }
+    };
+}
+
+macro_rules! planners {
+    (planned: [$($name:ident),*], others: $others:tt) => { &[$(&$name::Planner),*] };
+}
+
+pub(super) const ALL: &[&dyn Feature] = all_features!(planners);
+
+/// What features read to complete the configuration.
+#[derive(Clone, Copy)]
+pub struct Inputs<'a> {
+    pub settings: &'a settings::Services,
+    /// What the features' drivers have published.
+    pub published: &'a FeatureData,
+    /// The addresses of the control planes' nodes, and their VIPs.
+    pub control_planes: &'a [IpAddr],
+    /// The address at which Pods reach the API server.
+    pub api_server: Option<IpAddr>,
+}
 
 pub(super) trait Feature {
-    /// Whether [`Self::configure`] is to be called for this Service.
+    /// Whether [`Self::configure`] is to get this Service.
     fn is_requested(&self, _: &Service) -> bool {
         false
     }
 
-    /// Adds a Service's request to the configuration, and returns a warning for it.
-    fn configure(
-        &self,
-        _: &Name,
-        _: &Service,
-        _: &settings::Services,
-        _: &mut Network,
-    ) -> Option<ServiceCondition> {
-        None
+    /// Whether the Service needs its addresses even if it has no port.
+    fn needs_no_port(&self, _: &Service) -> bool {
+        false
     }
+
+    /// Services, by name, that exist only to have their addresses admitted, probed and elected.
+    fn placeholders(&self, _: Inputs<'_>) -> Vec<(String, Service)> {
+        Vec::new()
+    }
+
+    /// Adds to a configuration whose Services have their addresses. It must not visit all of them.
+    fn configure(&self, _requested: &[(&Name, &Service)], _: Inputs<'_>, _: &mut Config) {}
 
     /// An address that the feature has added to the Service's status, and that must never become a VIP.
     fn external_address(&self, _: &Service) -> Option<IpAddr> {
@@ -45,7 +77,7 @@ pub(super) trait Feature {
     }
 
     /// Adds its part to an otherwise complete plan. This runs for every plan, so it must not visit all Services.
-    fn plan(&self, view: &View, desired: &mut Desired);
+    fn plan(&self, _: &View, _: &mut Desired) {}
 
     fn extend_status(&self, _: &View, _: &config::Service, _: &mut Extras) {}
 
@@ -69,18 +101,32 @@ pub fn is_requested(service: &Service) -> bool {
     ALL.iter().any(|feature| feature.is_requested(service))
 }
 
-pub fn configure(
-    name: &Name,
-    service: &Service,
-    settings: &settings::Services,
-    network: &mut Network,
-) -> Vec<ServiceCondition> {
-    let requested = ALL.iter().filter(|feature| feature.is_requested(service));
-    requested.filter_map(|feature| feature.configure(name, service, settings, network)).collect()
+pub fn needs_no_port(service: &Service) -> bool {
+    ALL.iter().any(|feature| feature.needs_no_port(service))
+}
+
+pub fn placeholders(inputs: Inputs<'_>) -> impl Iterator<Item = (String, Service)> {
+    ALL.iter().flat_map(move |feature| feature.placeholders(inputs))
+}
+
+/// `services` includes all that [request](is_requested) a feature.
+pub fn configure(services: &Services, inputs: Inputs<'_>, config: &mut Config) {
+    for feature in ALL {
+        let requested = services.iter().map(|(name, service)| (name, &**service));
+        let requested = Vec::from_iter(requested.filter(|(_, it)| feature.is_requested(it)));
+        feature.configure(&requested, inputs, config);
+    }
 }
 
 pub fn external_address(service: &Service) -> Option<IpAddr> {
     ALL.iter().find_map(|feature| feature.external_address(service))
+}
+
+/// Reports a problem in a Service's events and in `status`.
+fn warn(config: &mut Config, name: &Name, warning: ServiceCondition) {
+    if let Some(service) = config.services.get_mut(name) {
+        Arc::make_mut(service).troubles.push(warning);
+    }
 }
 
 fn changed_keys<'a, V: PartialEq>(

@@ -5,12 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::services::Name;
 
-use super::{Feature, changed_keys};
-use crate::config::{DhcpClient, LinkGroups, Macvlan, Service, Vlan, is_network};
+use super::Feature;
+use crate::config::{DhcpClient, LinkGroups, Macvlan, Vlan, is_network};
 use crate::plan::uplinks::find;
-use crate::plan::{Desired, Extras, NetworkPlan, Status};
+use crate::plan::{Desired, NetworkPlan};
 use crate::view::{Hop, Link, Mac, View, VipRole};
 
 /// Where a DHCP client sends its frames.
@@ -40,29 +39,11 @@ pub enum SublinkKind {
     Vlan(u16, BTreeSet<IpNet>),
 }
 
-pub(super) struct Sublinks;
+pub(super) struct Planner;
 
-impl Feature for Sublinks {
+impl Feature for Planner {
     fn plan(&self, view: &View, desired: &mut Desired) {
         plan(view, &mut desired.network);
-    }
-
-    fn extend_status(&self, view: &View, service: &Service, extras: &mut Extras) {
-        extras.annotations.extend(
-            view.config.network.annotations.get(&service.name).into_iter().flatten().cloned(),
-        );
-    }
-
-    fn annotations(&self, status: &Status) -> Vec<(&'static str, Option<String>)> {
-        let all = status.extras.iter().flat_map(|extras| &extras.annotations);
-        all.map(|(name, value)| (*name, Some(value.clone()))).collect()
-    }
-
-    fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
-        Some(
-            changed_keys(&old.config.network.annotations, &new.config.network.annotations)
-                .collect(),
-        )
     }
 }
 

@@ -1,17 +1,18 @@
 //! Reads the UPnP annotations, and plans the searches for a gateway and the external addresses in Service statuses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use kube_vip_config::settings;
+use kube_vip_config::instance::tag;
 use kube_vip_config::text::words;
-use kube_vip_kubernetes::services::{Ingress, Name, Service};
+use kube_vip_kubernetes::services::{Ingress, IngressPort, Name, Port, Service};
 
 use super::annotation::parse;
-use super::{Feature, changed_keys};
-use crate::config::{self, Announce, Network, ServiceCondition, is_network};
+use super::{Feature, Inputs, changed_keys, warn};
+use crate::config::{self, Announce, Config, FeatureData, ServiceCondition, is_network};
 use crate::plan::vips::{self, Vips};
 use crate::plan::{Desired, Extras, Status, is_unassigned};
 use crate::view::View;
@@ -26,31 +27,81 @@ const DEFAULT_LEASE: Duration = Duration::from_hours(1);
 /// A tenant must not make the agent flood the gateway with renewals.
 const MIN_LEASE: Duration = Duration::from_secs(10);
 
-pub(super) struct Upnp;
+/// What a gateway forwards to VIPs. The driver publishes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortForwards {
+    /// The addresses for which a port may be open.
+    pub recorded: BTreeSet<IpAddr>,
+    /// Those that no Service uses, but that are needed to close their ports; each with its named interface.
+    pub retained: BTreeMap<IpAddr, Option<String>>,
+    /// The ports at each Service's external address.
+    pub ports: BTreeMap<Name, Vec<IngressPort>>,
+}
 
-impl Feature for Upnp {
+impl PortForwards {
+    pub fn of(config: &Config) -> &Self {
+        Self::find(&config.features.data)
+    }
+
+    fn find(data: &FeatureData) -> &Self {
+        static NONE: PortForwards = PortForwards {
+            recorded: BTreeSet::new(),
+            retained: BTreeMap::new(),
+            ports: BTreeMap::new(),
+        };
+        data.get().unwrap_or(&NONE)
+    }
+}
+
+pub(super) struct Planner;
+
+impl Feature for Planner {
     fn is_requested(&self, service: &Service) -> bool {
         service.annotations.is_on("forwardUPNP")
     }
 
-    fn configure(
-        &self,
-        name: &Name,
-        service: &Service,
-        settings: &settings::Services,
-        network: &mut Network,
-    ) -> Option<ServiceCondition> {
-        if !settings.upnp || settings.announce != Announce::Link {
-            let text =
-                "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
-            return Some(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
+    fn placeholders(&self, inputs: Inputs<'_>) -> Vec<(String, Service)> {
+        let placeholder = |(address, interface): (&IpAddr, &Option<String>)| {
+            let address = address.to_string();
+            let annotations =
+                [("loadbalancerIPs", &*address), ("allow-reconcile-without-endpoints", "true")];
+            let interface = interface.as_deref().map(|name| ("serviceInterface", name));
+            let service = Service {
+                annotations: annotations.into_iter().chain(interface).collect(),
+                class: Some(inputs.settings.class.name.clone()),
+                policy: "Cluster".into(),
+                ports: vec![Port { protocol: "TCP".into(), port: 1, ..Port::default() }],
+                ..Service::default()
+            };
+            // No real Service has a dot in its name.
+            (format!("retained.{:08x}", tag(&address)), service)
+        };
+        PortForwards::find(inputs.published).retained.iter().map(placeholder).collect()
+    }
+
+    fn configure(&self, requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
+        let mut forwards = PortForwards::find(inputs.published).clone();
+        for &(name, service) in requested {
+            if !inputs.settings.upnp || inputs.settings.announce != Announce::Link {
+                let text =
+                    "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
+                warn(config, name, ServiceCondition::new("AnnotationUnclear", text.to_owned()));
+            } else if config.services.contains_key(name) {
+                let ((lease, warning), published) =
+                    (lease(service), self.external_address(service));
+                warning.into_iter().for_each(|warning| warn(config, name, warning));
+                let request = config::Upnp { lease, published };
+                Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
+                // A new owner keeps the ports in the status until it has asked the gateway.
+                let mut entries = service.ingress.iter();
+                if let Some(entry) =
+                    published.and_then(|_| entries.find(|it| it.address() == published))
+                {
+                    forwards.ports.entry(name.clone()).or_insert_with(|| entry.ports.clone());
+                }
+            }
         }
-        let (lease, warning) = lease(service);
-        network.upnp.insert(
-            name.clone(),
-            config::Upnp { lease, published: self.external_address(service) },
-        );
-        warning
+        Arc::make_mut(&mut config.features).data.set(forwards);
     }
 
     /// Go kube-vip writes no annotation for the gateway's address.
@@ -78,7 +129,7 @@ impl Feature for Upnp {
             && service.vips.iter().any(IpAddr::is_ipv4)
         {
             let address = *view.external_addresses.get(&service.name).unwrap_or(&upnp.published);
-            let mapped = view.config.features.forwards.ports.get(&service.name);
+            let mapped = PortForwards::of(&view.config).ports.get(&service.name);
             let mut ports = service.ports.clone();
             ports.retain(|port| mapped.is_none_or(|mapped| mapped.contains(port)));
             extras.external = address.filter(|_| !ports.is_empty()).map(|address| (address, ports));
@@ -101,8 +152,8 @@ impl Feature for Upnp {
             requests
                 .chain(changed_keys(&old.external_addresses, &new.external_addresses))
                 .chain(changed_keys(
-                    &old.config.features.forwards.ports,
-                    &new.config.features.forwards.ports,
+                    &PortForwards::of(&old.config).ports,
+                    &PortForwards::of(&new.config).ports,
                 ))
                 .collect(),
         )
@@ -135,7 +186,7 @@ fn searches(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
     };
     services
         .flat_map(|it| &it.vips)
-        .chain(&view.config.features.forwards.recorded)
+        .chain(&PortForwards::of(&view.config).recorded)
         .filter_map(search)
         .collect()
 }

@@ -59,9 +59,9 @@ impl TunnelDevice {
     }
 }
 
-pub(super) struct WireGuard;
+pub(super) struct Planner;
 
-impl Feature for WireGuard {
+impl Feature for Planner {
     fn plan(&self, view: &View, desired: &mut Desired) {
         desired.wireguard = plan(view, &desired.dataplane.vips);
     }

@@ -42,7 +42,7 @@ pub(crate) fn status(server: &Access, cluster: Option<&Cluster>) -> KubernetesSt
         server: server.server(),
         lease: cluster.and_then(|it| it.lease.clone()),
         outage: outage(server, cluster),
-        pools: Default::default(),
+        features: Default::default(),
         requests: requests.collect(),
         watches: watches.collect(),
     }

@@ -15,13 +15,13 @@ use super::candidacy::{candidacy, services_leases};
 use super::{api, pools, saved};
 use crate::agent::sources::Sources;
 use crate::agent::start::Setup;
-use crate::config::{Config, DhcpBindings, PortForwards};
+use crate::config::Config;
 use crate::drivers::peers::Discovery;
 use crate::election::kubernetes::group::{AgentGroup, GroupTasks, Membership};
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
 use crate::features::{ClusterAccess, PoolInputs};
 use crate::settings::Manager;
-use crate::sources::kubernetes;
+use crate::sources::kubernetes::{self, Publisher};
 use crate::status::api::Reporter;
 
 /// Time allowed for the last API writes at shutdown.
@@ -34,8 +34,7 @@ pub(crate) struct Cluster {
     pub(crate) lease: Option<String>,
     pub(crate) reporter: Reporter,
     pub(crate) server: Access,
-    bindings: watch::Sender<Option<DhcpBindings>>,
-    forwards: watch::Sender<PortForwards>,
+    publisher: Publisher,
     /// The agents that share Leases with this one, once the election has started.
     pub(crate) group: Option<AgentGroup>,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
@@ -60,16 +59,10 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         );
     }
     let leases = services_leases(&manager)?;
-    let bindings = watch::Sender::default();
-    let forwards = watch::Sender::default();
-    let (source, watches, policy) = kubernetes::follow_with_features(
-        manager.clone(),
-        &server,
-        leases.as_ref(),
-        bindings.subscribe(),
-        forwards.subscribe(),
-    )
-    .await?;
+    let publisher = Publisher::default();
+    let (source, watches, policy) =
+        kubernetes::follow_with_features(manager.clone(), &server, leases.as_ref(), &publisher)
+            .await?;
     if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
         let node = manager.node.clone();
         candidacy.services = leases.map(|leases| ServiceElection { leases, node, nodes });
@@ -115,8 +108,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         lease,
         reporter,
         server,
-        bindings,
-        forwards,
+        publisher,
         group: None,
         nodes: all_nodes,
         allocator,
@@ -130,8 +122,7 @@ impl Cluster {
         ClusterAccess {
             manager: &self.manager,
             server: &self.server,
-            bindings: &self.bindings,
-            forwards: &self.forwards,
+            publisher: &self.publisher,
             pools: self.pools.as_ref(),
         }
     }

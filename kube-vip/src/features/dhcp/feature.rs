@@ -33,7 +33,8 @@ impl Feature for Dhcp {
         let lease =
             plane.map(|plane| &plane.lease).or(services.as_ref().map(|services| &services.lease));
         let store = lease.map(|lease| cluster.store(DHCP_STORE, lease)).transpose()?;
-        let dhcp = Self::spawn(store, cluster.events(), cluster.bindings);
+        let dhcp = Self::start(store, cluster.events());
+        cluster.publisher.publish(dhcp.bindings());
         startup.watch(dhcp.interfaces());
         Ok(Some(dhcp))
     }

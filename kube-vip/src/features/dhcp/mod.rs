@@ -31,9 +31,12 @@ pub use self::record::dhcp_record;
 use self::runner::Runner;
 #[cfg(feature = "testing")]
 pub(crate) use self::socket::parse as parse_frame;
+use super::interface::{Registration, register};
 use crate::config::{Config, DhcpBindings};
 use crate::linux::boot_time;
 use crate::plan::NetworkPlan;
+
+pub(super) const REGISTRATION: Registration = register::<Dhcp>("dhcp");
 
 /// Handle of the DHCP task. Dropping it does not release leases, so that the next owner can renew them.
 pub struct Dhcp {
@@ -67,14 +70,7 @@ impl Dhcp {
     /// Starts the task, which stays idle until the first client. Without a `store`, other nodes learn addresses from
     /// DNS.
     pub fn start(store: Option<Store>, events: Events) -> Self {
-        Self::spawn(store, events, &watch::Sender::default())
-    }
-
-    fn spawn(
-        store: Option<Store>,
-        events: Events,
-        bindings: &watch::Sender<Option<DhcpBindings>>,
-    ) -> Self {
+        let bindings = watch::Sender::default();
         let inputs = watch::Sender::default();
         let reports = watch::channel(BTreeMap::new());
         let (interfaces, mut task) = (watch::channel(BTreeSet::new()), JoinSet::new());

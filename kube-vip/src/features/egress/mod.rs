@@ -28,10 +28,13 @@ use tracing::{info, warn};
 use self::claims::Request;
 pub(super) use self::feature::EgressFeature;
 use self::table::{Tables, write_ingress};
+use super::interface::{Registration, register};
 use crate::linux::netfilter::{Filter, Hook, NetfilterError};
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::plan::egress::{EgressPlan, Nat, Relay};
 use crate::view::EgressPorts;
+
+pub(super) const REGISTRATION: Registration = register::<EgressFeature>("egress");
 
 /// How long source NAT outlasts an agent that restores the host, in case it is only restarting.
 const RESTART_TIME: Duration = Duration::from_secs(60);

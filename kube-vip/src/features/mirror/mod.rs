@@ -17,9 +17,12 @@ use rtnetlink::packet_route::tc::{
     TcU32Selector, TcU32SelectorFlags,
 };
 
+use super::interface::{Registration, register};
 use crate::instance;
 use crate::linux::netlink::{Requests, delete_clsact};
 use crate::linux::tc_filters;
+
+pub(super) const REGISTRATION: Registration = register::<MirrorFilters>("mirror");
 
 /// The node IDs of our `u32` filters. The second records that the qdisc is ours too.
 const NODES: [u16; 2] = [0x6b6, 0x6b7];

@@ -1,15 +1,20 @@
 //! Reports the address pools' usage and problems. The Kubernetes source applies their policy.
 
-pub(crate) mod status;
+mod report;
 
 use anyhow::Result;
+use kube_vip_kubernetes::pools::PoolUsage;
 use kube_vip_kubernetes::pools::policy::ObjectProblem;
 use kube_vip_kubernetes::services::Ingress;
 
-use self::status::PoolsStatus;
-use super::interface::{Applied, Feature, PoolInputs, Startup};
+use self::report::PoolsStatus;
+use super::interface::{
+    Applied, Feature, Gauge, PoolInputs, Registration, Sample, Startup, register,
+};
 use crate::drivers::Driver;
-use crate::status::{Finding, Severity, Status, Style, Topic};
+use crate::status::{Finding, Report as _, Severity, Status, Style, Topic};
+
+pub(super) const REGISTRATION: Registration = register::<Pools>("pools");
 
 pub(super) struct Pools(PoolInputs);
 
@@ -22,27 +27,47 @@ impl Feature for Pools {
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let services = self.0.services.borrow().clone().unwrap_or_default();
-        let policy = self.0.policy.borrow();
-        let Some((policy, kubernetes)) = policy.as_ref().zip(status.kubernetes.as_mut()) else {
-            return;
-        };
-        if applied.selection.is_none() {
+        let mut report = PoolsStatus::default();
+        if let Some(policy) =
+            self.0.policy.borrow().as_ref().filter(|_| applied.selection.is_none())
+        {
             let used = services.values().flat_map(|it| &it.ingress).filter_map(Ingress::address);
-            kubernetes.pools = PoolsStatus {
-                usage: policy.usage(&used.collect()),
-                problems: policy.problems.iter().map(finding).collect(),
-            };
-            status.warnings.extend(kubernetes.pools.problems.iter().map(Finding::message));
+            report.usage = policy.usage(&used.collect());
+            report.problems = policy.problems.iter().map(finding).collect();
         }
+        status.warnings.extend(report.problems.iter().map(Finding::message));
+        report.add_to(status);
     }
 
     fn render(out: &mut String, status: &Status, style: Style) {
-        status.kubernetes.iter().for_each(|it| status::render(out, &it.pools.usage, style));
+        report::render(out, &PoolsStatus::of(status).usage, style);
     }
 
     fn diagnose(status: &Status) -> Vec<Finding> {
-        status.kubernetes.iter().flat_map(|it| it.pools.problems.clone()).collect()
+        PoolsStatus::of(status).problems
     }
+
+    fn gauges() -> &'static [Gauge] {
+        &[
+            Gauge {
+                name: "kube_vip_pool_addresses",
+                labels: &["pool", "family"],
+                help: "Addresses in a pool.",
+                series: |status| samples(status, |pool| pool.size as f64),
+            },
+            Gauge {
+                name: "kube_vip_pool_addresses_in_use",
+                labels: &["pool", "family"],
+                help: "Addresses of a pool that Services have in their status.",
+                series: |status| samples(status, |pool| pool.used as f64),
+            },
+        ]
+    }
+}
+
+fn samples(status: &Status, value: fn(&PoolUsage) -> f64) -> Vec<Sample> {
+    let sample = |pool: &PoolUsage| (vec![pool.name.clone(), pool.family.clone()], value(pool));
+    PoolsStatus::of(status).usage.iter().map(sample).collect()
 }
 
 fn finding(problem: &ObjectProblem) -> Finding {

@@ -9,10 +9,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::drivers::Driver;
-use crate::features::interface::{Applied, Feature, Startup};
+use crate::features::interface::{Feature, Registration, Startup, register};
 use crate::plan::slow_start;
-use crate::status::Status;
 use crate::view::View;
+
+pub(super) const REGISTRATION: Registration = register::<SlowStart>("slow start");
 
 pub(super) struct SlowStart {
     started: Instant,
@@ -43,6 +44,4 @@ impl Feature for SlowStart {
     fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
         self.next_step.send_replace(slow_start::apply(view, self.started, Instant::now()));
     }
-
-    fn report(&self, _: &Applied<'_>, _: &mut Status) {}
 }

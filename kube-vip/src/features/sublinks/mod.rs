@@ -10,9 +10,12 @@ use std::collections::BTreeMap;
 
 use tracing::{debug, warn};
 
+use super::interface::{Registration, register};
 use crate::config::LinkGroups;
 use crate::linux::netlink::Requests;
 use crate::plan::{NetworkPlan, Sublink, SublinkKind};
+
+pub(super) const REGISTRATION: Registration = register::<Sublinks>("sublinks");
 
 /// The links of one instance.
 pub struct Sublinks {

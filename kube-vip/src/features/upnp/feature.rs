@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use kube_vip_kubernetes::lease::LeaseName;
-use kube_vip_kubernetes::store::FORWARDS_STORE;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -12,9 +11,12 @@ use super::status::{self, UpnpStatus};
 use super::{Ports, State, Upnp, orphans, requests};
 use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::interface::{Applied, Feature, Startup};
+use crate::plan::features::upnp::PortForwards;
 use crate::sources::Change;
 use crate::status::{Finding, Status, Style};
 use crate::view::View;
+
+const STORE: &str = "kube-vip-forwards";
 
 impl Driver for Upnp {
     fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
@@ -32,16 +34,16 @@ impl Feature for Upnp {
         else {
             return Ok(None);
         };
-        let mut upnp = Self::publishing(cluster.events(), cluster.forwards.clone());
+        let mut upnp = Self::new(cluster.events());
         let shared = Arc::clone(&upnp.ports.0);
+        cluster.publisher.publish(shared.forwards.subscribe());
         let scope = format!(
             "{} {}",
             settings.class.name,
             settings.namespace.as_deref().unwrap_or_default()
         );
-        upnp.tasks.spawn(
-            shared.records.clone().share(cluster.store(FORWARDS_STORE, &settings.lease)?, scope),
-        );
+        upnp.tasks
+            .spawn(shared.records.clone().share(cluster.store(STORE, &settings.lease)?, scope));
         upnp.tasks.spawn(orphans::run(shared));
         startup.watch(upnp.external_addresses());
         intercept(upnp.ports(), startup);
@@ -52,7 +54,7 @@ impl Feature for Upnp {
         view.external_addresses.clone_from(&self.ports.0.external.borrow());
         // An address is published together with its ports, which come through the configuration.
         view.external_addresses
-            .retain(|name, _| view.config.features.forwards.ports.contains_key(name));
+            .retain(|name, _| PortForwards::of(&view.config).ports.contains_key(name));
     }
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {

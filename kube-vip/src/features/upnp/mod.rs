@@ -24,8 +24,12 @@ use tokio::time::{Instant, timeout};
 use self::mapper::Mapper;
 use self::orphans::Orphans;
 use self::records::Records;
-use crate::config::{Config, PortForwards, VipInterface};
+use super::interface::{Registration, register};
+use crate::config::{Config, VipInterface};
 use crate::plan::NetworkPlan;
+use crate::plan::features::upnp::PortForwards;
+
+pub(super) const REGISTRATION: Registration = register::<Upnp>("upnp");
 
 /// How long a configuration change waits for the gateway to delete mappings.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,11 +94,7 @@ pub enum State {
 impl Upnp {
     /// Creates an idle driver.
     pub fn new(events: Events) -> Self {
-        Self::publishing(events, watch::Sender::default())
-    }
-
-    fn publishing(events: Events, forwards: watch::Sender<PortForwards>) -> Self {
-        let (requests, reports, external, records, orphans) = Default::default();
+        let (requests, reports, external, forwards, records, orphans) = Default::default();
         let turns = Semaphore::new(CONCURRENCY);
         let shared =
             Shared { requests, reports, external, forwards, records, orphans, turns, events };

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::records::Record;
 use super::{Shared, find_gateway};
 use crate::config::is_network;
+use crate::plan::features::upnp::PortForwards;
 use crate::view::View;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,7 +33,7 @@ pub(super) fn find(view: &View, records: &[Record]) -> Orphans {
     let config = &view.config;
     let is_orphan = |record: &&Record| {
         !config.vips.contains(&record.address)
-            || config.features.forwards.retained.contains_key(&record.address)
+            || PortForwards::of(config).retained.contains_key(&record.address)
     };
     let interface = |record: &Record| {
         view.links.values().find_map(|link| {

@@ -6,10 +6,11 @@ use anyhow::Result;
 
 use crate::drivers::dataplane::Fence;
 use crate::drivers::{Driver, Outcome, Step, Transition};
-use crate::features::interface::{Applied, Cleanup, Feature, Startup};
+use crate::features::interface::{Cleanup, Feature, Registration, Startup, register};
 use crate::plan::vip_routes;
 use crate::sources::links::Links;
-use crate::status::Status;
+
+pub(super) const REGISTRATION: Registration = register::<VipRoutes>("routes");
 
 pub(super) struct VipRoutes {
     instance: String,
@@ -48,8 +49,6 @@ impl Feature for VipRoutes {
         let instance = startup.config.instance.clone();
         Ok(startup.cluster.is_none().then_some(Self { instance, may_have_routes: true }))
     }
-
-    fn report(&self, _: &Applied<'_>, _: &mut Status) {}
 
     fn clean_up<'a>(instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>> {
         Some(("routes of VIPs", Box::pin(netlink::reconcile(instance, &[]))))

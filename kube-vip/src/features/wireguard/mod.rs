@@ -27,10 +27,13 @@ pub use self::device::PeerStats;
 use self::liveness::Liveness;
 #[cfg(feature = "testing")]
 pub(crate) use self::userspace::parse_stats;
+use super::interface::{Registration, register};
 use crate::config::{LinkGroups, Tunnel, TunnelOptions};
 use crate::features::events::ErrorEvents;
 use crate::plan::{OwnedTunnel, TunnelDevice, WireGuardPlan};
 use crate::view::Link;
+
+pub(super) const REGISTRATION: Registration = register::<Tunnels>("wireguard");
 
 /// A host that fails to set up a tunnel for this long abandons its VIP.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(5);

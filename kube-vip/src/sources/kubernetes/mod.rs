@@ -8,10 +8,8 @@ mod capacity;
 mod catalog;
 mod claims;
 mod control_plane;
-mod egress;
 mod fair_share;
-mod featured;
-mod forwards;
+mod feature_steps;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 pub mod keepalived_vip;
@@ -36,11 +34,10 @@ mod uplink;
 mod watches;
 mod wireguard;
 
+pub(crate) use feature_steps::Publisher;
 pub(crate) use lease_name::lease_name;
 pub(crate) use node::follow_with_features;
 pub use node::{Watches, follow, follow_with_dhcp, least_limits};
 pub(crate) use node_name::UNKNOWN_NODE;
 pub(crate) use preview::preview;
 pub use reserved::Reserved;
-/// The placeholder of Services that exist only for egress (RFC 863).
-pub(crate) const DISCARD_PORT: u16 = 9;

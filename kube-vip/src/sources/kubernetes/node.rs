@@ -1,6 +1,7 @@
 //! Builds this node's configuration from the settings and the cluster state, and keeps it up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::env;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -17,7 +18,7 @@ use tracing::warn;
 use super::catalog::{Catalog, EvaluationInputs};
 use super::claims::{AdmissionInputs, Claims};
 use super::control_plane::{self, Host, NAME};
-use super::featured::Featured;
+use super::feature_steps::{FeatureSteps, Publisher};
 use super::link_addresses::{self, LinkAddresses};
 use super::pools::Pools;
 use super::reserved::Reserved;
@@ -27,9 +28,10 @@ use super::uplink::{self, Uplinks};
 use super::watches::{ClusterWatches, Delta, Snapshot};
 use super::{agentless, capacity, lease_name, network, node_name, own_links, services, wireguard};
 use crate::config::{
-    Config, ConfigError, DhcpBindings, Limits, Mirror, PortForwards, ServicePorts, VipInterface,
+    Config, ConfigError, DhcpBindings, FeatureData, Limits, Mirror, ServicePorts, VipInterface,
     is_link_local, is_network,
 };
+use crate::plan::features::Inputs;
 use crate::settings::{Manager, Mode};
 use crate::sources::dns::{Names, Wanted};
 use crate::sources::links::{self, Links};
@@ -74,7 +76,9 @@ pub async fn follow_with_dhcp(
     leases: Option<&Shards>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
 ) -> anyhow::Result<(Source, Watches)> {
-    follow_with_features(manager, server, leases, bindings, watch::Sender::default().subscribe())
+    let publisher = Publisher::default();
+    publisher.publish(bindings);
+    follow_with_features(manager, server, leases, &publisher)
         .await
         .map(|(source, watches, _)| (source, watches))
 }
@@ -83,8 +87,7 @@ pub(crate) async fn follow_with_features(
     mut manager: Manager,
     server: &Access,
     leases: Option<&Shards>,
-    bindings: watch::Receiver<Option<DhcpBindings>>,
-    forwards: watch::Receiver<PortForwards>,
+    publisher: &Publisher,
 ) -> anyhow::Result<(Source, Watches, PolicyWatch)> {
     let all = links::follow().await.context("cannot read this host's interfaces")?;
     if manager.mode == Mode::WireGuard {
@@ -137,9 +140,8 @@ pub(crate) async fn follow_with_features(
         default_route,
         secret_routers: SecretRouters::default(),
         links,
-        bindings,
-        forwards,
-        featured: Mutex::default(),
+        published: publisher.subscribe(),
+        feature_steps: Mutex::default(),
         wireguard: wireguard::Input::default(),
         map_limits: OnceLock::new(),
         catalog: Mutex::default(),
@@ -198,6 +200,11 @@ fn keys(manager: &Manager, leases: &Shards) -> Vec<Option<LeaseName>> {
     leases.names().map(|name| (!is_for_all(&name)).then_some(name)).collect()
 }
 
+/// The addresses from outside the cluster; `None` until they have been read.
+fn bindings(published: &FeatureData) -> Option<&DhcpBindings> {
+    published.get::<Option<_>>()?.as_ref()
+}
+
 /// The state from which this node's configuration is built.
 struct Node {
     manager: Manager,
@@ -211,14 +218,13 @@ struct Node {
     secret_routers: SecretRouters,
     /// This node's interfaces, with VIPs filtered out.
     links: watch::Receiver<Links>,
-    bindings: watch::Receiver<Option<DhcpBindings>>,
-    forwards: watch::Receiver<PortForwards>,
+    published: watch::Receiver<FeatureData>,
     wireguard: wireguard::Input,
     /// The map sizes, fixed by the first evaluation.
     map_limits: OnceLock<Limits>,
     /// The state of the last Service evaluation.
     catalog: Mutex<Catalog>,
-    featured: Mutex<Featured>,
+    feature_steps: Mutex<FeatureSteps>,
     claims: Claims,
     server: Access,
 }
@@ -233,8 +239,7 @@ impl Node {
     ) {
         let (mut pace, mut ended) = (Throttle::default(), Instant::now());
         let mut updates = self.claims.subscribe();
-        let (mut links, mut bindings) = (self.links.clone(), self.bindings.clone());
-        let mut forwards = self.forwards.clone();
+        let (mut links, mut published) = (self.links.clone(), self.published.clone());
         let has_leased_name = self.manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
         loop {
             // Covers a Service that arrived just before the last snapshot.
@@ -249,13 +254,9 @@ impl Node {
                     true
                 }
                 Ok(()) = links.changed() => true,
-                Ok(()) = bindings.changed() => {
+                Ok(()) = published.changed() => {
                     affects_features = true;
                     has_leased_name
-                }
-                Ok(()) = forwards.changed() => {
-                    affects_features = true;
-                    false
                 }
             };
             following.fetch_labels().await;
@@ -327,7 +328,7 @@ impl Node {
         let (links, vips) = (self.links.borrow().clone(), self.control_plane(known.names));
         let published = link_addresses::published(known.nodes, &current.0.link_addresses);
         let terms = self.evaluation_inputs(known, (&links, &published), &vips)?;
-        let (before, base) = self.featured().last.take()?;
+        let (before, base) = self.feature_steps().last.take()?;
         let since = Delta { services: before, ..since };
         let (mut config, ports) = self.add_services(services, &terms, |services| {
             catalog.evaluate_incrementally(
@@ -350,28 +351,31 @@ impl Node {
         evaluate: impl FnOnce(&Services) -> Option<(Config, ServicePorts)>,
     ) -> Option<(Config, ServicePorts)> {
         let AdmissionInputs { rules, nodes, interface, control_plane, .. } = terms.admission_inputs;
-        let bindings = self.bindings.borrow().clone();
-        let forwards = self.forwards.borrow().clone();
+        let published = &self.published.borrow().clone();
         let context = network::Context {
             rules,
             dhcp: self.manager.dhcp,
             nodes,
             interface,
             leases: &self.leases,
-            bindings: bindings.as_ref(),
+            bindings: bindings(published),
         };
-        let resolved = self.featured().resolve(services, context, &forwards);
+        let facts = self.claims.cluster_state();
+        let control_planes: Vec<_> =
+            facts.borrow().control_planes.keys().chain(control_plane).copied().collect();
+        let api_server = env::var("KUBERNETES_SERVICE_HOST").ok().and_then(|it| it.parse().ok());
+        let inputs =
+            Inputs { settings: rules, published, control_planes: &control_planes, api_server };
+        let resolved =
+            self.feature_steps().resolve(services, context, inputs, &self.lease_namespace);
         self.claims.set_leased(resolved.leased());
         let (mut config, ports) = evaluate(&resolved.services)?;
-        let facts = self.claims.cluster_state();
-        let control_planes =
-            facts.borrow().control_planes.keys().chain(control_plane).copied().collect();
-        self.featured().apply(&mut config, resolved, context, forwards, control_planes);
+        self.feature_steps().apply(&mut config, resolved, context, inputs);
         Some((config, ports))
     }
 
-    fn featured(&self) -> MutexGuard<'_, Featured> {
-        self.featured.lock().unwrap_or_else(PoisonError::into_inner)
+    fn feature_steps(&self) -> MutexGuard<'_, FeatureSteps> {
+        self.feature_steps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn catalog(&self) -> MutexGuard<'_, Catalog> {
@@ -417,7 +421,7 @@ impl Node {
             let clients = network::control_plane_clients(
                 &self.manager,
                 names,
-                self.bindings.borrow().as_ref(),
+                bindings(&self.published.borrow()),
             );
             named = clients.iter().filter_map(|(_, client)| client.address).collect();
         }
@@ -502,7 +506,7 @@ impl Node {
         let ddns = network::control_plane_clients(
             &self.manager,
             known.names,
-            self.bindings.borrow().as_ref(),
+            bindings(&self.published.borrow()),
         );
         Arc::make_mut(&mut config.network).dhcp.extend(ddns);
         let uplinks = self.node_interface(links, config).into_iter().chain(self.of_services(links));

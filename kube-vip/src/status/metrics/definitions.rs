@@ -1,5 +1,7 @@
 //! The names, labels and help texts of the metrics.
 
+use crate::features::{self, Gauge};
+
 /// Declares [`Metric`] with kind, name and labels of each.
 macro_rules! metrics {
     ($($(#[doc = $doc:literal])+ $variant:ident = $kind:ident $name:literal [$($label:literal),*],)+) => {
@@ -167,18 +169,6 @@ pub(super) const BACKENDS_FAILING: Definition = Definition::new(
     &["frontend", "address", "port", "protocol"],
     "Backends of a frontend whose failure a probe has confirmed; absent if there is none.",
 );
-pub(super) const POOL_SIZE: Definition = Definition::new(
-    Kind::Gauge,
-    "kube_vip_pool_addresses",
-    &["pool", "family"],
-    "Addresses in a pool.",
-);
-pub(super) const POOL_USED: Definition = Definition::new(
-    Kind::Gauge,
-    "kube_vip_pool_addresses_in_use",
-    &["pool", "family"],
-    "Addresses of a pool that Services have in their status.",
-);
 pub(super) const FEATURE_PROBLEMS: Definition = Definition::new(
     Kind::Gauge,
     "kube_vip_feature_problems",
@@ -207,11 +197,15 @@ impl Definition {
         Self { kind, name, labels, help, is_public: false }
     }
 
+    pub(super) fn of_gauge(gauge: &Gauge) -> Self {
+        Self::new(Kind::Gauge, gauge.name, gauge.labels, gauge.help)
+    }
+
     /// All metrics, in documentation order.
     pub fn all() -> Vec<Self> {
         let mut all: Vec<_> = Metric::ALL.iter().copied().map(Self::from).collect();
         all.extend([API_OUTAGE, KEPT_LEASES, HANDSHAKES, BACKENDS_FAILING, FEATURE_PROBLEMS]);
-        all.extend([POOL_SIZE, POOL_USED]);
+        all.extend(features::ALL.iter().flat_map(|feature| (feature.gauges)()).map(Self::of_gauge));
         all.sort_by_key(|metric| metric.name.starts_with("process_"));
         all
     }

@@ -76,9 +76,9 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
         .iter()
         .map(|feature| ([feature.name], (feature.diagnose)(status).len() as f64));
     page.put(FEATURE_PROBLEMS, problems.filter(|(_, count)| *count > 0.0))?;
-    let pools = || status.kubernetes.iter().flat_map(|it| &it.pools.usage);
-    page.put(definitions::POOL_SIZE, pools().map(|it| ([&it.name, &it.family], it.size as f64)))?;
-    page.put(definitions::POOL_USED, pools().map(|it| ([&it.name, &it.family], it.used as f64)))?;
+    for gauge in features::ALL.iter().flat_map(|feature| (feature.gauges)()) {
+        page.put_series(Definition::of_gauge(gauge), (gauge.series)(status))?;
+    }
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
     api(&page, status)?;
@@ -100,7 +100,14 @@ impl Page {
         metric: impl Into<Definition>,
         series: impl IntoIterator<Item = ([L; N], f64)>,
     ) -> prometheus::Result<()> {
-        let metric = metric.into();
+        self.put_series(metric.into(), series)
+    }
+
+    fn put_series<L: AsRef<str>>(
+        &self,
+        metric: Definition,
+        series: impl IntoIterator<Item = (impl AsRef<[L]>, f64)>,
+    ) -> prometheus::Result<()> {
         if !self.details && !metric.is_public {
             return Ok(());
         }
@@ -109,7 +116,7 @@ impl Page {
             Kind::Counter => {
                 let all = CounterVec::new(options, metric.labels)?;
                 for (labels, value) in series {
-                    let labels = labels.each_ref().map(AsRef::as_ref);
+                    let labels: Vec<&str> = labels.as_ref().iter().map(AsRef::as_ref).collect();
                     all.get_metric_with_label_values(&labels)?.inc_by(value);
                 }
                 self.registry.register(Box::new(all))
@@ -117,7 +124,7 @@ impl Page {
             Kind::Gauge => {
                 let all = GaugeVec::new(options, metric.labels)?;
                 for (labels, value) in series {
-                    let labels = labels.each_ref().map(AsRef::as_ref);
+                    let labels: Vec<&str> = labels.as_ref().iter().map(AsRef::as_ref).collect();
                     all.get_metric_with_label_values(&labels)?.set(value);
                 }
                 self.registry.register(Box::new(all))

@@ -9,13 +9,13 @@ use tokio::task::spawn_blocking;
 
 use super::network::{MAX_TARGETS, duplicates};
 use super::{Running, Subject};
+use crate::config::DISCARD_PORT;
 use crate::connections::{
     Backend, Fault, Inputs, Packets, Port, Route, Verdict, Verdicts, probe_remotely,
 };
 use crate::features;
 use crate::plan::Frontend;
 use crate::sources::duplicates::{self, Segment};
-use crate::sources::kubernetes::DISCARD_PORT;
 use crate::status::steps::{Outcome, Step};
 use crate::status::{Finding, Severity, Status, Topic, VipStatus, diagnosis};
 use crate::view::Mac;

@@ -6,6 +6,7 @@ mod fixed_ports;
 #[doc(hidden)]
 pub mod policy;
 mod relay;
+mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,12 +14,12 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use kube_vip_common::egress::{block, is_usable};
-use kube_vip_kubernetes::services::Name;
+use kube_vip_kubernetes::services::{Name, Service};
 
 pub use self::allocation::{Demand, allocate};
 pub use self::relay::Relay;
-use super::Feature;
-use crate::config::EgressService;
+use super::{Feature, Inputs};
+use crate::config::{Config, EgressService};
 use crate::plan::Desired;
 use crate::plan::vips::{Vips, is_owned};
 use crate::view::{Blocks, EgressPod, Mac, View};
@@ -76,9 +77,21 @@ pub struct Rule {
     pub internal: bool,
 }
 
-pub(super) struct Egress;
+pub(super) struct Planner;
 
-impl Feature for Egress {
+impl Feature for Planner {
+    fn is_requested(&self, service: &Service) -> bool {
+        service.annotations.is_on("egress")
+    }
+
+    fn needs_no_port(&self, service: &Service) -> bool {
+        self.is_requested(service)
+    }
+
+    fn configure(&self, requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
+        requests::add(requested, inputs, config);
+    }
+
     fn plan(&self, view: &View, desired: &mut Desired) {
         desired.egress = plan(view, &desired.dataplane.vips);
         desired.dataplane.egress_tunnels = relay::tunnels(view, &desired.dataplane.nodes);

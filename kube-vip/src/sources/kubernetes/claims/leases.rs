@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::ownership::REGISTRY;
 use kube_vip_kubernetes::services::{Name, Service};
-use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, FORWARDS_STORE, POOLS_STORE};
+use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, SERVICE_STORES};
 
 use super::super::pools::{POOL_INFIX, selects_nodes};
 use crate::config::ServiceCondition;
@@ -25,12 +25,13 @@ pub(super) fn check(
     named: &mut BTreeSet<LeaseName>,
 ) -> Result<(), ServiceCondition> {
     let Some(lease) = lease(rules, name, service) else { return Ok(()) };
+    let store = SERVICE_STORES.iter().find(|(name, _)| lease.name == *name);
     let whose = match lease_owners.get(&lease) {
         _ if lease.name == CONTROL_PLANE => Some("the control plane's".to_owned()),
         _ if lease.name == REGISTRY => Some("the address registry".to_owned()),
         _ if lease.name == DHCP_STORE => Some("the record of DHCP leases".to_owned()),
         _ if lease.name == EGRESS_STORE => Some("the record of egress ports".to_owned()),
-        _ if lease.name == FORWARDS_STORE => Some("the record of forwarded ports".to_owned()),
+        _ if store.is_some() => store.map(|(_, content)| format!("the record of {content}")),
         _ if lease.name == POOLS_STORE => Some("the record of address pools".to_owned()),
         _ if lease.name.starts_with(&format!("{}{POOL_INFIX}", rules.lease.name)) => {
             Some("an address pool's".to_owned())

@@ -1,4 +1,4 @@
-//! Handles Services that use DHCP, a VLAN or another network feature.
+//! Handles Services that use DHCP or a VLAN.
 //!
 //! [`resolve`] rewrites them into Services with a fixed address and interface, so the usual admission applies to
 //! leased addresses too. [`Resolved::apply`] then adds their requests to the configuration.
@@ -24,7 +24,6 @@ use self::dhcp::Clients;
 pub(super) use self::request::is_involved;
 use super::claims::{interfaces, is_ours, unserved_service};
 use crate::config::{self, Config, DhcpBindings, Network, ServiceCondition, Vlan};
-use crate::plan::features;
 use crate::settings;
 
 /// Half of the eBPF programs' uplink capacity.
@@ -118,7 +117,6 @@ impl Resolved {
             let text = "kube-vip.io/ddns needs DHCP; put a DNS name, 0.0.0.0 or :: in kube-vip.io/loadbalancerIPs";
             warnings.push(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
         }
-        warnings.extend(features::configure(name, &service, rules, &mut self.network));
         self.warnings.extend(warnings.into_iter().map(|it| (name.clone(), it)));
         Ok(service)
     }

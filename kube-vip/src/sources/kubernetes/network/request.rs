@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::services::{Name, Service};
 
 use crate::config::{ServiceCondition, Vlan};
-use crate::plan::features;
 use crate::plan::features::annotation::{invalid, parse};
 use crate::sources::kubernetes::quota::counted;
 use crate::text::{is_dns_name, words};
@@ -29,11 +28,10 @@ pub(super) struct DhcpRequest {
     pub(super) rp_filter: Option<u8>,
 }
 
-/// Whether a Service may use DHCP, a VLAN or another network feature.
+/// Whether a Service may use DHCP or a VLAN.
 pub(in super::super) fn is_involved(service: &Service) -> bool {
     ["ddns", "serviceVLAN"].iter().any(|it| service.annotations.get(it).is_some())
         || address_words(service).any(is_unspecified)
-        || features::is_requested(service)
 }
 
 fn address_words(service: &Service) -> impl Iterator<Item = &str> {

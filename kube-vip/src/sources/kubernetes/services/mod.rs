@@ -30,11 +30,12 @@ use super::ports::{
     TABLE_SIZE, awaits_endpoints, balancer, is_announce_only, table_size, unsupported,
 };
 use super::watches::Snapshot;
-use super::{addresses, annotations, egress, fair_share, quota, source_ranges};
+use super::{addresses, annotations, fair_share, quota, source_ranges};
 use crate::config::{
     self, AddressRule, Config, Forwarding, Holding, LoadBalancer, LocalClients, Protocol,
     ServiceCondition, ServicePorts, TransportAddr, Vip,
 };
+use crate::plan::features;
 use crate::settings::{Class, Services};
 use crate::sources::dns::Names;
 use crate::text::quote;
@@ -408,7 +409,7 @@ impl<'a> Builder<'a, '_> {
                 ports.push(IngressPort { port: port.port, protocol: port.protocol });
             }
         }
-        if !ports.is_empty() || egress::is_requested(service) {
+        if !ports.is_empty() || features::needs_no_port(service) {
             self.register_ports(&balancers);
             self.upsert(name, service, exposures);
             self.ranges = ranges;

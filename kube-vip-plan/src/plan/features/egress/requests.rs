@@ -6,30 +6,23 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use kube_vip_common::egress::MAX_SERVICES;
-use kube_vip_kubernetes::services::{Name, Service, Services, boolean};
+use kube_vip_config::settings;
+use kube_vip_config::text::{quote, words};
+use kube_vip_kubernetes::services::{Name, Service, boolean};
 
-use super::DISCARD_PORT;
-use crate::config::{self, Config, Egress, EgressService, Protocol, ServiceCondition, is_network};
-use crate::settings;
-use crate::text::{quote, words};
+use crate::config::{
+    self, Config, DISCARD_PORT, Egress, EgressService, Protocol, ServiceCondition, is_network,
+};
+use crate::plan::features::Inputs;
 
 const MAX_PER_NAMESPACE: usize = 256;
 
 /// Each entry of a list becomes a rule.
 const MAX_ENTRIES: usize = 256;
 
-pub(super) fn is_requested(service: &Service) -> bool {
-    service.annotations.is_on("egress")
-}
-
 /// Adds egress for the Services that have their addresses in `config`, and for strict ones.
-pub(super) fn add(
-    config: &mut Config,
-    all: &Services,
-    rules: &settings::Services,
-    control_planes: Vec<IpAddr>,
-) {
-    let mut requests: Vec<_> = all.iter().filter(|(_, it)| is_requested(it)).collect();
+pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
+    let (mut requests, rules) = (requested.to_vec(), inputs.settings);
     if requests.is_empty() {
         return;
     }
@@ -51,7 +44,9 @@ pub(super) fn add(
                 "egress is off: the limit is {MAX_PER_NAMESPACE} Services per namespace and {MAX_SERVICES} in all"
             );
             served.troubles.push(ServiceCondition::new("TooMany", text));
-        } else if let Some(mut egress) = read(config, service, &mut served, is_strict) {
+        } else if let Some(mut egress) =
+            read(config, service, &mut served, is_strict, inputs.api_server)
+        {
             egress.internal &= !rules.egress.forbids_internal;
             egress.vips.iter().for_each(|vip| config.vips.update(vip, |it| it.egress = true));
             services.insert(name.clone(), Arc::new(egress));
@@ -62,6 +57,7 @@ pub(super) fn add(
         }
         config.services.insert(name.clone(), Arc::new(served));
     }
+    let control_planes = inputs.control_planes.to_vec();
     config.egress = Arc::new(Egress { services, settings: rules.egress.clone(), control_planes });
 }
 
@@ -71,8 +67,10 @@ fn read(
     service: &Service,
     served: &mut config::Service,
     is_strict: bool,
+    api_server: Option<IpAddr>,
 ) -> Option<EgressService> {
-    let result = parse(service, &served.vips).and_then(|egress| limit_to_tunnels(config, egress));
+    let result = parse(service, &served.vips, api_server)
+        .and_then(|egress| limit_to_tunnels(config, egress));
     let blocked =
         || EgressService { selector: service.selector.clone(), ..EgressService::default() };
     let report = |mut error: ServiceCondition| {
@@ -126,7 +124,11 @@ fn limit_to_tunnels(
     Ok(egress)
 }
 
-fn parse(service: &Service, addresses: &[IpAddr]) -> Result<EgressService, ServiceCondition> {
+fn parse(
+    service: &Service,
+    addresses: &[IpAddr],
+    api_server: Option<IpAddr>,
+) -> Result<EgressService, ServiceCondition> {
     let networks = |key| list(service, key, "networks like 192.0.2.0/24", words::network);
     let ports = |key| list(service, key, "ports like tcp:443,udp:53,sctp:3868", port);
     // Go kube-vip treats any non-empty value as true here.
@@ -138,7 +140,6 @@ fn parse(service: &Service, addresses: &[IpAddr]) -> Result<EgressService, Servi
         .iter()
         .find(|it| it.is_ipv6())
         .filter(|_| v4.is_none() || service.annotations.is_on("egress-ipv6"));
-    let api_server = std::env::var("KUBERNETES_SERVICE_HOST").ok().and_then(|it| it.parse().ok());
     Ok(EgressService {
         created: service.created.clone(),
         selector: service.selector.clone(),
@@ -189,7 +190,11 @@ mod tests {
 
     fn read(key: &str, text: &str, addresses: &[&str]) -> Result<EgressService, ServiceCondition> {
         let addresses: Vec<_> = addresses.iter().map(|it| it.parse().unwrap()).collect();
-        parse(&Service { annotations: [(key, text)].into(), ..Service::default() }, &addresses)
+        parse(
+            &Service { annotations: [(key, text)].into(), ..Service::default() },
+            &addresses,
+            None,
+        )
     }
 
     #[test]

@@ -3,15 +3,19 @@
 use kube_vip_kubernetes::pools::PoolUsage;
 use serde::{Deserialize, Serialize};
 
+use crate::status::Report;
 use crate::status::columns::{Cell, Style, Table};
 use crate::status::finding::Finding;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct PoolsStatus {
-    pub usage: Vec<PoolUsage>,
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct PoolsStatus {
+    pub(super) usage: Vec<PoolUsage>,
     /// Objects that are invalid, unreadable or not fully applied.
-    pub problems: Vec<Finding>,
+    pub(super) problems: Vec<Finding>,
+}
+
+impl Report for PoolsStatus {
+    const FIELD: &str = "pools";
 }
 
 pub(super) fn render(out: &mut String, pools: &[PoolUsage], style: Style) {

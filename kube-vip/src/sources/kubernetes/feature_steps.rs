@@ -1,0 +1,89 @@
+//! The steps before and after the catalog, in which optional features take part.
+//!
+//! They visit only the Services that use a feature, so they run for incremental evaluations too.
+
+use std::sync::Arc;
+
+use kube_vip_kubernetes::services::{Name, Services};
+use tokio::sync::watch;
+
+use super::network::{self, Context, Resolved};
+use crate::config::{Config, FeatureData, FeatureValue};
+use crate::plan::features::{self, Inputs};
+
+/// Passes what the features' drivers learn to the source.
+#[derive(Default)]
+pub(crate) struct Publisher(watch::Sender<FeatureData>);
+
+impl Publisher {
+    /// Publishes the current value, and each later one.
+    pub(crate) fn publish<T>(&self, mut values: watch::Receiver<T>)
+    where
+        T: FeatureValue + Clone + Default + Eq,
+    {
+        let all = self.0.clone();
+        let send = move |value: T| all.send_if_modified(|all| all.set(value));
+        send(values.borrow_and_update().clone());
+        tokio::spawn(async move {
+            while values.changed().await.is_ok() {
+                send(values.borrow_and_update().clone());
+            }
+        });
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<FeatureData> {
+        self.0.subscribe()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct FeatureSteps {
+    /// All Services, as of the last evaluation.
+    seen: Services,
+    /// Those that use a feature.
+    members: Services,
+    placeholders: Vec<Name>,
+    /// The catalog's last input and output.
+    pub(super) last: Option<(Services, Config)>,
+}
+
+impl FeatureSteps {
+    /// Prepares the Services for the catalog. Placeholders are put in the agent's `namespace`.
+    pub(super) fn resolve(
+        &mut self,
+        all: &Services,
+        context: Context<'_>,
+        inputs: Inputs<'_>,
+        namespace: &str,
+    ) -> Resolved {
+        for change in self.seen.changes(all) {
+            let member = change
+                .new
+                .filter(|service| network::is_involved(service) || features::is_requested(service));
+            self.members.set(change.key, member.cloned());
+        }
+        self.seen = all.clone();
+        let mut resolved = network::resolve(all, &self.members, context);
+        self.placeholders.clear();
+        for (name, service) in features::placeholders(inputs) {
+            let name = Name { namespace: namespace.into(), name: name.into() };
+            resolved.services.insert(name.clone(), Arc::new(service));
+            self.placeholders.push(name);
+        }
+        resolved
+    }
+
+    /// Completes the catalog's output.
+    pub(super) fn apply(
+        &mut self,
+        config: &mut Config,
+        resolved: Resolved,
+        context: Context<'_>,
+        inputs: Inputs<'_>,
+    ) {
+        self.last = Some((resolved.services.clone(), config.clone()));
+        self.placeholders.iter().for_each(|name| config.services.remove(name));
+        resolved.apply(config, context);
+        features::configure(&self.members, inputs, config);
+    }
+}

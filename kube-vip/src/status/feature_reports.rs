@@ -1,0 +1,29 @@
+//! The parts of the status whose types the optional features define.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// JSON fields by name. A client keeps those of a newer agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeatureReports(BTreeMap<String, Value>);
+
+pub(crate) trait Report: Default + Serialize + DeserializeOwned {
+    /// Its field below `kubernetes` in `status -o json`.
+    const FIELD: &str;
+
+    /// The default if the agent reports none.
+    fn of(status: &super::Status) -> Self {
+        let value = status.kubernetes.as_ref().and_then(|it| it.features.0.get(Self::FIELD));
+        value.and_then(|value| Self::deserialize(value).ok()).unwrap_or_default()
+    }
+
+    fn add_to(&self, status: &mut super::Status) {
+        if let (Some(kubernetes), Ok(value)) = (&mut status.kubernetes, serde_json::to_value(self))
+        {
+            kubernetes.features.0.insert(Self::FIELD.to_owned(), value);
+        }
+    }
+}
