@@ -9,7 +9,6 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt as _, unfold};
-use http::StatusCode;
 use kube::Client;
 use kube::runtime::watcher;
 use tokio::time::{Instant, sleep};
@@ -31,7 +30,6 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 type Events<T> = Pin<Box<dyn Stream<Item = watcher::Result<T>> + Send>>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Connection {
     Shared,
     /// For Leases, whose renewals must not wait behind a large list.
@@ -41,8 +39,6 @@ pub(crate) enum Connection {
 struct Watching<B, T> {
     server: Access,
     connection: Connection,
-    /// The server rejected the last attempt. A new connection may reach another server, or use a renewed certificate.
-    was_rejected: bool,
     tracker: Tracker,
     begin: B,
     events: Option<Events<T>>,
@@ -63,16 +59,8 @@ where
 {
     let (started, pause) = (Instant::now(), Duration::ZERO);
     let tracker = server.freshness().track();
-    let watching = Watching {
-        server,
-        connection,
-        was_rejected: false,
-        tracker,
-        begin,
-        events: None,
-        begun: started,
-        pause,
-    };
+    let watching =
+        Watching { server, connection, tracker, begin, events: None, begun: started, pause };
     unfold(watching, async |mut watching| {
         let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
         Some((event, watching))
@@ -95,8 +83,8 @@ where
                 self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
                 let config = self.server.look().await.map_err(|error| error.to_string())?;
                 let client = match self.connection {
-                    Connection::Shared if !self.was_rejected => self.server.shared_client(config),
-                    _ => self.server.client(config),
+                    Connection::Shared => self.server.shared_client(config),
+                    Connection::Dedicated => self.server.client(config),
                 };
                 let client = client.map_err(|error| error::of_request(&error))?;
                 let events = (self.begin)(self.tracker.observe(client));
@@ -105,10 +93,7 @@ where
         };
         let error = match events.next().await {
             Some(Ok(event)) => return Ok(event),
-            Some(Err(error)) => {
-                self.was_rejected = is_rejection(&error);
-                error::of_watch(&error)
-            }
+            Some(Err(error)) => error::of_watch(&error),
             None => "the watch has ended".to_owned(),
         };
         self.events = None;
@@ -120,15 +105,6 @@ where
         }
         Err(error)
     }
-}
-
-/// Too Many Requests is none: more connections would add to the overload.
-fn is_rejection(error: &watcher::Error) -> bool {
-    use watcher::Error::{InitialListFailed, WatchFailed, WatchStartFailed};
-    let (InitialListFailed(error) | WatchStartFailed(error) | WatchFailed(error)) = error else {
-        return false;
-    };
-    matches!(error, kube::Error::Api(status) if status.code != StatusCode::TOO_MANY_REQUESTS)
 }
 
 /// Logs the restarts of a watch.

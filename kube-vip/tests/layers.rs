@@ -101,7 +101,9 @@ fn references(module: &str, code: &str) -> Vec<String> {
             Some(path) => Some(path.to_owned()),
             None if rest != path => Some([&base[..], &[rest]].concat().join("::")),
             None if !path.starts_with("features::") => None,
-            None if code.contains("plan::features;") => Some(format!("plan::{path}")),
+            None if code.contains("plan::features;") || code.contains("plan::features::{self") => {
+                Some(format!("plan::{path}"))
+            }
             None => Some(path.clone()),
         }
     };

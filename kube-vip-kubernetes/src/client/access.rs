@@ -169,12 +169,13 @@ impl LazyClient {
             return Ok(client.clone());
         }
         let config = self.access.look().await;
-        let client =
-            self.access.client(config.map_err(|error| kube::Error::Service(error.into()))?)?;
+        let client = self
+            .access
+            .shared_client(config.map_err(|error| kube::Error::Service(error.into()))?)?;
         Ok(self.client.insert(client).clone())
     }
 
-    /// Drops the client and its connections, after an error or when idle. The next use reloads the configuration.
+    /// Drops the client, after an error or when idle. The next use reloads the configuration.
     pub(crate) fn renew(&mut self) {
         self.client = None;
     }

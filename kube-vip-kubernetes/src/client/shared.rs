@@ -1,7 +1,7 @@
-//! Lets clients share a connection. A TLS handshake for each watch of each agent can overload an API server.
+//! Lets clients share a connection. A TLS handshake for each watch and writer of each agent can overload an API server.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::{fmt, fs};
 
 use http::Uri;
 use kube::Config;
@@ -20,16 +20,18 @@ pub(super) struct SharedSlot(Mutex<Option<(Identity, Weak<Slot>)>>);
 struct Identity {
     urls: (Uri, Option<Uri>),
     server: (Option<String>, Option<Vec<Vec<u8>>>),
-    certificate: (Option<String>, Option<String>),
+    /// Inline, or the content of its file.
+    certificate: (Option<String>, Option<Vec<u8>>),
 }
 
 impl SharedSlot {
     pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
         let user = &config.auth_info;
+        let file = user.client_certificate.as_ref().and_then(|path| fs::read(path).ok());
         let identity = Identity {
             urls: (config.cluster_url.clone(), config.proxy_url.clone()),
             server: (config.tls_server_name.clone(), config.root_cert.clone()),
-            certificate: (user.client_certificate.clone(), user.client_certificate_data.clone()),
+            certificate: (user.client_certificate_data.clone(), file),
         };
         let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let slot = newest

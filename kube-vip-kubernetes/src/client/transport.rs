@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use http::Request;
 use http::uri::Scheme;
+use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
 use kube::client::middleware::{AuthLayer, ExtraHeadersLayer};
 use kube::client::{Body, ClientBuilder, ConfigExt as _, DynBody};
@@ -34,6 +34,7 @@ pub(super) fn builder(mut config: Config, slot: Arc<Slot>) -> kube::Result<Clien
         headers: config.extra_headers_layer()?,
         config,
         slot,
+        http1: Mutex::default(),
     });
     let service = service_fn(move |request| Arc::clone(&transport).send(request));
     Ok(ClientBuilder::new(BoxService::new(service), namespace))
@@ -45,16 +46,19 @@ struct Transport {
     auth: Option<AuthLayer>,
     headers: ExtraHeadersLayer,
     slot: Arc<Slot>,
+    /// Not shared, so that its idle connections close with this client.
+    http1: Mutex<Option<Arc<Channel>>>,
 }
 
-/// The connection of one or more clients.
+/// The HTTP/2 connection of one or more clients.
 #[derive(Default)]
 pub(super) struct Slot(Mutex<Option<Attempt>>);
 
 /// The result of connecting.
 struct Attempt {
     ended: Instant,
-    result: Result<Arc<Channel>, ConnectFailed>,
+    /// `None` if the server does not offer HTTP/2.
+    result: Result<Option<Arc<Channel>>, ConnectFailed>,
 }
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -63,7 +67,7 @@ struct ConnectFailed(Arc<dyn Error + Send + Sync>);
 
 struct Channel {
     protocol: Protocol,
-    /// A request got no response. Those in flight continue, but new ones use a new channel.
+    /// A request has failed. Those in flight continue, but new ones use a new channel.
     retired: AtomicBool,
 }
 
@@ -82,35 +86,47 @@ impl Transport {
             Protocol::Http1(client) => send_http1(client, request).await?,
         };
         pending.since = None;
+        // A new connection may reach another server, or present a renewed certificate.
+        if response.status().is_server_error() || response.status() == StatusCode::UNAUTHORIZED {
+            channel.retired.store(true, Ordering::Relaxed);
+        }
         Ok(response)
     }
 
-    /// Requests that wait for one attempt to connect share its result.
-    async fn channel(&self) -> Result<Arc<Channel>, ConnectFailed> {
-        let began = Instant::now();
-        let mut last = self.slot.0.lock().await;
-        match &*last {
-            Some(Attempt { result: Ok(channel), .. }) if channel.is_usable().await => {
-                return Ok(Arc::clone(channel));
-            }
-            Some(Attempt { result: Err(error), ended }) if *ended > began => {
-                return Err(error.clone());
-            }
-            _ => *last = None,
+    async fn channel(&self) -> Result<Arc<Channel>, BoxError> {
+        let (began, mut http1) = (Instant::now(), self.http1.lock().await);
+        if let Some(channel) = http1.take()
+            && channel.is_usable().await
+        {
+            return Ok(Arc::clone(http1.insert(channel)));
         }
-        let result = self.connect().await.map_err(|error| ConnectFailed(error.into()));
-        last.insert(Attempt { ended: Instant::now(), result }).result.clone()
-    }
-
-    async fn connect(&self) -> Result<Arc<Channel>, BoxError> {
         let is_direct = self.config.proxy_url.is_none()
             && self.config.cluster_url.scheme() == Some(&Scheme::HTTPS);
-        let connection = if is_direct { self.connector.connect().await? } else { None };
-        let protocol = match connection {
-            Some(connection) => Protocol::Http2(connection),
-            None => Protocol::Http1(Client::try_from(self.config.clone())?),
+        if is_direct && let Some(channel) = self.http2_channel(began).await? {
+            return Ok(channel);
+        }
+        let client = Client::try_from(self.config.clone())?;
+        Ok(Arc::clone(http1.insert(Channel::new(Protocol::Http1(client)))))
+    }
+
+    /// Requests that wait for one attempt to connect share its result.
+    async fn http2_channel(&self, began: Instant) -> Result<Option<Arc<Channel>>, ConnectFailed> {
+        let mut last = self.slot.0.lock().await;
+        if let Some(Attempt { result, ended }) = &*last {
+            let is_current = match result {
+                Ok(Some(channel)) => channel.is_usable().await,
+                _ => *ended > began,
+            };
+            if is_current {
+                return result.clone();
+            }
+        }
+        *last = None;
+        let result = match self.connector.connect().await {
+            Ok(connection) => Ok(connection.map(Protocol::Http2).map(Channel::new)),
+            Err(error) => Err(ConnectFailed(error.into())),
         };
-        Ok(Arc::new(Channel { protocol, retired: AtomicBool::new(false) }))
+        last.insert(Attempt { ended: Instant::now(), result }).result.clone()
     }
 
     async fn send_http2(
@@ -154,6 +170,10 @@ fn boxed(body: Body) -> Box<DynBody> {
 }
 
 impl Channel {
+    fn new(protocol: Protocol) -> Arc<Self> {
+        Arc::new(Self { protocol, retired: AtomicBool::new(false) })
+    }
+
     async fn is_usable(&self) -> bool {
         match &self.protocol {
             _ if self.retired.load(Ordering::Relaxed) => false,

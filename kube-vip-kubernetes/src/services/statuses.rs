@@ -183,7 +183,7 @@ impl<W: Wanted> Writer<W> {
                 }
             }
             if due.len() > 1 {
-                // Close the connections opened for the concurrent writes.
+                // Close the HTTP/1 connections opened for the concurrent writes.
                 self.server.renew();
             }
             let now = Instant::now();

@@ -88,12 +88,11 @@ fn expect_idle(cluster: &Services) -> Result<()> {
     Ok(())
 }
 
-/// One for all watches but that of the Leases, and some for the writers.
+/// Two for watching and renewing Leases, and one for everything else.
 fn expect_few_connections(node: &Host) -> Result<()> {
     eventually(TIMEOUT, "few connections", || {
         let sockets = node.run(&["ss", "-Htn", "state", "established", "dport", "6443"])?;
-        println!("{sockets}");
-        ensure!(sockets.lines().count() <= 6, "{sockets}");
+        ensure!(sockets.lines().count() <= 3, "{sockets}");
         Ok(())
     })
 }
