@@ -173,7 +173,7 @@ fn the_example_feature_is_named_in_few_places() {
         for (module, code) in modules(&source().join(format!("../../{package}/src"))) {
             let is_expected =
                 ["upnp", "settings", "compat", "fuzzing"].iter().any(|it| module.contains(it));
-            let names = ["upnp", "portforwards"];
+            let names = ["upnp", "portforwards", "kube-vip-forwards"];
             if !is_expected && names.iter().any(|name| code.to_lowercase().contains(name)) {
                 found.push(format!("{package} {module}"));
             }
@@ -186,7 +186,8 @@ fn the_example_feature_is_named_in_few_places() {
         "kube-vip-config config::network",
         "kube-vip-plan plan::desired",
     ];
-    let mut expected = [&module_lists[..], &released_fields].concat();
+    let mut expected =
+        [&module_lists[..], &released_fields, &["kube-vip-kubernetes store"]].concat();
     expected.sort_unstable();
     found.sort_unstable();
     assert_eq!(found, expected);

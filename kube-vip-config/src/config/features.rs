@@ -11,7 +11,6 @@ use kube_vip_kubernetes::services::Name;
 use super::{AddressRule, FeatureData, HostOptions, PreferredNode, TunnelKey};
 
 /// The port of Services that exist only for egress (RFC 863).
-#[doc(hidden)]
 pub const DISCARD_PORT: u16 = 9;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,7 +23,6 @@ pub struct FeatureOptions {
     /// The agent sees the Pods of only one namespace.
     pub is_namespaced: bool,
     /// What features keep in types of their own.
-    #[doc(hidden)]
     pub data: FeatureData,
     /// Most addresses have none.
     pub rules: CowMap<IpAddr, Arc<AddressRule>>,

@@ -35,8 +35,8 @@ pub use egress::{Egress, EgressService, EgressSettings};
 pub use election::{Election, Quorum, SecretSource};
 pub use error::{ConfigError, Problem};
 #[doc(hidden)]
-#[doc(hidden)]
 pub use feature_data::{FeatureData, FeatureValue};
+#[doc(hidden)]
 pub use features::{DISCARD_PORT, FeatureOptions, TunnelOptions};
 pub use health::{HealthCheck, HttpProbe, Probe, Trust};
 pub use host::{Config, Peer};

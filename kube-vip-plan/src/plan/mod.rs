@@ -70,5 +70,3 @@ pub use desired::{
     HeldAddress, HopKind, Mss, NetworkPlan, NextHop, Node, NodePaths, Pods, Proxy, Uplink,
     Upstream, Vip,
 };
-#[doc(hidden)]
-pub use features::{slow_start, vip_routes};

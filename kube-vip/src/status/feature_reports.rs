@@ -21,9 +21,12 @@ pub(crate) trait Report: Default + Serialize + DeserializeOwned {
     }
 
     fn add_to(&self, status: &mut super::Status) {
-        if let (Some(kubernetes), Ok(value)) = (&mut status.kubernetes, serde_json::to_value(self))
-        {
-            kubernetes.features.0.insert(Self::FIELD.to_owned(), value);
+        match (serde_json::to_value(self), &mut status.kubernetes) {
+            (Ok(value), Some(it)) => drop(it.features.0.insert(Self::FIELD.to_owned(), value)),
+            (Ok(_), None) => {}
+            (Err(error), _) => {
+                status.warnings.push(format!("failed to report {}: {error}", Self::FIELD));
+            }
         }
     }
 }

@@ -21,8 +21,8 @@ use super::{Desired, Extras, Status};
 use crate::config::{self, Config, FeatureData, ServiceCondition};
 use crate::view::View;
 
-/// Passes the module names of all features to a macro, in the order in which they act. Each has a `REGISTRATION` in the
-/// agent, and those that are `planned` also have a `Planner` here.
+/// Passes the module names of all features to a macro. They build in reverse order, and otherwise act in this one. Each
+/// has a `REGISTRATION` in the agent, and those that are `planned` also have a `Planner` here.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! all_features {
@@ -53,7 +53,7 @@ pub struct Inputs<'a> {
 }
 
 pub(super) trait Feature {
-    /// Whether [`Self::configure`] is to get this Service.
+    /// Whether [`Self::configure`] is to get this Service, if only to warn of an invalid annotation.
     fn is_requested(&self, _: &Service) -> bool {
         false
     }
@@ -68,7 +68,8 @@ pub(super) trait Feature {
         Vec::new()
     }
 
-    /// Adds to a configuration whose Services have their addresses. It must not visit all of them.
+    /// Adds to the configuration, without visiting all its Services. `requested` has this agent's, also those that got
+    /// no address.
     fn configure(&self, _requested: &[(&Name, &Service)], _: Inputs<'_>, _: &mut Config) {}
 
     /// An address that the feature has added to the Service's status, and that must never become a VIP.
@@ -112,7 +113,8 @@ pub fn placeholders(inputs: Inputs<'_>) -> impl Iterator<Item = (String, Service
 /// `services` includes all that [request](is_requested) a feature.
 pub fn configure(services: &Services, inputs: Inputs<'_>, config: &mut Config) {
     for feature in ALL {
-        let requested = services.iter().map(|(name, service)| (name, &**service));
+        let ours = services.iter().filter(|(name, _)| config.services.contains_key(name));
+        let requested = ours.map(|(name, service)| (name, &**service));
         let requested = Vec::from_iter(requested.filter(|(_, it)| feature.is_requested(it)));
         feature.configure(&requested, inputs, config);
     }

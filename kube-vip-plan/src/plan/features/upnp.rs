@@ -86,7 +86,7 @@ impl Feature for Planner {
                 let text =
                     "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
                 warn(config, name, ServiceCondition::new("AnnotationUnclear", text.to_owned()));
-            } else if config.services.contains_key(name) {
+            } else {
                 let ((lease, warning), published) =
                     (lease(service), self.external_address(service));
                 warning.into_iter().for_each(|warning| warn(config, name, warning));

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::drivers::Driver;
 use crate::features::interface::{Feature, Registration, Startup, register};
-use crate::plan::slow_start;
+use crate::plan::features::slow_start;
 use crate::view::View;
 
 pub(super) const REGISTRATION: Registration = register::<SlowStart>("slow start");

@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::drivers::dataplane::Fence;
 use crate::drivers::{Driver, Outcome, Step, Transition};
 use crate::features::interface::{Cleanup, Feature, Registration, Startup, register};
-use crate::plan::vip_routes;
+use crate::plan::features::vip_routes;
 use crate::sources::links::Links;
 
 pub(super) const REGISTRATION: Registration = register::<VipRoutes>("routes");

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::linux::netlink::Requests;
 use crate::linux::{StateFile, StateFileError, run_dir};
-use crate::plan::vip_routes::Route;
+use crate::plan::features::vip_routes::Route;
 
 /// `rtm_protocol`, the number that our addresses have too. A deletion spares another program's equal route.
 const PROTOCOL: u8 = 250;

@@ -16,7 +16,7 @@ use crate::plan::features::{self, Inputs};
 pub(crate) struct Publisher(watch::Sender<FeatureData>);
 
 impl Publisher {
-    /// Publishes the current value, and each later one.
+    /// Publishes the current value, and each later one. Values are kept by type, so `T` must be the feature's own.
     pub(crate) fn publish<T>(&self, mut values: watch::Receiver<T>)
     where
         T: FeatureValue + Clone + Default + Eq,

@@ -241,6 +241,7 @@ impl Node {
         let mut updates = self.claims.subscribe();
         let (mut links, mut published) = (self.links.clone(), self.published.clone());
         let has_leased_name = self.manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
+        let mut leases = None;
         loop {
             // Covers a Service that arrived just before the last snapshot.
             following.fetch_labels().await;
@@ -256,7 +257,8 @@ impl Node {
                 Ok(()) = links.changed() => true,
                 Ok(()) = published.changed() => {
                     affects_features = true;
-                    has_leased_name
+                    let new = bindings(&published.borrow()).filter(|_| has_leased_name).cloned();
+                    std::mem::replace(&mut leases, new) != leases
                 }
             };
             following.fetch_labels().await;

@@ -90,7 +90,11 @@ fn the_page_has_exactly_the_defined_metrics() {
     .unwrap();
     assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
     assert!(page.contains("kube_vip_feature_problems{feature=\"egress\"} 1"), "{page}");
-    assert_eq!(names(&page), Definition::all().iter().map(|metric| metric.name).collect());
+    // A feature's gauges have series only where it is used.
+    let gauges = features::ALL.iter().flat_map(|feature| (feature.gauges)());
+    let mut all = names(&page);
+    all.extend(gauges.map(|gauge| gauge.name));
+    assert_eq!(all, Definition::all().iter().map(|metric| metric.name).collect());
 }
 
 #[test]
