@@ -111,7 +111,7 @@ where
     let starts = stream::iter((0..all.len()).step_by(CHUNK_SIZE));
     let part = move |start| {
         let part = convert(&snapshot, &Vec::from_iter(all.iter().skip(start).take(CHUNK_SIZE)));
-        // The election shares this thread.
+        // The elections share this thread.
         yield_now().map(|()| part)
     };
     starts.then(part).boxed()

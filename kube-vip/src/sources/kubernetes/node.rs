@@ -305,7 +305,7 @@ impl Node {
     ) -> Result<(Config, ServicePorts), ConfigError> {
         self.catalog().invalidate();
         let (names, config) =
-            following.evaluate(|known, _| (self.names(known), self.config(known, published)));
+            following.evaluate_all(|known| (self.names(known), self.config(known, published)));
         following.find(names);
         config
     }

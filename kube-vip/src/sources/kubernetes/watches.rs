@@ -10,7 +10,9 @@ use kube_vip_kubernetes::pools::policy::{Policy, PolicyWatch};
 use kube_vip_kubernetes::saved::STARTUP_TIMEOUT;
 use kube_vip_kubernetes::secrets::{self, Values};
 use kube_vip_kubernetes::services::{self, Name, Services, Slices};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -22,6 +24,9 @@ use crate::sources::dns::{self, Names, Resolution, Wanted};
 /// The additional time for lists from an API server that answers. A large cluster would otherwise be evaluated twice
 /// at every start.
 const SLOW_LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// So many Nodes and Services are evaluated within milliseconds, which is not worth another thread.
+const MAX_QUICK_OBJECTS: usize = 256;
 
 static NO_POLICY: LazyLock<Policy> = LazyLock::new(Policy::default);
 
@@ -276,6 +281,32 @@ impl ClusterWatches {
             ..Snapshot::new(listed.unwrap_or(&NONE), services.zip(slices), &names)
         };
         evaluate(&known, since)
+    }
+
+    /// Like [`Self::evaluate`], for work that grows with the cluster. Meanwhile it holds no watch's lock and no thread
+    /// of the runtime: a watch event would block the other thread, and with it the elections.
+    pub(super) fn evaluate_all<T>(&mut self, evaluate: impl FnOnce(&Snapshot<'_>) -> T) -> T {
+        let (nodes, services, names, policy, routing) = self.evaluate(|known, _| {
+            let services = known.services.map(|(all, slices)| (all.clone(), slices.clone()));
+            let secret = known.secret.map(Option::<&Values>::cloned);
+            let routing = (known.awaits_nodes, known.own_node.cloned(), secret);
+            (known.nodes.clone(), services, known.names.clone(), known.policy.clone(), routing)
+        });
+        let (awaits_nodes, own_node, secret) = routing;
+        let services = services.as_ref().map(|(all, slices)| (all, slices));
+        let known = Snapshot {
+            awaits_nodes,
+            own_node: own_node.as_ref(),
+            secret: secret.as_ref().map(Option::as_ref),
+            policy: &policy,
+            ..Snapshot::new(&nodes, services, &names)
+        };
+        let is_large = nodes.len() + services.map_or(0, |(all, _)| all.len()) > MAX_QUICK_OBJECTS;
+        if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+            block_in_place(|| evaluate(&known))
+        } else {
+            evaluate(&known)
+        }
     }
 }
 
