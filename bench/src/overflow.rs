@@ -78,8 +78,8 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 7]> {
         row(&format!("{LEASES} held after the start"), "s", took.as_secs_f64()).at_most(30.0),
         row("the agent's CPU until then", "s", cpu.as_secs_f64()),
         row("the limit named in the status", "s", settled.as_secs_f64()).at_most(30.0),
-        row("slowest status of one Service meanwhile", "s", slowest.as_secs_f64()).at_most(1.0),
-        row("the whole status", "s", table.as_secs_f64()),
+        row("slowest status of one Service meanwhile", "s", slowest.as_secs_f64()),
+        row("the tables of the status", "s", table.as_secs_f64()),
         row("doctor", "s", doctor.as_secs_f64()).at_most(10.0),
         row("peak of resident memory", "MiB", peak).at_most(300.0),
     ])

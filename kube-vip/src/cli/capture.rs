@@ -56,7 +56,7 @@ pub(super) struct CaptureCommand {
 impl CaptureCommand {
     pub(super) fn run(self) -> Result<()> {
         let instance = self.instance.name(&run_dir());
-        explain::ensure_ebpf(&status::fetch(&run_dir(), &instance)?)?;
+        explain::ensure_ebpf(&status::fetch_brief(&run_dir(), &instance)?.status)?;
         if let Some(path) = self.write.as_ref().filter(|it| it.as_os_str() != "-") {
             let file =
                 File::options().write(true).create(true).truncate(true).mode(0o600).open(path);

@@ -55,7 +55,7 @@ impl Drain {
         let instance = instance.name(&dir);
         let host = match host {
             Some(host) => host,
-            None => status::fetch(&dir, &instance)?.host,
+            None => status::fetch_brief(&dir, &instance)?.status.host,
         };
         let began = Instant::now();
         status::order(&dir, &instance, AdminCommand::Drain { host: host.clone(), drained: !undo })?;

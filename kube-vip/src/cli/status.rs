@@ -7,7 +7,7 @@ use anyhow::ensure;
 use super::instance::Instance;
 use super::output;
 use crate::election::STALL_TIMEOUT;
-use crate::status::{self, RequestError, Status, Style};
+use crate::status::{self, Brief, RequestError, Style};
 
 /// Show the status of the agent on this host
 ///
@@ -37,6 +37,10 @@ pub(super) struct StatusCommand {
     /// Liveness probe: fail only if the agent hangs; an agent that is still starting passes
     #[arg(long, conflicts_with_all = ["output", "service"])]
     alive: bool,
+
+    /// For `kubectl vip`: in JSON, list only the Services and frontends that the tables may show
+    #[arg(long, hide = true, conflicts_with = "service")]
+    brief: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
@@ -59,9 +63,14 @@ impl StatusCommand {
         output::print(match self.output {
             Format::Table | Format::Wide => {
                 let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
-                let tables = self.fetch_all(&dir)?.into_iter().map(|it| status::render(&it, style));
+                let all = self.fetch_all(&dir)?;
+                let tables =
+                    all.iter().map(|it| status::render_brief(&it.status, it.omitted, style));
                 tables.collect::<Vec<_>>().join("\n")
             }
+            Format::Json if self.brief => serde_json::to_string(
+                &status::fetch_brief(&dir, &self.instance.name(&dir))?.status,
+            )?,
             Format::Json => {
                 return output::stream(|out| {
                     status::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
@@ -73,8 +82,11 @@ impl StatusCommand {
     }
 
     /// Fetches each instance's status, skipping those without the requested Service if another has it.
-    fn fetch_all(&self, dir: &Path) -> Result<Vec<Status>, RequestError> {
-        let fetch = |name: String| status::fetch_service(dir, &name, self.service.as_deref());
+    fn fetch_all(&self, dir: &Path) -> Result<Vec<Brief>, RequestError> {
+        let fetch = |name: String| match (self.output, self.service.as_deref()) {
+            (Format::Table, None) => status::fetch_brief(dir, &name),
+            (_, service) => status::fetch_service(dir, &name, service).map(Brief::whole),
+        };
         let mut all: Vec<_> = self.instance.names(dir).into_iter().map(fetch).collect();
         if self.service.is_some() && all.iter().any(Result::is_ok) {
             all.retain(|it| !matches!(it, Err(RequestError::Refused(_))));

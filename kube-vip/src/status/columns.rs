@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::ops::AddAssign;
+
+use serde::{Deserialize, Serialize};
 
 use crate::text::words::printable;
 
 /// A table with more rows is summarised, unless the style is wide.
 const MAX_ROWS: usize = 200;
-const SUMMARY_ROWS: usize = 40;
+pub(super) const SUMMARY_ROWS: usize = 40;
 
 /// ANSI colour codes.
 const RED: u8 = 31;
@@ -74,15 +77,30 @@ pub(crate) fn state(state: &str, error: Option<&str>) -> Cell {
     }
 }
 
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct RowCount {
+    pub(super) all: usize,
+    pub(super) problems: usize,
+}
+
+impl AddAssign for RowCount {
+    fn add_assign(&mut self, other: Self) {
+        self.all += other.all;
+        self.problems += other.problems;
+    }
+}
+
 pub(crate) struct Table {
     columns: Vec<String>,
     rows: Vec<Vec<Cell>>,
+    /// The rows that the agent has not sent.
+    pub(super) omitted: RowCount,
 }
 
 impl Table {
     pub(crate) fn new(columns: &[&str]) -> Self {
         let columns = columns.iter().map(|name| (*name).to_owned()).collect();
-        Self { columns, rows: Vec::new() }
+        Self { columns, rows: Vec::new(), omitted: RowCount::default() }
     }
 
     pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = Cell>) {
@@ -149,7 +167,9 @@ impl Table {
             self.rows.drain(..).enumerate().partition(|(index, _)| kept.contains(index));
         self.rows = shown.into_iter().map(|(_, row)| row).collect();
         let problems = hidden.iter().filter(|(_, row)| has_problem(row)).count();
-        format!("{} more rows, {problems} with a problem; -o json lists all\n", hidden.len())
+        self.omitted += RowCount { all: hidden.len(), problems };
+        let RowCount { all, problems } = self.omitted;
+        format!("{all} more rows, {problems} with a problem; -o json lists all\n")
     }
 }
 

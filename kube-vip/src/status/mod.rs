@@ -5,6 +5,8 @@
 
 mod activity;
 pub(crate) mod api;
+mod brief;
+mod client;
 pub(crate) mod columns;
 mod connections;
 pub(crate) mod diagnosis;
@@ -32,6 +34,11 @@ pub(crate) mod version;
 mod vrrp;
 
 pub use activity::{FailoverStatus, TableStatus};
+pub(crate) use brief::Brief;
+pub use client::{
+    RequestError, copy_json, fetch, fetch_findings, fetch_service, instances, order, silence,
+};
+pub(crate) use client::{fetch_brief, fetch_steps};
 pub use columns::Style;
 pub use dump::dump;
 pub(crate) use feature_reports::Report;
@@ -53,13 +60,10 @@ pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
 pub use services::{ServiceProblem, ServiceStatus};
-pub(crate) use socket::fetch_steps;
-pub use socket::{
-    AgentSocket, RequestError, SocketError, copy_json, fetch, fetch_findings, fetch_service,
-    instances, order, silence,
-};
+pub use socket::{AgentSocket, SocketError};
 pub use stale_files::{left_instances, remove_left};
 pub use stream::{LongStatus, Parts};
 pub use table::render;
+pub(crate) use table::render_brief;
 pub use ui::Overview;
 pub use vrrp::{TrackerStatus, VrrpStatus};

@@ -1,31 +1,24 @@
-//! Server and client of the agent's Unix control socket. Each connection carries a one-line JSON request and a JSON
+//! The agent's Unix control socket. Each connection carries a one-line JSON request and a JSON
 //! response.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kube_vip_quorum::node::{AdminCommand, AdminError};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::model::Status;
+use super::brief::{Brief, BriefRequest};
 use super::request::{Answer, Reply, Request};
-use super::steps::{Step, StepsRequest, StepsResponse};
+use super::steps::{StepsRequest, StepsResponse};
 use crate::linux::run_dir;
 
-const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// An admin command may have to wait for an election and a membership change.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
-/// `doctor` must end within 10 s.
-const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(9);
-/// Enough for a status with 100,000 backends.
-const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 const REQUEST_QUEUE_LEN: usize = 16;
 
@@ -122,6 +115,9 @@ impl AgentSocket {
                     Query::Request(request) => {
                         connections.spawn(send_reply(stream, reply(request).await));
                     }
+                    Query::Brief => {
+                        connections.spawn(send_brief(stream, reply(Request::Status).await));
+                    }
                     Query::Steps(request) => {
                         let steps = steps(request.steps);
                         connections.spawn(async move { send(stream, steps.await).await });
@@ -135,13 +131,15 @@ impl AgentSocket {
 
 enum Query {
     Request(Request),
+    Brief,
     Steps(StepsRequest),
 }
 
 impl Query {
     fn parse(line: &str) -> serde_json::Result<Self> {
         let steps = serde_json::from_str(line).map(Self::Steps);
-        steps.or_else(|_| serde_json::from_str(line).map(Self::Request))
+        let brief = |_| serde_json::from_str(line).map(|BriefRequest { brief: () }| Self::Brief);
+        steps.or_else(brief).or_else(|_| serde_json::from_str(line).map(Self::Request))
     }
 }
 
@@ -174,6 +172,13 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
                 tracing::debug!(%error, "failed to send a control response");
             }
         }
+    }
+}
+
+async fn send_brief(stream: UnixStream, reply: Reply) {
+    match reply {
+        Reply::Long(status) => send(stream, Brief::of(*status).await).await,
+        short => send_reply(stream, short).await,
     }
 }
 
@@ -211,193 +216,12 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A failed control socket request.
-#[derive(Debug, thiserror::Error)]
-pub enum RequestError {
-    #[error(
-        "no kube-vip agent answers at {}: is it running? (kube-vip start -c FILE){}",
-        path.display(), hint(others)
-    )]
-    NoAgent {
-        path: PathBuf,
-        /// Other instances that have a socket.
-        others: Vec<String>,
-    },
-    /// The caller is not root.
-    #[error("permission denied for {}: try again with sudo", .0.display())]
-    Forbidden(PathBuf),
-    /// The response timed out or was invalid.
-    #[error("request to the agent at {} failed: {why}", path.display())]
-    Broken { path: PathBuf, why: String },
-    /// The agent rejected the request.
-    #[error("{0}")]
-    Refused(String),
-    /// The admin command failed.
-    #[error(transparent)]
-    Order(#[from] AdminError),
-}
-
-fn hint(others: &[String]) -> String {
-    match others {
-        [] => String::new(),
-        others => format!("; other instances here: {} (--instance NAME)", others.join(", ")),
-    }
-}
-
-/// Fetches the status of a local instance.
-pub fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
-    fetch_service(dir, instance, None)
-}
-
-/// Fetches the status, limited to `service` if given. An unknown Service is an error.
-pub fn fetch_service(
-    dir: &Path,
-    instance: &str,
-    service: Option<&str>,
-) -> Result<Status, RequestError> {
-    match send_request(dir, instance, &status_request(service), IO_TIMEOUT)? {
-        Answer::Status(status) => Ok(*status),
-        answer => Err(unexpected_response(dir, instance, answer)),
-    }
-}
-
-/// Like [`fetch_service`], but streams the JSON to `out`.
-pub fn copy_json(
-    dir: &Path,
-    instance: &str,
-    service: Option<&str>,
-    out: impl Write,
-) -> Result<(), RequestError> {
-    let read = |answer| super::stream::copy(answer, out);
-    round_trip(dir, instance, &status_request(service), IO_TIMEOUT, read)?
-        .map_err(RequestError::Refused)
-}
-
-fn status_request(service: Option<&str>) -> Request {
-    service.map_or(Request::Status, |name| Request::Service(name.to_owned()))
-}
-
-/// Returns the time since the instance's last main loop heartbeat; `None` if no agent is listening.
-pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestError> {
-    match send_request(dir, instance, &Request::Silence, IO_TIMEOUT) {
-        Ok(Answer::Silence(time)) => Ok(Some(time)),
-        Err(RequestError::NoAgent { .. }) => Ok(None),
-        Ok(answer) => Err(unexpected_response(dir, instance, answer)),
-        Err(error) => Err(error),
-    }
-}
-
-/// Sends an admin command to the quorum leader through a local instance.
-pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), RequestError> {
-    match send_request(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
-        Answer::Ordered(result) => Ok(result?),
-        answer => Err(unexpected_response(dir, instance, answer)),
-    }
-}
-
-/// Lets an instance examine its host, network and cluster.
-pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>, RequestError> {
-    match send_request(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
-        Answer::Findings(findings) => Ok(findings),
-        answer => Err(unexpected_response(dir, instance, answer)),
-    }
-}
-
-/// Lets an instance follow the connections of a Service or load balancer.
-pub(crate) fn fetch_steps(
-    dir: &Path,
-    instance: &str,
-    name: &str,
-) -> Result<Vec<Step>, RequestError> {
-    let request = StepsRequest { steps: name.to_owned() };
-    match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, serde_json::from_reader)? {
-        StepsResponse::Steps(steps) => Ok(steps),
-        StepsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
-    }
-}
-
-fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
-    match answer {
-        Answer::Refused(why) => RequestError::Refused(why),
-        Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) | Answer::Findings(_) => {
-            let why = "unexpected response type".to_owned();
-            RequestError::Broken { path: path(dir, instance), why }
-        }
-    }
-}
-
-fn send_request(
-    dir: &Path,
-    instance: &str,
-    request: &Request,
-    timeout: Duration,
-) -> Result<Answer, RequestError> {
-    round_trip(dir, instance, request, timeout, |mut answer| {
-        let mut json = Vec::new();
-        answer.read_to_end(&mut json).map_err(serde_json::Error::io)?;
-        serde_json::from_slice(&json)
-    })
-}
-
-type AnswerBytes = io::BufReader<io::Take<std::os::unix::net::UnixStream>>;
-
-/// Sends a request and parses the response with `read`.
-fn round_trip<T>(
-    dir: &Path,
-    instance: &str,
-    request: &impl Serialize,
-    timeout: Duration,
-    read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
-) -> Result<T, RequestError> {
-    let path = path(dir, instance);
-    let mut stream = match std::os::unix::net::UnixStream::connect(&path) {
-        Ok(stream) => stream,
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Err(RequestError::Forbidden(path));
-        }
-        Err(_) => {
-            return Err(RequestError::NoAgent { path, others: other_instances(dir, instance) });
-        }
-    };
-    let mut send = || {
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(IO_TIMEOUT))?;
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
-        stream.write_all(&line)
-    };
-    let sent = send().map_err(serde_json::Error::io);
-    let why = match sent.and_then(|()| read(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES)))) {
-        Ok(answer) => return Ok(answer),
-        Err(error) if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) => {
-            format!("timed out after {} seconds", timeout.as_secs())
-        }
-        Err(error) => error.to_string(),
-    };
-    Err(RequestError::Broken { path, why })
-}
-
-/// The instances that run on this host, by name.
-pub fn instances(dir: &Path) -> Vec<String> {
-    let mut all = other_instances(dir, "");
-    all.retain(|name| std::os::unix::net::UnixStream::connect(path(dir, name)).is_ok());
-    all
-}
-
-fn other_instances(dir: &Path, instance: &str) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
-    let mut names: Vec<String> = entries
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .filter_map(|name| Some(name.strip_suffix(".sock")?.to_owned()))
-        .filter(|name| name != instance && !name.starts_with('.'))
-        .collect();
-    names.sort();
-    names
-}
-
 #[cfg(test)]
 mod tests {
+    use kube_vip_quorum::node::{AdminCommand, AdminError};
+
     use super::super::model::tests::example;
+    use super::super::{RequestError, Status, fetch, fetch_brief, instances};
     use super::*;
     use crate::testing::TempDir;
 
@@ -417,6 +241,9 @@ mod tests {
             for _ in 0..3 {
                 assert_eq!(fetch_async(&dir, "a").await.unwrap(), example());
             }
+            let dir = dir.clone();
+            let brief = tokio::task::spawn_blocking(move || fetch_brief(&dir, "a"));
+            assert_eq!(brief.await.unwrap().unwrap().status, example());
         };
         tokio::select! {
             () = socket.serve(async |_| Reply::Now(Answer::Status(Box::new(example())))) => unreachable!("it serves for ever"),
@@ -476,7 +303,7 @@ mod tests {
         let socket = AgentSocket::bind(dir.path(), "a").await.unwrap();
         let order = |dir: PathBuf| {
             let order = AdminCommand::Admit { host: "n4".to_owned() };
-            tokio::task::spawn_blocking(move || super::order(&dir, "a", order))
+            tokio::task::spawn_blocking(move || super::super::order(&dir, "a", order))
         };
         let (carry_out, carried_out) = tokio::sync::watch::channel(false);
         let client = async {

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::status::{Finding, Topic};
+use crate::status::{Finding, Status, Topic};
 
 /// `doctor` may take 10 s. kubectl's own timeout does not cover `exec`.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -91,6 +91,20 @@ impl Cluster {
     ) -> Answers<T> {
         let words = [words, &["--output=json"]].concat();
         self.collect(agents, &|agent| Ok(serde_json::from_str(&self.exec(agent, &words)?)?))
+    }
+
+    /// The statuses with all VIPs, but few Services: thousands of those take tens of megabytes per agent.
+    pub(super) fn brief_statuses(&self, agents: &[Agent]) -> Answers<Status> {
+        self.collect(agents, &|agent| {
+            let json = match self.exec(agent, &["status", "--output=json", "--brief"]) {
+                // An older agent.
+                Err(error) if error.to_string().contains("--brief") => {
+                    self.exec(agent, &["status", "--output=json"])
+                }
+                result => result,
+            };
+            Ok(serde_json::from_str(&json?)?)
+        })
     }
 
     fn collect<T: Send>(

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use self::agents::{Answers, Cluster};
 use super::doctor::Report;
 use super::output::{self, Format};
-use crate::status::{Finding, Status};
+use crate::status::Finding;
 use crate::text::words::printable;
 
 /// kubectl runs a program of this name for `kubectl vip`.
@@ -59,10 +59,12 @@ enum Command {
 impl Plugin {
     pub(super) fn run(self) -> Result<()> {
         let (cluster, agents) = (&self.cluster, self.cluster.agents()?);
-        let statuses = || cluster.query_json::<Status>(&agents, &["status"]);
         match &self.command {
             Command::Status => {
-                let Answers { values, mut failures } = statuses();
+                let Answers { values, mut failures } = match self.output {
+                    Format::Json => cluster.query_json(&agents, &["status"]),
+                    Format::Text => cluster.brief_statuses(&agents),
+                };
                 failures.extend(merge::disagreements(&values));
                 self.print(&merge::tables(&values, output::style()), &json!(values), failures)
             }
@@ -78,7 +80,7 @@ impl Plugin {
             Command::Doctor { service: None } => {
                 let Answers { values, mut failures } = cluster.query_json(&agents, &["doctor"]);
                 failures.extend(merge::findings(values));
-                failures.extend(merge::disagreements(&statuses().values));
+                failures.extend(merge::disagreements(&cluster.brief_statuses(&agents).values));
                 Report { steps: Vec::new(), findings: Finding::rank(failures) }.print(self.output)
             }
             Command::Explain { protocol, client, vip } => {

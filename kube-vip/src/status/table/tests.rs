@@ -1,6 +1,6 @@
 //! Tests of the status tables.
 
-use super::super::model::ReplyDeviceStatus;
+use super::super::model::{DataPlaneStatus, EgressMode, ReplyDeviceStatus};
 use super::super::model::tests::example;
 use super::*;
 

@@ -1,0 +1,136 @@
+//! Cuts a large status down to the entries that its tables may show, before it is sent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::StreamExt as _;
+use serde::{Deserialize, Serialize};
+
+use super::columns::{RowCount, SUMMARY_ROWS};
+use super::model::{BackendState, BackendStatus, FrontendStatus, Status};
+use super::services::ServiceStatus;
+use super::stream::{LongStatus, Parts};
+
+/// The entries that are kept from the start of a list; enough to have its table summarised.
+const FIRST_ENTRIES: usize = 256;
+
+/// It is no [`Request`](super::Request), because released callers match on all of those.
+#[derive(Serialize, Deserialize)]
+pub(super) struct BriefRequest {
+    pub(super) brief: (),
+}
+
+/// A status with all VIPs, but only some Services and frontends.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Brief {
+    pub(crate) status: Status,
+    #[serde(default)]
+    pub(crate) omitted: Omitted,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Omitted {
+    pub(super) services: RowCount,
+    pub(super) frontends: RowCount,
+}
+
+impl Brief {
+    pub(crate) fn whole(status: Status) -> Self {
+        Self { status, omitted: Omitted::default() }
+    }
+
+    pub(super) async fn of(LongStatus { head, vips, services, frontends }: LongStatus) -> Self {
+        let vips = vips.concat().await;
+        // `kubectl vip` names the Services of these.
+        let mut first: BTreeSet<_> = vips.iter().take(SUMMARY_ROWS).map(|it| it.address).collect();
+        let (services, omitted_services) = select(services, service_rows, |service| {
+            let is_first = service.addresses.iter().filter(|it| first.remove(it)).count() > 0;
+            let problem = service.troubles.first().map(|problem| problem.reason.clone());
+            is_first.then(String::new).or(problem)
+        })
+        .await;
+        let (frontends, omitted_frontends) = select(frontends, frontend_rows, |frontend| {
+            let has_problem = frontend.backends.iter().any(|it| it.connections.problem.is_some());
+            (has_problem || frontend_rows(frontend).problems > 0).then(String::new)
+        })
+        .await;
+        Self {
+            status: Status { vips, services, frontends, ..head },
+            omitted: Omitted { services: omitted_services, frontends: omitted_frontends },
+        }
+    }
+}
+
+fn service_rows(service: &ServiceStatus) -> RowCount {
+    let problems = service.troubles.len();
+    RowCount { all: problems.max(service.addresses.len()).max(1), problems }
+}
+
+fn frontend_rows(frontend: &FrontendStatus) -> RowCount {
+    let is_down = |backend: &&BackendStatus| {
+        let is_up = backend.health.as_ref().is_none_or(|it| backend.agreed.unwrap_or(it.up));
+        backend.state == BackendState::NotReady || !is_up
+    };
+    let problems = frontend.backends.iter().filter(is_down).count();
+    RowCount { all: 1 + frontend.backends.len().max(1), problems }
+}
+
+/// Keeps the first entries and some of each notable kind, and counts the rows of the others.
+async fn select<T>(
+    mut parts: Parts<T>,
+    rows: fn(&T) -> RowCount,
+    mut kind: impl FnMut(&T) -> Option<String>,
+) -> (Vec<T>, RowCount) {
+    let (mut kept, mut omitted, mut counts) = (Vec::new(), RowCount::default(), BTreeMap::new());
+    while let Some(part) = parts.next().await {
+        for entry in part {
+            let is_notable = kind(&entry).is_some_and(|kind| {
+                *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= SUMMARY_ROWS
+            });
+            if is_notable || kept.len() < FIRST_ENTRIES {
+                kept.push(entry);
+            } else {
+                omitted += rows(&entry);
+            }
+        }
+    }
+    (kept, omitted)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+
+    use super::super::model::tests::example;
+    use super::super::table::{render, render_brief};
+    use super::super::{ServiceProblem, Style};
+    use super::*;
+
+    fn parts<T: Clone + Send + 'static>(list: &[T]) -> Parts<T> {
+        stream::iter(Vec::from_iter(list.chunks(128).map(<[T]>::to_vec))).boxed()
+    }
+
+    #[tokio::test]
+    async fn a_brief_status_prints_as_the_whole_one() {
+        let mut whole = example();
+        let (service, mut frontend) = (whole.services[0].clone(), whole.frontends[0].clone());
+        frontend.backends.truncate(1);
+        (frontend.backends[0].state, frontend.backends[0].health) = (BackendState::Ready, None);
+        let service = |number: usize| {
+            let reason = if number == 2900 { "Rare" } else { "Common" };
+            let problem = ServiceProblem { reason: reason.to_owned(), text: reason.to_owned() };
+            let troubles = Vec::from_iter((number >= 1000).then_some(problem));
+            ServiceStatus { name: format!("s{number}"), troubles, ..service.clone() }
+        };
+        (whole.services, whole.frontends) =
+            ((0..3000).map(service).collect(), vec![frontend; 3000]);
+        whole.frontends[2000].backends[0].state = BackendState::NotReady;
+        let (vips, services) = (parts(&whole.vips), parts(&whole.services));
+        let long =
+            LongStatus { vips, services, frontends: parts(&whole.frontends), head: whole.clone() };
+        let Brief { status, omitted } = Brief::of(long).await;
+        assert!(status.services.len() < 300 && status.frontends.len() < 300);
+        let printed = render_brief(&status, omitted, Style::default());
+        assert!(printed.contains("Rare"), "{printed}");
+        assert_eq!(printed, render(&whole, Style::default()));
+    }
+}
