@@ -10,7 +10,7 @@
 use kube_vip_common::flow::{ANSWERED, DIRECT, ENDS};
 use kube_vip_common::stats::Reason;
 
-use super::{Action, Chosen, Verdict, deliver, transport};
+use super::{Action, Chosen, Verdict, deliver, flooded, is_for_other_host, transport};
 use crate::family::{Family, Record as _, protocol};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, Entries as _};
@@ -33,7 +33,11 @@ fn handle<F: Family>(
     port: u16,
 ) -> Option<Verdict> {
     let ctx = packet.context();
-    let (_, ip, transport) = transport::headers::<F>(packet)?;
+    let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
+    // The kernel would discard it, and the backend would seem not to answer.
+    if is_for_other_host(ctx, ethernet) {
+        return Some(Verdict::done(flooded()));
+    }
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let id = chosen.slot.backend();
     let backend = BACKENDS.get(id)?;

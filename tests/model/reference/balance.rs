@@ -126,6 +126,9 @@ pub(super) fn handle(
         let tables = slot;
         let slot = if from_agent && slot.node != THIS { local } else { slot };
         if let Some(backend) = host.is.backends.get(&slot.backend).filter(|_| slot.node != 0) {
+            if host.is_anothers(frame.to) {
+                return Action::Dropped(Reason::Flooded);
+            }
             let backend = Endpoint::new(backend.address, backend.port, slot.backend);
             let Some((endpoint, changed)) = begin(host, backend, flow(ip, &transport)) else {
                 return Action::Dropped(Reason::FlowTableFull);

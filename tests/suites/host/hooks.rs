@@ -319,7 +319,11 @@ fn flooded_frames_for_a_balanced_port_do_not_reach_later_programs() -> Result<()
             seen.contains("80 counter packets 0 ") && !seen.contains("22 counter packets 0 "),
             "{seen}"
         );
-        ensure!(cluster.agents.on("n2").status()?["counters"]["flooded"].as_u64() >= Some(2));
+        // n2 would forward them, and n1 deliver them.
+        for node in ["n1", "n2"] {
+            let status = cluster.agents.on(node).status()?;
+            ensure!(status["counters"]["flooded"].as_u64() >= Some(2), "{node}: {status}");
+        }
         Ok(())
     })
 }
