@@ -143,9 +143,14 @@ impl Writer {
     }
 
     fn log(&self, error: Option<String>) {
-        let before = self.last_error.send_replace(error.clone());
+        let describe = |error| {
+            format!(
+                "failed to annotate this Node: {error}; peers find this agent once the API server accepts that"
+            )
+        };
+        let before = self.last_error.send_replace(error.as_ref().map(describe));
         match error {
-            Some(error) if before.as_ref() != Some(&error) => {
+            Some(error) if before != *self.last_error.borrow() => {
                 warn!(%error, "failed to annotate this Node; peers that do not know this agent yet cannot discover it");
             }
             None if before.is_some() => info!("annotated this Node for peer discovery"),

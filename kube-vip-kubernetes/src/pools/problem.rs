@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tracing::warn;
 
-use super::pool::Family;
+use super::pool::{Family, Pool};
 use crate::events::{Event, Events, Subject};
 use crate::services::Name;
 
@@ -26,6 +26,10 @@ pub(super) enum Problem {
     /// All addresses are taken.
     #[error("address pool {key} has no free {family} address; extend it, or delete Services")]
     Exhausted { key: String, family: Family },
+    #[error(
+        "address pool {key} has no {family} range; add one, or change the Service's ipFamilies"
+    )]
+    NoRange { key: String, family: Family },
     /// The address was removed from its pool, or came from `loadBalancerIP`.
     #[error(
         "{address} is not in address pool {key}, but stays in use; to get a new \
@@ -52,12 +56,24 @@ pub(super) enum Problem {
 }
 
 impl Problem {
+    /// Why these ranges of the pool `key` have no address to give.
+    pub(super) fn no_address<'a>(
+        key: String,
+        mut ranges: impl Iterator<Item = &'a Pool>,
+        family: Family,
+    ) -> Self {
+        match ranges.any(|range| range.size(family) > 0) {
+            true => Self::Exhausted { key, family },
+            false => Self::NoRange { key, family },
+        }
+    }
+
     /// The event reason.
     fn reason(&self) -> &'static str {
         match self {
             Self::Missing(_) | Self::Unknown(_) | Self::NoneAssigns => "AddressPoolMissing",
             Self::Unreadable { .. } => "AddressPoolUnreadable",
-            Self::Exhausted { .. } => "AddressPoolExhausted",
+            Self::Exhausted { .. } | Self::NoRange { .. } => "AddressPoolExhausted",
             Self::Outside { .. } | Self::Orphaned(_) => "AddressOutsidePool",
             Self::Refused(_) => "AddressRefused",
             Self::NamespacePending => "AddressPending",

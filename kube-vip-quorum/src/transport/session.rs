@@ -20,7 +20,9 @@ pub enum HandshakeError {
     )]
     Secret,
     /// One of the two hosts does not trust the other's key.
-    #[error("authentication failed: unknown or outdated public key")]
+    #[error(
+        "authentication failed: unknown or outdated public key; a restarted agent is known once its Node has the new one"
+    )]
     Key,
     /// A chunk was corrupt, forged or out of order.
     #[error("message authentication failed")]

@@ -16,6 +16,8 @@ pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 
                                       the same group id, otherwise remove the address there";
 
 const CHECK_API: &str = "kubectl get --raw '/readyz?verbose'";
+/// How the plan and health checks describe a host that is down.
+const UNREACHABLE: [&str; 3] = [" does not answer", "no ARP/NDP reply", "No route to host"];
 /// A conflict that has been silent for longer may have been resolved.
 const RECENT_SECONDS: u64 = 60;
 
@@ -313,8 +315,8 @@ pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec
             format!("unless {host} is a standby, compare its answer with `healthCheck`")
         } else if error.contains(" has no agent") {
             "run an agent on that node, or move the Pod".to_owned()
-        } else if error.contains(" does not answer at ") {
-            "check that the node runs and is connected".to_owned()
+        } else if UNREACHABLE.iter().any(|text| error.contains(text)) {
+            "check that its host runs and is connected".to_owned()
         } else {
             format!(
                 "on {host}, start the server and open the port that is checked; `ss -ltunp` shows listeners"
@@ -331,7 +333,9 @@ mod tests {
     fn a_backend_is_not_blamed_for_its_node() {
         for (error, remedy) in [
             ("n2 has no agent", "run an agent"),
-            ("n2 does not answer at 10.0.0.2", "check that the node runs"),
+            ("n2 does not answer at 10.0.0.2", "check that its host runs"),
+            ("its node n2 does not answer", "check that its host runs"),
+            ("no ARP/NDP reply from 10.0.0.2", "check that its host runs"),
             ("connection refused", "start the server"),
         ] {
             let found = super::backends("web", &[(([10, 0, 0, 2], 80).into(), Some(error))]);

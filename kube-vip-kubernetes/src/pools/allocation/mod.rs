@@ -252,8 +252,8 @@ impl<'a> Addresses<'a> {
             match pool.dhcp(*family).or_else(|| self.find((key, pool), *family, service, shares)) {
                 Some(address) => given.push(address),
                 None => {
-                    let exhausted = Problem::Exhausted { key: key.to_owned(), family: *family };
-                    problem.get_or_insert(exhausted);
+                    let ranges = std::iter::once(pool);
+                    problem.get_or_insert(Problem::no_address(key.to_owned(), ranges, *family));
                 }
             }
         }

@@ -85,7 +85,8 @@ impl<'a> Addresses<'a> {
             && (given.is_empty() || service.needs_all)
         {
             let key = Vec::from_iter(pools.iter().map(|it| it.0)).join(" or ");
-            return Err(Problem::Exhausted { key, family: *family });
+            let ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges);
+            return Err(Problem::no_address(key, ranges, *family));
         }
         given.iter().for_each(|address| self.take(*address, service, false));
         Ok(given)

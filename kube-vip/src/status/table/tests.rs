@@ -1,7 +1,7 @@
 //! Tests of the status tables.
 
-use super::super::model::{DataPlaneStatus, EgressMode, ReplyDeviceStatus};
 use super::super::model::tests::example;
+use super::super::model::{DataPlaneStatus, EgressMode, ReplyDeviceStatus};
 use super::*;
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) async fn check(
             };
             let fix = if format!("{error:#}").contains("CaUsedAsEndEntity") {
                 "the API server presents a CA certificate; give it a server certificate"
+            } else if is_running && access.server().is_some() {
+                "start the API server, or restore this node's path to it"
             } else {
                 "start the API server, or pass the right kubeconfig with --k8sConfigPath"
             };

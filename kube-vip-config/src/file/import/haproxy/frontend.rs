@@ -94,6 +94,7 @@ fn binds(section: &Statement) -> impl Iterator<Item = (&Statement, usize)> {
 
 fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Vec<IpAddr>>> {
     let mut ports: BTreeMap<u16, Vec<_>> = BTreeMap::new();
+    let mut only_ipv6 = Vec::new();
     for (bind, index) in binds(section) {
         options(bind)?;
         for text in bind.word(index)?.split(',') {
@@ -113,6 +114,13 @@ fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Vec<IpA
                 return Err(out_of_scope(bind, format!("a range of more than {MAX_PORTS} ports")));
             }
             (first..=last).for_each(|port| ports.entry(port).or_default().push(address));
+            only_ipv6.extend(bind.option(2, "v6only").map(|_| (bind, first..=last)));
+        }
+    }
+    let any_ipv4 = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+    for (bind, mut range) in only_ipv6 {
+        if range.any(|port| ports.get(&port).is_none_or(|all| !all.contains(&any_ipv4))) {
+            bind.differs("the port is open to IPv4 clients too");
         }
     }
     Ok(ports)
@@ -132,9 +140,6 @@ fn options(bind: &Statement) -> Result<()> {
         "name", "id", "maxconn", "backlog", "process", "thread", "shards", "nice", "tcp-ut", "alpn",
     ] {
         bind.argument::<String>(2, tuning)?;
-    }
-    if bind.option(2, "v6only").is_some() {
-        bind.differs("the port is open to IPv4 clients too");
     }
     Ok(())
 }

@@ -133,7 +133,7 @@ fn ip_versions_follow_the_service() {
     assert_eq!(given(&[("cidr-global", "10.0.0.0/29")], &all), "- 10.0.0.2 - 10.0.0.3");
     let problems = run(&[("cidr-global", "10.0.0.0/29")], &all).problems;
     let text = problems[&name("c")].to_string();
-    assert!(text.starts_with("address pool cidr-global has no free IPv6 address"), "{text}");
+    assert!(text.starts_with("address pool cidr-global has no IPv6 range; add one"), "{text}");
 }
 
 #[test]
@@ -261,7 +261,7 @@ proptest! {
         // Allocation fails only if the pool has no free address.
         let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.specified_addresses().collect::<Vec<_>>()).collect();
         for (name, problem) in problems {
-            let Problem::Exhausted { family, .. } = problem else { panic!("{name}: {problem}") };
+            let (Problem::Exhausted { family, .. } | Problem::NoRange { family, .. }) = problem else { panic!("{name}: {problem}") };
             let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();
             let free = pool.addresses(family).find(|address| !taken.contains(address));
             prop_assert_eq!(free, None, "{}", name);
