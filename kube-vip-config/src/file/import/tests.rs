@@ -168,6 +168,16 @@ fn haproxy_stays_for_what_is_out_of_scope_and_is_tracked() {
 }
 
 #[test]
+fn v6only_differs_unless_the_port_is_bound_for_ipv4_too() {
+    for (port, differs) in [(8443, false), (9443, true)] {
+        let binds = format!("8443\nbind 0.0.0.0:8443\nbind :::{port} v6only");
+        let result = run(&[("k", KEEPALIVED), ("h", &HAPROXY.replace("8443", &binds))]).unwrap();
+        let is_reported = result.different.iter().any(|it| it.contains("IPv4 clients too"));
+        assert_eq!(is_reported, differs, "{result:?}");
+    }
+}
+
+#[test]
 fn directives_are_converted_to_config_keys() {
     for (directives, options, expected) in [
         ("balance source", "", "sessionAffinity: ClientIP"),
