@@ -6,13 +6,11 @@ use tracing::{error, info, warn};
 
 use super::pruning::{self, prune, without_held_vips};
 use super::state::{Agent, State};
+use super::status::MAX_QUICK_CHANGES;
 use crate::config::{Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr};
 use crate::plan;
 use crate::sources::Change;
 use crate::sources::preflight::{check_change, check_host, check_host_ports, keep_uplinks};
-
-/// The tables of this many ports are replaced before a status request would notice.
-const MAX_QUICK_CHANGES: usize = 64;
 
 impl Agent {
     /// Applies a change from the source. Returns `true` if no reconciliation is needed.
@@ -105,7 +103,6 @@ impl Agent {
     async fn configure(&mut self, read: Result<Config, ConfigError>) {
         let state = Arc::clone(&self.state);
         let mut state = state.lock().await;
-        self.snapshot.save(&state);
         let links = without_held_vips(
             self.sources.links.borrow_and_update().clone(),
             &state.desired.addresses,

@@ -13,6 +13,7 @@ use super::conflict_detection::ConflictDetector;
 use super::dead_hosts::DeadHosts;
 use super::handover::Handover;
 use super::state::{Agent, Phase, State};
+use super::status::is_large_change;
 use crate::drivers::peers::Peers;
 use crate::drivers::{Outcome, Transition};
 use crate::election::{Eligibility, Placement, Priority};
@@ -31,7 +32,9 @@ impl Agent {
     pub(super) async fn reconcile(&mut self) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
-        self.snapshot.save(state);
+        if !self.has_planned {
+            self.snapshot.save(state);
+        }
         self.add_members(state);
         let (dataplane, ipv6) = (&state.drivers.dataplane, state.config.limits.ipv6);
         let is_partial = self.ipv6_upgrade.is_pending(dataplane, ipv6);
@@ -47,6 +50,9 @@ impl Agent {
         view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now());
         self.share_health(state, &view);
         let desired = self.plan(state, &view);
+        if is_large_change(&state.desired.dataplane, &desired.dataplane) {
+            self.snapshot.save(state);
+        }
         let last = PreviousPlan { view: &state.view, desired: &state.desired };
         (self.has_planned, self.next_ports) = (true, None);
         // Without Services an audit is cheap, so always run it.

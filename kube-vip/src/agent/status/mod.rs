@@ -17,7 +17,9 @@ pub(super) use self::overview::{findings, overview};
 pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
-pub(super) use self::snapshot::{Reader, SavedSnapshot, Snapshot};
+pub(super) use self::snapshot::{
+    MAX_QUICK_CHANGES, Reader, SavedSnapshot, Snapshot, is_large_change,
+};
 use self::vips::{conflicts, vips};
 use super::kubernetes::api;
 use crate::agent::state::State;

@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::connections::Monitor;
 use crate::drivers::dataplane::counters::TrafficReader;
 use crate::drivers::dataplane::{Balancer, Fence};
-use crate::plan::Desired;
+use crate::plan::{DataPlane, Desired};
 use crate::settings::Manager;
 use crate::status::history::owners::Owners;
 use crate::status::{ConflictStatus, Status};
@@ -23,6 +23,9 @@ use crate::view::View;
 
 /// How long a request waits for the main loop, before it takes the saved snapshot.
 const MAX_WAIT: Duration = Duration::from_millis(250);
+
+/// The tables of this many ports are replaced before a request would notice.
+pub(in crate::agent) const MAX_QUICK_CHANGES: usize = 64;
 
 /// With fewer Services, every change is applied quickly.
 const MIN_SERVICES: usize = 128;
@@ -124,6 +127,14 @@ impl SavedSnapshot {
     pub(in crate::agent) fn reader(&self, state: &Arc<Mutex<State>>) -> Reader {
         Reader { state: Arc::clone(state), saved: self.0.subscribe() }
     }
+}
+
+/// Whether a change is worth a snapshot, which takes longer than a small one. A node's change may rebuild all tables.
+pub(in crate::agent) fn is_large_change(from: &DataPlane, to: &DataPlane) -> bool {
+    from.frontends.changes(&to.frontends).nth(MAX_QUICK_CHANGES).is_some()
+        || from.vips.changes(&to.vips).nth(MAX_QUICK_CHANGES).is_some()
+        || from.nodes != to.nodes
+        || from.stopped != to.stopped
 }
 
 #[derive(Clone)]
