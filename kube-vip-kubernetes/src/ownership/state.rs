@@ -37,6 +37,14 @@ pub trait Kernel {
     /// # Errors
     /// The previous term still applies.
     fn withdraw(&mut self, address: &IpAddr) -> io::Result<()>;
+
+    /// Like [`Self::withdraw`], for all addresses of a Lease.
+    ///
+    /// # Errors
+    /// The previous term still applies to some.
+    fn withdraw_all(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
+        addresses.iter().map(|address| self.withdraw(address)).fold(Ok(()), Result::and)
+    }
 }
 
 /// Which other agent holds a Lease.
@@ -416,8 +424,9 @@ impl<K: Kernel> Ownership<K> {
     }
 
     fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
-        let granted = self.state(lease).granted.clone();
-        granted.iter().map(|address| self.revoke(address)).fold(Ok(()), Result::and)?;
+        let granted = Vec::from_iter(self.state(lease).granted.iter().copied());
+        self.kernel.withdraw_all(&granted)?;
+        granted.iter().for_each(|address| self.remove_grant(address));
         let state = self.state(lease);
         state.recorded = None;
         state.is_active |= !granted.is_empty();
@@ -427,6 +436,11 @@ impl<K: Kernel> Ownership<K> {
     /// After an error the address stays granted, and so in the registry.
     pub(super) fn revoke(&mut self, address: &IpAddr) -> io::Result<()> {
         self.kernel.withdraw(address)?;
+        self.remove_grant(address);
+        Ok(())
+    }
+
+    fn remove_grant(&mut self, address: &IpAddr) {
         if let Some(lease) =
             self.moving.remove(address).or_else(|| self.assignments.get(address).cloned())
         {
@@ -434,7 +448,6 @@ impl<K: Kernel> Ownership<K> {
         }
         self.grants.remove(address);
         self.has_surplus = true;
-        Ok(())
     }
 
     fn tenure(&self, lease: &LeaseName) -> Option<&Tenure> {

@@ -194,6 +194,21 @@ impl Fence {
         Ok(())
     }
 
+    /// Like [`withdraw`](Self::withdraw) for each VIP. nftables ends their leases together, because a transaction for each
+    /// would keep thousands of them answering for many seconds.
+    pub(crate) fn withdraw_all(&self, vips: &[IpAddr]) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        let withdraw = |vip| {
+            let known = inner.known.get_mut(vip)?;
+            known.offered = None;
+            Some(known.taken_up?.0)
+        };
+        let indices: Vec<_> = vips.iter().filter_map(withdraw).collect();
+        inner.end_rules(&indices)?;
+        drop(inner);
+        vips.iter().map(|vip| self.withdraw(vip)).fold(Ok(()), Result::and)
+    }
+
     /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
     /// withdrawal, it must be reactivated although the plan is unchanged.
     pub(super) fn take_withdrawn(&self) -> BTreeSet<IpAddr> {
@@ -231,6 +246,17 @@ impl Fence {
         inner.write_tunnel(vip).map_err(|error| failed(index, error))
     }
 
+    /// Like [`give_up`](Self::give_up) for each VIP and its lease index.
+    pub(super) fn give_up_each(&self, leases: &[(IpAddr, u32)]) -> Result<(), FenceError> {
+        let mut inner = self.lock();
+        for (vip, _) in leases {
+            inner.known.get_mut(vip).into_iter().for_each(|known| known.taken_up = None);
+        }
+        inner.end_rules(&Vec::from_iter(leases.iter().map(|(_, index)| *index)))?;
+        drop(inner);
+        leases.iter().try_for_each(|(vip, index)| self.give_up(vip, *index))
+    }
+
     /// Ends ownership of all VIPs.
     ///
     /// # Errors
@@ -240,6 +266,7 @@ impl Fence {
         let mut inner = self.lock();
         let taken = inner.known.values_mut().filter_map(|known| known.taken_up.take());
         let indices: Vec<u32> = taken.map(|(index, _)| index).collect();
+        inner.end_rules(&indices)?;
         let results = indices.into_iter().map(|index| inner.end(index));
         results.fold(Ok(()), Result::and)
     }
@@ -369,6 +396,16 @@ impl Inner {
         let term = self.known.get(vip).and_then(LeaseState::active);
         tunnels
             .set(vip, Lease { until: term.map_or(0, |(_, term)| term.until), ..Lease::default() })
+    }
+
+    /// With nftables, ends these leases in one transaction, which leaves [`Self::end`] nothing to wait for.
+    fn end_rules(&self, indices: &[u32]) -> Result<(), FenceError> {
+        match (&self.leases, indices) {
+            (Leases::Rules(rules), [first, _, ..]) => {
+                rules.end_all(indices).map_err(|error| failed(*first, error))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Ends a lease by setting its deadline to now, which preserves its start time.

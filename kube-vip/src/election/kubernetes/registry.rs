@@ -255,6 +255,10 @@ impl Kernel for Fence {
     fn withdraw(&mut self, address: &IpAddr) -> io::Result<()> {
         Fence::withdraw(self, address).map_err(io::Error::other)
     }
+
+    fn withdraw_all(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
+        Fence::withdraw_all(self, addresses).map_err(io::Error::other)
+    }
 }
 
 pub(super) fn kernel_term(lease::Term { epoch, until }: lease::Term) -> Term {

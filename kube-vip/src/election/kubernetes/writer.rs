@@ -69,7 +69,7 @@ impl Writer {
     pub(super) fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
         let mut held = self.lock();
         let old = std::mem::replace(&mut held.vips, vips);
-        all(old.difference(&held.vips).map(|vip| self.fence.withdraw(vip)))?;
+        self.withdraw_all(old.difference(&held.vips))?;
         let Some((term, _)) = self.open_term(&held) else { return Ok(()) };
         all(held.vips.difference(&old).map(|vip| self.fence.offer(vip, kernel_term(*term))))
     }
@@ -91,6 +91,10 @@ impl Writer {
         if opened && let Err(error) = self.publish_term(&held) {
             error!(%error, "failed to enable the VIPs of a Lease");
         }
+    }
+
+    fn withdraw_all<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>) -> io::Result<()> {
+        self.fence.withdraw_all(&Vec::from_iter(vips.copied())).map_err(io::Error::other)
     }
 
     fn open_term<'a>(&self, held: &'a Held) -> Option<&'a (Term, String)> {
@@ -153,7 +157,7 @@ impl kube_vip_kubernetes::Fence for Writer {
             self.tenure.send_modify(|tenure| (tenure.begun, tenure.open) = (false, false));
         }
         let services = held.registry.as_ref().map_or(Ok(()), LeaseHandle::withdraw);
-        all(held.vips.iter().map(|vip| self.fence.withdraw(vip))).and(services)
+        self.withdraw_all(held.vips.iter()).and(services)
     }
 }
 

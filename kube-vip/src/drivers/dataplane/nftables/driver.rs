@@ -100,10 +100,11 @@ impl NftDataPlane {
     /// Ends lost leases, updates the rules, then starts new leases.
     pub(crate) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         let known: Vec<_> = self.numbers.iter().map(|(vip, index)| (*vip, index)).collect();
-        for (vip, index) in known {
-            if desired.vips.get(&vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip)) {
-                fence.give_up(&vip, index)?;
-            }
+        let is_lost = |(vip, _): &&(IpAddr, u32)| {
+            desired.vips.get(vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip))
+        };
+        fence.give_up_each(&Vec::from_iter(known.iter().filter(is_lost).copied()))?;
+        for (vip, _) in known {
             if !desired.has_lease(&vip) {
                 self.numbers.release(&vip);
             }

@@ -43,6 +43,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for starting or ending a lease, which blocks the election. A release is reported to peers only once
 /// the kernel has applied it.
 const LEASE_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// What each lease adds to that timeout when many end in one transaction.
+const TIMEOUT_PER_LEASE: Duration = Duration::from_millis(1);
 /// Renewals within this window share one transaction.
 const COALESCE_WINDOW: Duration = Duration::from_millis(1);
 /// How often the wall clock is checked for steps while a lease is held.
@@ -88,6 +90,13 @@ struct State {
 }
 
 impl State {
+    /// The requested, in-flight or written version of a lease, whichever ends last.
+    fn latest(&self, index: u32) -> Lease {
+        let all = [&self.written, &self.sent, &self.terms];
+        let known = all.into_iter().filter_map(|terms| terms.get(&index));
+        known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
+    }
+
     /// The leases that have ended since the last write, unless anything else is due.
     fn only_ended(&self) -> Option<Vec<u32>> {
         let now = boot_time();
@@ -170,12 +179,8 @@ impl NftFence {
         state.fence_hook.filter(|_| state.failure.is_none())
     }
 
-    /// The requested, in-flight or written version of a lease, whichever ends last.
     pub(crate) fn get(&self, index: u32) -> Lease {
-        let state = self.0.lock();
-        let all = [&state.written, &state.sent, &state.terms];
-        let known = all.into_iter().filter_map(|terms| terms.get(&index));
-        known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
+        self.0.lock().latest(index)
     }
 
     /// The version of a lease that the kernel has acknowledged.
@@ -195,6 +200,22 @@ impl NftFence {
         }
         state.terms.insert(index, lease);
         self.0.finish(state, LEASE_WRITE_TIMEOUT)
+    }
+
+    /// Ends leases in one transaction, and waits for the kernel.
+    pub(crate) fn end_all(&self, indices: &[u32]) -> io::Result<()> {
+        let (mut state, now, mut count) = (self.0.lock(), boot_time(), 0);
+        for &index in indices {
+            let lease = state.latest(index);
+            if lease.until > now {
+                state.terms.insert(index, Lease { until: now, ..lease });
+                count += 1;
+            }
+        }
+        if count == 0 {
+            return Ok(());
+        }
+        self.0.finish(state, WRITE_TIMEOUT.min(LEASE_WRITE_TIMEOUT + TIMEOUT_PER_LEASE * count))
     }
 
     /// Starts or renews a lease without waiting, so that many share one transaction.
@@ -331,7 +352,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Ends leases without rewriting the others, since each is awaited in turn. Returns whether that worked.
+    /// Ends the leases, which are sorted, without rewriting the others. Returns whether that worked.
     fn end(&self, spec: &FenceSpec, leases: &[u32]) -> bool {
         let Some((_, options)) = self.built.as_ref().filter(|(built, _)| built == spec) else {
             return false;
@@ -345,7 +366,8 @@ impl Writer {
                 rules::end(&mut batch, part, &spec, leases);
             }
         }
-        spec.vips.values().any(|it| leases.contains(it)) && self.filter.change(batch).is_ok()
+        spec.vips.values().any(|it| leases.binary_search(it).is_ok())
+            && self.filter.change(batch).is_ok()
     }
 
     fn write(

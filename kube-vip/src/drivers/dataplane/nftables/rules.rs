@@ -236,7 +236,8 @@ pub(super) fn renew(
 
 /// Makes these leases' chains drop, as they would after their deadline.
 pub(super) fn end(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, leases: &[u32]) {
-    for (_, lease) in spec.vips.iter().filter(|(vip, it)| part.has(vip) && leases.contains(it)) {
+    let has_ended = |lease| leases.binary_search(lease).is_ok();
+    for (_, lease) in spec.vips.iter().filter(|(vip, lease)| part.has(vip) && has_ended(lease)) {
         batch.empty_chain(part.table, &chain(*lease));
         batch.add_rule(part.table, &chain(*lease), &[Expression::Do(Verdict::Drop)]);
     }

@@ -8,6 +8,7 @@ use std::time::Instant;
 use kube_vip_common::frontend::Protocol;
 
 use super::*;
+use crate::drivers::dataplane::{Fence, Term};
 use crate::testing::namespace::{Peer, in_namespace, ip};
 
 const VIPS: [&str; 2] = ["192.0.2.10", "2001:db8::10"];
@@ -251,6 +252,30 @@ fn balancing_rules_load_and_round_trip_through_nft() {
 }
 
 /// Prints the latency of a renewal, which must be well below the 40 ms renewal interval.
+#[test]
+#[ignore = "needs root"]
+fn many_leases_end_in_one_transaction() {
+    in_namespace(|| async {
+        let mut bench = Bench::new();
+        for index in 2..200_u8 {
+            bench.spec.vips.insert([192, 0, 3, index].into(), index.into());
+        }
+        let rules = NftFence::open("test").unwrap();
+        rules.set_vips(bench.spec.clone()).unwrap();
+        let fence = Fence::from_nftables(rules.clone());
+        for (vip, index) in &bench.spec.vips {
+            fence.offer(vip, Term { epoch: 1, until: u64::MAX }).unwrap();
+            fence.take_up(vip, *index, 1).unwrap();
+        }
+        rules.flush();
+        assert_eq!(bench.answering(), VIPS);
+        let requests = rules.0.lock().changes;
+        fence.withdraw_all(&Vec::from_iter(bench.spec.vips.keys().copied())).unwrap();
+        assert_eq!(rules.0.lock().changes, requests + 1);
+        assert!(bench.answering().is_empty());
+    });
+}
+
 #[test]
 #[ignore = "needs root"]
 fn renewal_is_much_faster_than_the_renewal_interval() {
