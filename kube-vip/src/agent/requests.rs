@@ -11,7 +11,7 @@ use tracing::{debug, info};
 use super::diagnose;
 use super::status::{self, Reader, Snapshot};
 use crate::agent::state::State;
-use crate::status::{Answer, HttpQuery, Reply, Request};
+use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Reply, Request, offload};
 
 /// Handles a control socket request. `beat` is the time of the main loop's last iteration.
 pub(super) async fn reply(
@@ -92,7 +92,8 @@ pub(super) async fn serve_queries(reader: &Reader, mut queries: mpsc::Receiver<H
             // A saved snapshot would not do: Prometheus takes a counter that goes back for a restart.
             HttpQuery::Status(answer) if !answer.is_closed() => {
                 let snapshot = Snapshot::of(&*reader.state.lock().await, None);
-                drop(answer.send(status::of(&snapshot)));
+                let is_large = snapshot.config.services.len() > MAX_QUICK_SERVICES;
+                offload(is_large, move || drop(answer.send(status::of(&snapshot)))).await;
             }
             HttpQuery::Verdict(mut answer) => tokio::select! {
                 biased;

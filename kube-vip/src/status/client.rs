@@ -137,6 +137,10 @@ pub(crate) fn fetch_steps(
     let request = StepsRequest { steps: name.to_owned() };
     match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, serde_json::from_reader)? {
         StepsResponse::Steps(steps) => Ok(steps),
+        StepsResponse::Refused(reason) if reason.contains("unknown variant `steps`") => {
+            let reason = "this agent is too old to follow a Service; upgrade it, or omit the name";
+            Err(RequestError::Refused(reason.to_owned()))
+        }
         StepsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
     }
 }

@@ -1,6 +1,6 @@
 //! The problems that `doctor`, `top` and the status page report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -119,21 +119,32 @@ impl Finding {
         format!("{}; {}", self.evidence, self.fix)
     }
 
-    /// Sorts by severity and cause, and shortens long runs.
+    /// Sorts by severity and cause, and shortens long runs. A common problem does not displace a rare one.
     pub(crate) fn rank(mut findings: Vec<Self>) -> Vec<Self> {
         findings.sort();
         findings.dedup();
-        let mut counts = BTreeMap::<Topic, usize>::new();
-        findings.retain(|it| {
-            *counts.entry(it.check).and_modify(|count| *count += 1).or_insert(1) <= MAX_PER_CHECK
-        });
-        for (check, _) in counts.into_iter().filter(|(_, count)| *count > MAX_PER_CHECK) {
-            findings.push(check.note(
-                format!("only the first {MAX_PER_CHECK} are listed"),
-                "kube-vip status -o wide",
-            ));
+        let (mut kinds, mut checks) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        for (index, finding) in findings.iter().enumerate() {
+            let count = kinds.entry(finding.kind()).and_modify(|count| *count += 1).or_insert(1);
+            checks.entry(finding.check).or_default().push((*count, index));
         }
-        findings
+        let (mut kept, mut notes) = (BTreeSet::new(), Vec::new());
+        for (check, mut all) in checks {
+            all.sort_unstable();
+            kept.extend(all.iter().take(MAX_PER_CHECK).map(|(_, index)| *index));
+            if all.len() > MAX_PER_CHECK {
+                let evidence = format!("only {MAX_PER_CHECK} are listed, some of each kind");
+                notes.push(check.note(evidence, "kube-vip status -o wide"));
+            }
+        }
+        let findings = findings.into_iter().enumerate().filter(|(index, _)| kept.contains(index));
+        findings.map(|(_, finding)| finding).chain(notes).collect()
+    }
+
+    /// The evidence without numbers, addresses and the names of Services.
+    fn kind(&self) -> Vec<&str> {
+        let is_name = |word: &str| word.bytes().any(|byte| byte.is_ascii_digit() || byte == b'/');
+        self.evidence.split(' ').filter(|word| !is_name(word)).collect()
     }
 
     pub(crate) fn render(&self, style: Style) -> String {
@@ -147,6 +158,13 @@ impl Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rare_problem_is_listed_among_many_common_ones() {
+        let common = (0..250).map(|it| Topic::Service.error(format!("a/s{it}: no endpoints"), ""));
+        let rare = Topic::Service.warning("z/web: the port is taken", "");
+        assert!(Finding::rank(common.chain([rare.clone()]).collect()).contains(&rare));
+    }
 
     #[test]
     fn a_cause_is_listed_before_many_symptoms() {

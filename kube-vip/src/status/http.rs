@@ -19,7 +19,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::{Connections, IdleSince};
@@ -36,6 +36,17 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Below the kubelet's default probe timeout of 1 s.
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The metrics of this many Services are built within milliseconds.
+pub(crate) const MAX_QUICK_SERVICES: usize = 128;
+
+/// Runs large work on a thread of its own, so that other requests and the elections need not wait.
+pub(crate) async fn offload<T: Send + 'static>(
+    is_large: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    if is_large { spawn_blocking(work).await.ok() } else { Some(work()) }
+}
 
 /// A query from an HTTP handler to the agent.
 pub enum HttpQuery {
@@ -280,7 +291,9 @@ impl Source {
 
     async fn metrics(&self, details: bool) -> Page {
         let status = self.query(HttpQuery::Status, STATUS_TIMEOUT).await;
-        match status.map(|it| metrics::page(&it, details)) {
+        let is_large = status.as_ref().is_some_and(|it| it.services.len() > MAX_QUICK_SERVICES);
+        let render = move || status.map(|it| metrics::page(&it, details));
+        match offload(is_large, render).await.flatten() {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
             None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),

@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -175,10 +176,16 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
     }
 }
 
-async fn send_brief(stream: UnixStream, reply: Reply) {
-    match reply {
-        Reply::Long(status) => send(stream, Brief::of(*status).await).await,
-        short => send_reply(stream, short).await,
+async fn send_brief(mut stream: UnixStream, reply: Reply) {
+    let Reply::Long(status) = reply else { return send_reply(stream, reply).await };
+    let mut brief = pin!(Brief::of(*status));
+    loop {
+        match tokio::time::timeout(IO_TIMEOUT / 5, &mut brief).await {
+            Ok(brief) => return send(stream, brief).await,
+            // White space tells the client that a busy agent has not hung.
+            Err(_) if stream.write_all(b" ").await.is_ok() => {}
+            Err(_) => return,
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Selects a bounded part of the status, so that the status page stays cheap with many Services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::services::services;
@@ -42,7 +42,12 @@ pub(in super::super) fn findings(snapshot: &Snapshot) -> Vec<Finding> {
     let contested =
         planned.vips.iter().filter(|(address, _)| snapshot.conflicts.contains_key(address));
     let unowned = planned.vips.iter().filter(|(_, vip)| vip.owner.is_none());
-    let with_conditions = snapshot.config.services.values().filter(|it| !it.troubles.is_empty());
+    let mut counts = BTreeMap::new();
+    let with_conditions = snapshot.config.services.values().filter(|service| {
+        let reasons = Vec::from_iter(service.troubles.iter().map(|condition| condition.reason));
+        !reasons.is_empty()
+            && *counts.entry(reasons).and_modify(|count| *count += 1).or_insert(1) <= MAX_ROWS
+    });
     let is_proxied_here = |vip: &IpAddr| {
         let mut ports = planned
             .frontends
@@ -55,7 +60,7 @@ pub(in super::super) fn findings(snapshot: &Snapshot) -> Vec<Finding> {
     let local = snapshot.config.services.values().filter(|it| {
         it.troubles.is_empty() && &*it.policy == "Local" && it.vips.iter().any(is_proxied_here)
     });
-    let mut with_problems = services(snapshot, with_conditions.take(MAX_ROWS));
+    let mut with_problems = services(snapshot, with_conditions);
     let local = local.flat_map(|it| services(snapshot, std::iter::once(it)));
     with_problems.extend(local.filter(|it| !it.troubles.is_empty()).take(MAX_ROWS));
     let mut found =

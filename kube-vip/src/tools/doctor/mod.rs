@@ -92,7 +92,7 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
             result.unwrap_or_else(|error| {
                 vec![topic.note(
                     format!("not checked: {error:#}"),
-                    "fix the problems above, and run this again as root",
+                    "fix the problems above, and run this again; it needs root",
                 )]
             })
         });
