@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -238,8 +239,8 @@ fn a_recursive_or_oversized_file_is_refused() -> Result<()> {
     let node = lab.host("n1");
     let port =
         |port| Balancer::new(&format!("p{port}"), Transport::Udp, port, backends([node], 53));
-    let mut config = Config::of(&lab, node, &(20_000..30_000).map(port).collect::<Vec<_>>());
-    config.vips = (100..210).map(|last| [10, 77, 0, last].into()).collect();
+    let mut config = Config::of(&lab, node, &(20_000..21_000).map(port).collect::<Vec<_>>());
+    config.vips = (0..1100).map(|it| Ipv4Addr::from_bits(0x0a4e_0001 + it).into()).collect();
     refuse(&lab, &config.to_string(), &["too many frontends: 1100000", "maximum 1048576"])
 }
 
