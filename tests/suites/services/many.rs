@@ -63,7 +63,9 @@ fn one_of_many_services_is_added_moved_and_deleted() -> Result<()> {
         let unknown = agent.cli(&["status", "--service", "wep", "-o", "json"]);
         let unknown = format!("{:#}", unknown.err().context("a Service that is not there")?);
         ensure!(unknown.contains("did you mean default/web?"), "{unknown}");
-        ensure!(agent.cli(&["status"])?.contains("default/s259"));
+        ensure!(agent.cli(&["status", "-o", "wide"])?.contains("default/s259"));
+        let summary = agent.cli(&["status"])?;
+        ensure!(summary.contains(&format!("{} more rows", OTHERS + 1 - 40)), "{summary}");
 
         cluster.serve("web", "web", &annotated(&[second]))?;
         cluster.expect_all_pods(second.parse()?)?;
