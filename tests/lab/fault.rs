@@ -33,6 +33,11 @@ impl Lab {
         self.add_faults(&rules)
     }
 
+    /// Drops all frames to and from a host, whose carrier stays up.
+    pub fn isolate(&self, host: &str) -> Result<()> {
+        self.add_faults(&["ingress", "egress"].map(|hook| port_rule(host, hook, "drop")).concat())
+    }
+
     /// Drops `percent` percent of the frames to and from a host.
     pub fn lose(&self, host: &str, percent: u8) -> Result<()> {
         let rule = format!("numgen random mod 100 < {percent} drop");

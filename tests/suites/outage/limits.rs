@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Services, eventually, who_has};
+use lab::{Services, eventually, responders, who_has};
 
 use super::{
     API, LIMIT, TIMEOUT, api_is_stopped, briefly, expect_recorded, expect_survivors,
@@ -140,6 +140,32 @@ fn an_owner_that_alone_loses_the_api_server_hands_over() -> Result<()> {
             })?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn one_node_answers_after_an_owner_returns_without_its_agent() -> Result<()> {
+    start(lab(3)?, &[("vip_leaseduration", "20")])?.explain(|cluster| {
+        let old = settle(cluster, "link")?;
+        let mut open = hold_connections(cluster)?;
+
+        cluster.lab.isolate(&old)?;
+        cluster.agent(&old).process().kill()?;
+        cluster.owner_other_than(web()[0], &old)?;
+        cluster.lab.heal()?;
+
+        let orphan = cluster.lab.host(&old).mac();
+        eventually(LIMIT, "one owner", || {
+            let answers = responders(cluster.lab.host("c1"), web()[0])?;
+            ensure!(answers == [orphan].into(), "{answers:?}");
+            Ok(())
+        })?;
+        expect_survivors(cluster, &mut open, "")?;
+
+        briefly(cluster, "its term ends", |cluster| {
+            cluster.owner_other_than(web()[0], &old).map(drop)
+        })?;
+        expect_survivors(cluster, &mut open, "")
     })
 }
 

@@ -5,6 +5,7 @@
 //!
 //! See `docs/design.md#without-the-api-server` for the rules and their limits.
 
+mod orphan;
 mod tenure;
 mod vacancy;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::orphan::OrphanWatch;
 use super::{Attempt, Step, Succession};
 use crate::lease::candidate::Permission;
 use crate::lease::claim::{Claim, ClaimKind, HEARTBEAT, is_newer, wins};
@@ -39,6 +40,7 @@ pub(super) struct Tenure {
     contested_since: Option<Duration>,
     /// When a check found a node that answers without claiming.
     challenged: Option<Duration>,
+    orphan: OrphanWatch,
 }
 
 impl Tenure {
@@ -92,6 +94,15 @@ impl Tenure {
         let contenders = seat.contest.contenders().filter(|(node, _)| !is_dead(node));
         let expiry = contenders.map(|(_, heard)| heard + HEARTBEAT + seat.duration).max();
         expiry.is_none_or(|expiry| step.has_reached(expiry))
+    }
+
+    /// Stops answering in favour of a weaker owner. A recorded tenure resumes when that has stopped.
+    fn concede(&mut self, step: &mut Step<'_>) -> Result<(), ClaimKind> {
+        self.withdraw(step);
+        self.kept_since = None;
+        self.contested_since = None;
+        self.is_checked = false;
+        if self.confirmed.is_some() { Ok(()) } else { Err(ClaimKind::Released) }
     }
 
     fn withdraw(&mut self, step: &mut Step<'_>) {
@@ -208,6 +219,10 @@ impl Succession {
             Some(rival) => self.resolve(step, tenure, rival)?,
             None => tenure.contested_since = None,
         }
+        if tenure.orphan.poll(step, tenure.start) {
+            // That host cannot yield, so this one waits for its term to end.
+            return tenure.concede(step);
+        }
         if tenure.until.is_some() {
             return self.keep(step, tenure);
         }
@@ -297,9 +312,7 @@ impl Succession {
         if is_overlap
             && *tenure.contested_since.get_or_insert(step.now.boot) + CONCEDE_AFTER <= rival.heard
         {
-            tenure.withdraw(step);
-            (tenure.kept_since, tenure.contested_since, tenure.is_checked) = (None, None, false);
-            tenure.confirmed.ok_or(ClaimKind::Released)?;
+            tenure.concede(step)?;
         }
         Ok(())
     }

@@ -232,6 +232,25 @@ fn silence_without_agent(run: Run) -> Result<(), String> {
     expect_overlap_within(&world, 0)
 }
 
+/// The owner's agent is killed while its host is cut off, which no successor can know.
+fn return_without_agent(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    set(&mut world, ApiDown, 0, run.seed % 8 < 4);
+    world.run_for(20 * SECOND);
+    let owner = world.clients.owner.ok_or("no owner")?;
+
+    set(&mut world, Partition, owner, true);
+    set(&mut world, Kill, owner, true);
+    let silence = world.rng.between(900 * MS, 5 * SECOND);
+    world.run_for(silence);
+    set(&mut world, Partition, owner, false);
+    world.run_for(30 * SECOND);
+
+    let clients = &world.clients;
+    ensure(clients.total_overlap < 2 * SECOND, || format!("two owners: {clients:?}"))?;
+    ensure(clients.downtime < 5 * SECOND, || format!("no owner: {clients:?}"))
+}
+
 /// The owner's agent stops while requests hang, and then its successor loses power.
 fn handover_then_failover(run: Run) -> Result<(), String> {
     let mut world = run.start(&[Kind::Current; 3], Network::default());
@@ -391,6 +410,11 @@ fn a_returning_host_takes_nothing_from_a_live_owner() {
 #[test]
 fn a_silent_owner_without_an_agent_keeps_its_term() {
     check(silence_without_agent);
+}
+
+#[test]
+fn a_successor_concedes_to_an_owner_that_returns_without_its_agent() {
+    check(return_without_agent);
 }
 
 #[test]

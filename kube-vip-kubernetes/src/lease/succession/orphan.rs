@@ -1,0 +1,49 @@
+//! Notices a replaced owner whose host returns without its agent, and so answers until its term ends.
+
+use std::time::Duration;
+
+use super::Step;
+use crate::lease::claim::HEARTBEAT;
+
+/// A running agent is heard within this time after its host has returned.
+const AGENT_TIMEOUT: Duration = HEARTBEAT.saturating_add(Duration::from_millis(250));
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OrphanWatch {
+    /// Since when the previous owner's kernel has answered again.
+    returned: Option<Duration>,
+    next_check: Duration,
+}
+
+impl OrphanWatch {
+    /// Whether the link shows such an owner. `takeover` is the start of this host's tenure.
+    pub(super) fn poll(&mut self, step: &mut Step<'_>, takeover: Duration) -> bool {
+        let now = step.now.boot;
+        let orphan = step.seat.rival.as_ref().filter(|rival| {
+            rival.claim.kind.is_active()
+                && rival.heard < takeover
+                && !rival.is_down(step.members)
+                && !step.members.lacks_probes(&rival.node)
+        });
+        let expiry = orphan.map(|rival| rival.expiry(step.seat.duration));
+        if expiry.is_none_or(|expiry| step.has_reached(expiry)) {
+            self.returned = None;
+            return false;
+        }
+
+        let suspected = *self.returned.get_or_insert(now) + AGENT_TIMEOUT;
+        if !step.has_reached(suspected) {
+            return false;
+        }
+
+        // A reboot or a new agent closes the fence early, which only the link can tell.
+        if self.next_check <= now {
+            step.seat.wants_check = true;
+            self.next_check = now + CHECK_INTERVAL;
+        }
+        step.has_reached(self.next_check);
+        step.seat.check.is_some_and(|check| check.started >= suspected && check.responder.is_some())
+    }
+}
