@@ -2,6 +2,7 @@
 
 mod affinity;
 mod clients;
+mod moves;
 mod restarts;
 mod silence;
 mod withdrawal;
@@ -74,6 +75,8 @@ fn connections_outlast_withdrawals_with_service_leases() -> Result<()> {
             ("policy Local", withdrawal::local_pod),
             ("a terminating Pod", withdrawal::terminating_local_pod),
             ("a refused Lease", withdrawal::refused_lease),
+            ("a new Lease", moves::new_lease),
+            ("an older Service joins", moves::older_service_joins),
         ],
     )
 }
@@ -94,11 +97,15 @@ fn connections_to_a_service_outlast_everyday_events_without_bpf() -> Result<()> 
 }
 
 #[test]
-fn an_address_stays_with_its_terminating_pod_without_bpf() -> Result<()> {
+fn an_address_moves_only_if_it_must_without_bpf() -> Result<()> {
     lab::without_bpf(|| {
         run(
             &[("svc_election", "true")],
-            &[("a terminating Pod", withdrawal::terminating_local_pod)],
+            &[
+                ("a new Lease", moves::new_lease),
+                ("an older Service joins", moves::older_service_joins),
+                ("a terminating Pod", withdrawal::terminating_local_pod),
+            ],
         )
     })
 }

@@ -13,11 +13,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+use super::assignment::Assignment;
 use super::candidacy::Key;
 use super::candidate::{Candidate, Guard};
 use super::group::{AgentGroup, GroupTasks};
 use super::groups::{Groups, LastStandings};
-use super::locality::{OwnLeases, own_leases};
+use super::locality::own_leases;
 use super::preference::{Preference, Situation};
 use super::rebalance::Rebalancer;
 use super::registry::Registry;
@@ -55,10 +56,7 @@ pub struct Candidates {
     verified: Verified,
     /// The Leases that Service addresses are spread over.
     shared: BTreeSet<LeaseName>,
-    own: OwnLeases,
-    placement: Placement,
-    /// See [`Election::set_proxied`]; `None` until it is known.
-    proxied: Option<BTreeSet<Key>>,
+    assignment: Assignment,
     /// The configuration has changed since the Leases were last placed.
     is_placement_due: bool,
     many: SharedWatch,
@@ -71,7 +69,6 @@ pub struct Candidates {
     preference: Preference,
     /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
-    rebalancer: Option<Rebalancer>,
     /// Holder and shard count advertised by the first shard, if Leases are sharded.
     first_shard: Option<watch::Receiver<Option<ShardCount>>>,
 }
@@ -132,9 +129,7 @@ impl Candidates {
             group,
             verified: Verified::default(),
             shared,
-            own: OwnLeases::new(),
-            placement: Placement::default(),
-            proxied: None,
+            assignment: Assignment { rebalancer, ..Assignment::default() },
             is_placement_due: true,
             many,
             unlinked,
@@ -144,7 +139,6 @@ impl Candidates {
             server_part: Participation::default(),
             preference: Preference::default(),
             heartbeat,
-            rebalancer,
             first_shard,
         };
         all.configure(config, config);
@@ -197,7 +191,7 @@ impl Candidates {
             if self.candidates.contains_key(&lease) {
                 continue;
             }
-            let several = self.rebalancer.as_ref().map(Rebalancer::leases);
+            let several = self.assignment.rebalancer.as_ref().map(Rebalancer::leases);
             let mut by = self.candidacy.by.clone().for_lease(lease.as_ref(), &self.many, several);
             if let (ElectionStore::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
                 settings.service =
@@ -244,7 +238,8 @@ impl Candidates {
 
     /// The guard against `svc_leases` mismatches; `None` unless the Lease is a Service shard.
     fn shard_count_guard(&self, by: &ElectionStore) -> Option<Guard> {
-        let (ElectionStore::Lease { settings, .. }, Some(rebalancer)) = (by, &self.rebalancer)
+        let (ElectionStore::Lease { settings, .. }, Some(rebalancer)) =
+            (by, &self.assignment.rebalancer)
         else {
             return None;
         };
@@ -263,42 +258,13 @@ impl Candidates {
         Some(Guard { inspector, under })
     }
 
-    /// Decides which Service Leases this host acquires, waits for or releases.
     fn assign_leases(&mut self) {
-        let mut parts: BTreeMap<_, _> = match &mut self.rebalancer {
-            Some(rebalancer) => {
-                let holder = |it: &LeaseName| {
-                    self.candidates.get(&self.candidacy.by.key(it.clone()))?.holder()
-                };
-                rebalancer.participations(&self.own, &self.placement, holder).into_iter().collect()
-            }
-            None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
-        };
-
-        // A cordon is not worth the connections that a move would end. The Lease moves when the agent stops.
-        if self.rebalancer.as_ref().is_some_and(Rebalancer::is_only_cordoned) {
-            let in_use = self.groups.leases_of(&socket_table::addresses_with_udp_clients());
-            for (lease, part) in &mut parts {
-                let key = self.candidacy.by.key(lease.clone());
-                let is_proxied = self.proxied.as_ref().is_none_or(|leases| leases.contains(&key));
-                if *part == Participation::Leaves && (is_proxied || in_use.contains(&key)) {
-                    *part = Participation::Takes;
-                }
-            }
-        }
-
-        // Like Go kube-vip, release a Lease without local Pods even if no node can take over: holding it would serve
-        // no client.
-        for (lease, locality) in &self.own {
-            let node = self.candidacy.by.node();
-            if locality.score(node).is_none()
-                || locality
-                    .pod_nodes(&self.placement, Some(node))
-                    .is_some_and(|it| it.excludes(node))
-            {
-                parts.insert(lease.clone(), Participation::Leaves);
-            }
-        }
+        let store = &self.candidacy.by;
+        let parts = self.assignment.participations(
+            store,
+            |lease| self.candidates.get(&store.key(lease.clone()))?.holder(),
+            || self.groups.leases_of(&socket_table::addresses_with_udp_clients()),
+        );
         self.set_participations(parts);
     }
 
@@ -309,7 +275,8 @@ impl Candidates {
         else {
             return;
         };
-        let (holder, Placement { peers, forwards, .. }) = (main.holder(), &self.placement);
+        let (holder, Placement { peers, forwards, .. }) =
+            (main.holder(), &self.assignment.placement);
         let situation = Situation {
             host: self.candidacy.by.node(),
             holder: holder.as_deref(),
@@ -326,7 +293,7 @@ impl Candidates {
 
     /// A warning if the current holder's `svc_leases` differs from this node's.
     fn shard_count_warning(&self) -> Option<String> {
-        let number = self.rebalancer.as_ref()?.leases().number;
+        let number = self.assignment.rebalancer.as_ref()?.leases().number;
         let first_shard = self.first_shard.as_ref()?.borrow();
         let ShardCount { holder, number: other } =
             first_shard.as_ref().filter(|first_shard| first_shard.number != number)?;
@@ -355,7 +322,15 @@ impl Election for Candidates {
         if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
             self.verified.configure(vips(&None).iter());
         }
-        (self.own, self.is_placement_due) = (own_leases(config, &self.shared), true);
+
+        self.assignment.own = own_leases(config, &self.shared);
+        self.assignment.incumbents.configure(
+            &config.vips,
+            |lease| self.candidates.get(&lease.cloned())?.holder(),
+            Instant::now(),
+        );
+        self.is_placement_due = true;
+
         self.sync_candidates(config);
         self.candidates
             .iter()
@@ -423,7 +398,7 @@ impl Election for Candidates {
         // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
         for client in config.network.dhcp.values() {
             if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())
-                && self.own.contains_key(lease)
+                && self.assignment.own.contains_key(lease)
             {
                 let name = primary_name(name, eligibility.links).unwrap_or(name);
                 links.entry(Some(lease)).or_insert(Some(eligibility.has_carrier(name)));
@@ -471,14 +446,14 @@ impl Election for Candidates {
     }
 
     fn set_placement(&mut self, placement: Placement) {
-        self.placement = placement;
+        self.assignment.placement = placement;
         if std::mem::take(&mut self.is_placement_due) {
             self.assign_leases();
         }
     }
 
     fn set_proxied(&mut self, leases: BTreeSet<Key>) {
-        self.proxied = Some(leases);
+        self.assignment.proxied = Some(leases);
     }
 
     fn is_verified(&self, vip: &IpAddr) -> Option<bool> {

@@ -1,10 +1,12 @@
 //! Election through Kubernetes Leases or etcd. There is one main Lease, and a Service may have its own.
 
+mod assignment;
 mod candidacy;
 mod candidate;
 mod candidates;
 pub(crate) mod group;
 mod groups;
+mod incumbents;
 mod legacy;
 mod locality;
 mod preference;

@@ -39,9 +39,16 @@ impl Rebalancer {
     }
 
     pub(super) fn is_only_cordoned(&self) -> bool {
+        self.is_own_node(Node::is_only_cordoned)
+    }
+
+    pub(super) fn is_spared(&self) -> bool {
+        self.is_own_node(|node| node.spared)
+    }
+
+    fn is_own_node(&self, condition: impl Fn(&Node) -> bool) -> bool {
         let nodes = self.services.nodes.borrow();
-        let node = nodes.as_ref().and_then(|nodes| nodes.get(&self.services.node));
-        node.is_some_and(Node::is_only_cordoned)
+        nodes.as_ref().and_then(|nodes| nodes.get(&self.services.node)).is_some_and(condition)
     }
 
     /// Decides this host's action for each Lease. `holder` returns a Lease's current holder.

@@ -1,0 +1,97 @@
+//! Decides which Service Leases this host acquires, waits for or releases.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use kube_vip_kubernetes::Participation;
+use kube_vip_kubernetes::lease::LeaseName;
+use tokio::time::Instant;
+
+use super::ElectionStore;
+use super::candidacy::Key;
+use super::incumbents::Incumbents;
+use super::locality::{Locality, OwnLeases};
+use super::rebalance::Rebalancer;
+use crate::election::Placement;
+
+#[derive(Default)]
+pub(super) struct Assignment {
+    pub(super) own: OwnLeases,
+    pub(super) placement: Placement,
+    /// The Leases with a port that the service proxy serves; `None` until they are known.
+    pub(super) proxied: Option<BTreeSet<Key>>,
+    pub(super) rebalancer: Option<Rebalancer>,
+    pub(super) incumbents: Incumbents,
+}
+
+impl Assignment {
+    /// `with_local_clients` finds the Leases whose addresses are the source of a socket on this host.
+    pub(super) fn participations(
+        &mut self,
+        store: &ElectionStore,
+        holder: impl Fn(&LeaseName) -> Option<String>,
+        with_local_clients: impl FnOnce() -> BTreeSet<Key>,
+    ) -> BTreeMap<LeaseName, Participation> {
+        let mut parts: BTreeMap<_, _> = match &mut self.rebalancer {
+            Some(rebalancer) => {
+                rebalancer.participations(&self.own, &self.placement, &holder).into_iter().collect()
+            }
+            None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
+        };
+
+        let with_local_clients = LazyCell::new(with_local_clients);
+        for (lease, part) in &mut parts {
+            if *part != Participation::Leaves || !self.is_move_optional(lease) {
+                continue;
+            }
+
+            // Such a move is not worth the connections that it would end.
+            let key = store.key(lease.clone());
+            if self.is_proxied(&key) || with_local_clients.contains(&key) {
+                *part = Participation::Takes;
+            }
+        }
+
+        let host = store.node();
+        for (lease, locality) in &self.own {
+            if !self.is_eligible(host, locality) {
+                // Like Go kube-vip, release it even if no node can take over: holding it would serve no client.
+                parts.insert(lease.clone(), Participation::Leaves);
+            } else if let Some(incumbent) = self.incumbent(lease, locality) {
+                if incumbent == host {
+                    parts.insert(lease.clone(), Participation::Takes);
+                } else if holder(lease).as_deref() != Some(incumbent) {
+                    parts.insert(lease.clone(), Participation::Leaves);
+                }
+            }
+        }
+        parts
+    }
+
+    /// True for a cordon, a failback and a move towards the Pods. Spreading shards is what `svc_leases` asks for.
+    fn is_move_optional(&self, lease: &LeaseName) -> bool {
+        self.rebalancer.as_ref().is_some_and(|rebalancer| {
+            rebalancer.is_only_cordoned() || !rebalancer.is_spared() && self.own.contains_key(lease)
+        })
+    }
+
+    fn is_proxied(&self, lease: &Key) -> bool {
+        self.proxied.as_ref().is_none_or(|leases| leases.contains(lease))
+    }
+
+    /// Whether the node may keep the Lease.
+    fn is_eligible(&self, node: &str, locality: &Locality) -> bool {
+        let pods = locality.pod_nodes(&self.placement, Some(node));
+        locality.score(node).is_some() && pods.is_none_or(|pods| !pods.excludes(node))
+    }
+
+    /// The node that is to take a Lease because it has the addresses already.
+    fn incumbent(&self, lease: &LeaseName, locality: &Locality) -> Option<&str> {
+        let node = self.incumbents.get(lease, Instant::now())?;
+
+        // A new preference applies at once if no move ends a connection.
+        let are_moves_free = self.proxied.as_ref().is_some_and(BTreeSet::is_empty);
+        let yields = are_moves_free && locality.prefers_other(node);
+        (self.is_eligible(node, locality) && !yields).then_some(node)
+    }
+}

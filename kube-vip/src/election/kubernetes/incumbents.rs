@@ -1,0 +1,68 @@
+//! Remembers which node had an address when an edit gave it another Lease. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::LeaseName;
+use tokio::time::Instant;
+
+use crate::config::{Owner, Vips};
+
+/// The time that the other nodes leave the new Lease to that node.
+const RESERVATION: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct Incumbents {
+    vips: Vips,
+    by_lease: BTreeMap<LeaseName, Incumbent>,
+}
+
+struct Incumbent {
+    node: String,
+    until: Instant,
+}
+
+impl Incumbents {
+    /// Follows a new configuration. `holder` must still know the Leases of the previous one.
+    pub(super) fn configure(
+        &mut self,
+        vips: &Vips,
+        holder: impl Fn(Option<&LeaseName>) -> Option<String>,
+        now: Instant,
+    ) {
+        let before = std::mem::replace(&mut self.vips, vips.clone());
+        self.by_lease.retain(|_, incumbent| now < incumbent.until);
+
+        let mut owners = BTreeMap::new();
+        for address in before.differences(vips) {
+            if let Some(lease) = vips.lease(address)
+                && before.get(address).is_some_and(|old| old.lease() != Some(lease))
+            {
+                owners.insert(lease, BTreeSet::new());
+            }
+        }
+        if owners.is_empty() {
+            return;
+        }
+
+        for (address, old) in before.iter().filter(|(_, old)| old.owner != Owner::Everyone) {
+            if let Some(nodes) = vips.lease(address).and_then(|lease| owners.get_mut(lease)) {
+                nodes.extend(holder(old.lease()));
+            }
+        }
+
+        // If a Lease unites the addresses of several nodes, some have to move.
+        for (lease, mut nodes) in owners {
+            if let Some(node) = nodes.pop_first()
+                && nodes.is_empty()
+            {
+                self.by_lease.insert(lease.clone(), Incumbent { node, until: now + RESERVATION });
+            }
+        }
+    }
+
+    pub(super) fn get(&self, lease: &LeaseName, now: Instant) -> Option<&str> {
+        let incumbent = self.by_lease.get(lease)?;
+        (now < incumbent.until).then_some(&incumbent.node)
+    }
+}
