@@ -89,11 +89,10 @@ pub(crate) const ANNOTATIONS: &[Setting] = &[
     setting("table-size", "4093"),
 ];
 
-/// Settings that ask for another Lease or another owner.
+/// Settings that can ask for another owner, or return an address to the shared Lease.
 pub(crate) const OWNERSHIP_KEYS: &[&str] = &[
     "externalTrafficPolicy",
     "forcePerServiceElection",
-    "leaseName",
     "neighbourAddress",
     "nodes",
     "preferred-nodes",

@@ -184,13 +184,8 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     if has_lost_its_node(record, interruption) {
         return Class::Listed(Difference::DeadNode);
     }
-    if symptom == Symptom::UdpMoved && was_unreported_in_silence(record, interruption) {
-        return Class::Listed(Difference::NewSession);
-    }
-    let has_returned =
-        symptom == Symptom::UdpMoved && returns_to_absent_agent(record, interruption);
-    if has_returned || is_unreported_stray(record, interruption) || record.has_missed_reboot(span) {
-        return Class::Listed(Difference::AbsentAgent);
+    if let Some(difference) = missing_report(record, interruption) {
+        return Class::Listed(difference);
     }
 
     let is_unanswered = matches!(symptom, Symptom::Stalled | Symptom::Hung);
@@ -227,6 +222,23 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     } else {
         Class::Failure
     }
+}
+
+/// The difference that applies if the nodes could not tell each other where the session is.
+fn missing_report(record: &Record, interruption: &Interruption<'_>) -> Option<Difference> {
+    if !record.mode.has_bpf() {
+        return None;
+    }
+
+    let has_moved = interruption.symptom == Symptom::UdpMoved;
+    if has_moved && was_unreported_in_silence(record, interruption) {
+        return Some(Difference::NewSession);
+    }
+
+    let lacks_agent = has_moved && returns_to_absent_agent(record, interruption)
+        || is_unreported_stray(record, interruption)
+        || record.has_missed_reboot(interruption.span);
+    lacks_agent.then_some(Difference::AbsentAgent)
 }
 
 /// Whether the session was on a node when that rebooted. It may move again when the node returns.
@@ -321,7 +333,10 @@ fn is_proxied(record: &Record, interruption: &Interruption<'_>) -> bool {
     let Interruption { flow, span, .. } = *interruption;
     let place = flow.target.client.place;
     if place.is_pod() {
-        return false;
+        // Until its own node knows a new port, a Pod reaches it through the owner.
+        let states = record.states(record.with_lag(flow.exchanges[0].span));
+        let protocol = flow.traffic.protocol();
+        return states.iter().any(|state| state.service_at(flow.target, protocol).is_none());
     }
 
     let lifetime = record.with_lag(Span::new(flow.exchanges[0].span.from, span.from));
@@ -333,6 +348,7 @@ fn is_proxied(record: &Record, interruption: &Interruption<'_>) -> bool {
     // A process on the owner gets the VIP as its source address, unless we redirect its socket.
     if !place.is_external() {
         return flow.traffic.protocol() == Protocol::Udp
+            || record.agent_is_away(flow.exchanges[0].span)
             || states.any(|state| state.has(settings::ANNOUNCE_ONLY));
     }
 
