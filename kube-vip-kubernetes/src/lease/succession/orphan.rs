@@ -18,6 +18,10 @@ pub(super) struct OrphanWatch {
 }
 
 impl OrphanWatch {
+    pub(super) fn is_suspected(&self) -> bool {
+        self.returned.is_some()
+    }
+
     /// Whether the link shows such an owner. `takeover` is the start of this host's tenure.
     pub(super) fn poll(&mut self, step: &mut Step<'_>, takeover: Duration) -> bool {
         let now = step.now.boot;

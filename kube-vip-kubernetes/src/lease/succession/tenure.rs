@@ -325,7 +325,8 @@ impl Succession {
             return Ok(());
         }
         let since = *tenure.kept_since.get_or_insert(now);
-        if tenure.is_challenged(step, since) {
+        // Unlike a Go agent, a previous owner stops by itself, and must be replaced then.
+        if !tenure.orphan.is_suspected() && tenure.is_challenged(step, since) {
             return Err(ClaimKind::Displaced);
         }
         let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
