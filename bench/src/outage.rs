@@ -66,7 +66,9 @@ pub(crate) fn measure(quick: bool) -> Result<Vec<Row>> {
 
 fn start(nodes: usize) -> Result<Services> {
     let lab = Lab::new(&Topology::bridge(nodes, 1)?.and(API)?)?;
-    let mut cluster = Services::launch(lab, &TIMINGS, |launch| launch)?;
+    // The delay only adds a constant to the times without eBPF, and to those of two nodes without a gateway.
+    let settings = [&TIMINGS[..], &[("vip_failoverdelay", "0")]].concat();
+    let mut cluster = Services::launch(lab, &settings, |launch| launch)?;
     for node in cluster.node_names() {
         cluster.run_pod(&node, "web")?;
     }

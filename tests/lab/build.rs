@@ -101,6 +101,12 @@ impl Lab {
         self.hosts.iter().filter(|host| host.name().starts_with('n'))
     }
 
+    /// Gives the nodes an IPv4 default route through a host on their link.
+    pub fn set_gateway(&self, host: &str) -> Result<()> {
+        let command = format!("ip route replace default via {}", self.host(host).v4());
+        self.nodes().try_for_each(|node| node.shell(&command).map(drop))
+    }
+
     /// The namespace that holds the bridges. Each bridge port is named after its host.
     pub fn wire(&self) -> &Host {
         &self.wire

@@ -14,6 +14,7 @@ mod compat;
 mod file;
 mod ineffective;
 mod manager;
+mod manager_options;
 mod markdown;
 mod peers;
 mod read;
@@ -31,6 +32,7 @@ pub use manager::{
     Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, ElectionBackend, HealthCheck, Kubernetes,
     Lease, LinkDownPolicy, Manager, Mode, Raft, Services,
 };
+pub use manager_options::ManagerOptions;
 pub use markdown::page;
 pub use resolve::{Origin, Problem, Settings, Value, Words, resolve};
 pub use routers::{OtherFamily, router_address, routers, system};

@@ -289,6 +289,10 @@ impl Candidate {
         self.next = self.next.min(now.boot + self.pause());
     }
 
+    pub(super) fn ask_now(&mut self, now: Now) {
+        self.next = self.next.min(now.boot);
+    }
+
     /// When the record alone would let this host own the Lease.
     pub(super) fn free_at(&self) -> Option<Duration> {
         let observed = self.observed.as_ref()?;
@@ -432,7 +436,10 @@ impl Candidate {
                 (now.boot, free, sent.is_some() || record.holder == self.name)
             }
         };
-        if ours {
+        // A restored etcd can return the record of this host's previous agent, which is no namesake.
+        let is_restored = record.holder == self.name
+            && before.is_some_and(|last| is_newer(last.record.transitions, record.transitions));
+        if ours || is_restored {
             self.stamp = self.stamp.max(record.renewed);
         }
         let (duration, epoch) = (record.duration(), record.transitions.into());

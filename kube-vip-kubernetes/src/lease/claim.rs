@@ -59,15 +59,18 @@ pub enum ClaimKind {
     Reserve = 8,
     /// The holder's host ignores its probes, and it leaves the Lease to others. For agents that do not probe.
     Suspicion = 9,
+    /// Follows a holder's claim if a move would end connections. In place of an epoch, it has the milliseconds for
+    /// which the holder may be silent.
+    Delay = 10,
 }
 
 impl ClaimKind {
     /// The kind with this wire number, if this version knows it.
     pub fn of(number: u8) -> Option<Self> {
         use ClaimKind::{
-            Displaced, Held, Intent, Kept, Released, Reserve, Suspicion, Taking, Veto,
+            Delay, Displaced, Held, Intent, Kept, Released, Reserve, Suspicion, Taking, Veto,
         };
-        [Intent, Veto, Taking, Held, Kept, Released, Displaced, Reserve, Suspicion]
+        [Intent, Veto, Taking, Held, Kept, Released, Displaced, Reserve, Suspicion, Delay]
             .into_iter()
             .find(|kind| *kind as u8 == number)
     }

@@ -18,6 +18,7 @@ pub mod features;
 mod frontends;
 mod hooks;
 mod labels;
+mod move_costs;
 mod mss;
 mod nat;
 mod networks;
@@ -49,10 +50,10 @@ pub use self::compose::{follow, plan, replan};
 pub use self::features::egress;
 pub use self::features::sublinks::{Attachment, Sublink, SublinkKind};
 pub use self::features::wireguard::{OwnedTunnel, TunnelDevice, WireGuardPlan};
-#[doc(hidden)]
-pub use self::frontends::proxied_leases;
 pub use self::hooks::{choose_hooks, shares_tc_with};
 pub use self::labels::service_labels;
+#[doc(hidden)]
+pub use self::move_costs::{MoveCost, MoveCosts, move_costs};
 pub use self::nat::forwarded;
 pub use self::networks::BackendNetworks;
 #[doc(hidden)]

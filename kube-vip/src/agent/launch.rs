@@ -9,7 +9,7 @@ use super::{kubernetes, waiting, witness};
 use crate::config::{Config, Limits};
 use crate::instance;
 use crate::linux::run_dir;
-use crate::settings::Manager;
+use crate::settings::{Manager, ManagerOptions};
 use crate::sources::file::{self, Origin};
 use crate::sources::kubernetes::{keepalived_vip, least_limits};
 use crate::status::AgentSocket;
@@ -56,6 +56,11 @@ pub async fn run_keepalived_vip(
 
 /// Like [`run_file`], but for a Kubernetes node.
 pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
+    run_manager_with(manager, ManagerOptions::default()).await
+}
+
+/// Like [`run_manager`], with options other than the defaults.
+pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let instance = instance::file_name(&manager.instance);
     let ipv6 = manager.control_plane.iter().flat_map(|it| &it.vips).any(IpAddr::is_ipv6);
@@ -67,7 +72,7 @@ pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
     // A bind error is reported later, by `start::run`.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
     let setup = tokio::select! {
-        setup = kubernetes::join(manager.clone()) => setup.map(Some),
+        setup = kubernetes::join(manager.clone(), options) => setup.map(Some),
         _ = signals.end() => Ok(None),
         () = waiting::serve(socket.as_ref(), &manager) => Ok(None),
     };

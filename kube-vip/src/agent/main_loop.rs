@@ -155,8 +155,11 @@ impl Agent {
         self.snapshot.clear();
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_priority(&state, &state.view);
-        if self.has_planned {
-            self.election.set_proxied(plan::proxied_leases(&state.view, &state.desired.dataplane));
+        if self.has_planned
+            && let Some(cluster) = &state.cluster
+        {
+            let costs = plan::move_costs(&state.view, &state.desired.dataplane);
+            self.election.set_move_costs(costs, cluster.options.failover_delay);
         }
         let ports = state.view.ports.clone();
         drop(state);

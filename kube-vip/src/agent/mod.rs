@@ -40,5 +40,5 @@ mod takeover;
 mod waiting;
 mod witness;
 
-pub use launch::{run_file, run_keepalived_vip, run_manager};
+pub use launch::{run_file, run_keepalived_vip, run_manager, run_manager_with};
 pub(crate) use start::check_file;

@@ -66,7 +66,7 @@ pub(super) fn start(
         tracing::warn!("{notice}");
     }
     match settings.manager() {
-        Ok(manager) => run(manager),
+        Ok(manager) => run(manager, settings.manager_options()),
         Err(problems) => {
             Err(output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}"))))
         }
@@ -74,7 +74,7 @@ pub(super) fn start(
 }
 
 /// Drops unneeded privileges and runs the agent.
-fn run(manager: settings::Manager) -> anyhow::Result<()> {
+fn run(manager: settings::Manager, options: settings::ManagerOptions) -> anyhow::Result<()> {
     privileges::drop_unneeded(!can_pin());
-    runtime::run(agent::run_manager(manager))
+    runtime::run(agent::run_manager_with(manager, options))
 }

@@ -17,6 +17,8 @@ const HANDOVER_TIME: Duration = Duration::from_millis(1500);
 #[derive(Debug)]
 pub(super) struct Carrier {
     unlinked: LinkDownPolicy,
+    /// A shorter loss of carrier is tolerated, whatever the policy.
+    pub(super) min_timeout: Duration,
     /// The uplink had a carrier at the last check.
     was_up: bool,
     down: Option<Down>,
@@ -34,7 +36,14 @@ struct Down {
 
 impl Carrier {
     pub(super) fn new(unlinked: LinkDownPolicy) -> Self {
-        Self { unlinked, was_up: false, down: None, up: BTreeSet::new(), handover: None }
+        Self {
+            unlinked,
+            min_timeout: Duration::ZERO,
+            was_up: false,
+            down: None,
+            up: BTreeSet::new(),
+            handover: None,
+        }
     }
 
     /// Whether to leave a Lease because one of its `interfaces` has lost its carrier. This happens once, because the
@@ -51,7 +60,7 @@ impl Carrier {
             .handover
             .take()
             .filter(|(name, from)| is_down(name) && now < *from + HANDOVER_TIME);
-        self.handover = pending.or(lost.map(|name| (name.clone(), now + self.unlinked.patience)));
+        self.handover = pending.or(lost.map(|name| (name.clone(), now + self.timeout())));
         self.up = interfaces
             .iter()
             .filter(|(_, is_up)| **is_up)
@@ -67,10 +76,14 @@ impl Carrier {
             self.down = None;
             return true;
         }
-        let grace = if was_up { self.unlinked.patience } else { Duration::ZERO };
+        let grace = if was_up { self.timeout() } else { Duration::ZERO };
         let down = *self.down.get_or_insert(Down { since: now, grace });
         let time = now.duration_since(down.since);
         time < down.grace || self.unlinked.alone && !others && time >= down.grace + NO_CARRIER_DELAY
+    }
+
+    fn timeout(&self) -> Duration {
+        self.unlinked.patience.max(self.min_timeout)
     }
 
     /// Time until a timeout may change this host's eligibility.

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::quorum::Member;
 use super::vrrp::Groups;
 use crate::config::{Config, ServicePorts};
+use crate::plan::MoveCosts;
 use crate::view::{Check, Health, Link, VipRoles};
 
 /// An election backend. `config` is always the active configuration. The default methods suit an election without
@@ -42,8 +43,9 @@ pub trait Election: Send + Sync {
     /// Updates the inputs for placing Service Leases on nodes.
     fn set_placement(&mut self, _placement: Placement) {}
 
-    /// Sets the Leases with a port that the service proxy serves. A move would end its connections.
-    fn set_proxied(&mut self, _leases: BTreeSet<Option<LeaseName>>) {}
+    /// Sets the Leases whose move would end connections, and how long their owner may be silent.
+    #[doc(hidden)]
+    fn set_move_costs(&mut self, _costs: MoveCosts, _failover_delay: Duration) {}
 
     /// Whether some host has checked a VIP for conflicts; `None` if the election keeps no such record.
     fn is_verified(&self, _vip: &IpAddr) -> Option<bool> {

@@ -18,24 +18,50 @@ pub(super) struct LocalServer {
     was_up: bool,
     /// When this host released the VIPs because the server was down.
     left: Option<Instant>,
+    /// Since when another node's server has been healthy while this one is not.
+    worse_since: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Situation<'a> {
+    pub(super) health: Option<&'a Health>,
+    pub(super) owns: bool,
+    /// Some agent reaches an API server. Otherwise a handover helps no client.
+    pub(super) reaches_api: bool,
+    /// Another agent reports a healthy server; `None` if the agents do not hear each other.
+    pub(super) has_better_peer: Option<bool>,
+    /// How much later than this one another agent may notice the same change.
+    pub(super) check_time: Duration,
 }
 
 impl LocalServer {
     /// Decides this host's election action from the server's health.
     pub(super) fn participation(
         &mut self,
-        health: Option<&Health>,
-        owns: bool,
+        situation: Situation<'_>,
         now: Instant,
     ) -> Participation {
-        let known = health.filter(|health| health.sure);
-        if known.is_none_or(|health| health.up) {
-            self.was_up |= known.is_some();
-            self.left = None;
+        let known = situation.health.filter(|health| health.sure);
+        let Some(failure) = known.filter(|health| !health.up) else {
+            *self = Self { was_up: self.was_up || known.is_some(), ..Self::default() };
             return Participation::Takes;
+        };
+
+        if situation.has_better_peer == Some(true) {
+            self.worse_since.get_or_insert(now);
+        } else {
+            self.worse_since = None;
         }
-        if self.was_up && owns && self.left.is_none() {
-            self.left = Some(now);
+
+        if self.was_up && situation.owns && self.left.is_none() {
+            // An unready server still has its connections, and a stall of etcd makes all servers unready.
+            let needs_proof = !failure.is_unreachable() && situation.has_better_peer.is_some();
+            let is_worse =
+                self.worse_since.is_some_and(|since| since + situation.check_time <= now);
+            if needs_proof && !is_worse {
+                return Participation::Takes;
+            }
+            self.left = situation.reaches_api.then_some(now);
         }
         match self.left {
             Some(left) if now < left + HANDOVER_TIMEOUT => Participation::Leaves,
@@ -48,6 +74,37 @@ impl LocalServer {
 mod tests {
     use super::*;
 
+    fn unheard(health: Option<&Health>, owns: bool) -> Situation<'_> {
+        Situation {
+            health,
+            owns,
+            reaches_api: true,
+            has_better_peer: None,
+            check_time: Duration::from_secs(3),
+        }
+    }
+
+    #[test]
+    fn an_unready_server_is_left_only_for_one_that_stays_healthy() {
+        let start = Instant::now();
+        let mut server = LocalServer::default();
+        for (second, up, has_better_peer, expected) in [
+            (0, true, true, Participation::Takes),
+            (1, false, true, Participation::Takes),
+            (3, false, false, Participation::Takes),
+            (8, false, true, Participation::Takes),
+            (11, false, true, Participation::Leaves),
+        ] {
+            let health = Health { up, sure: true, since: start, error: None };
+            let situation = Situation {
+                has_better_peer: Some(has_better_peer),
+                ..unheard(Some(&health), true)
+            };
+            let now = start + Duration::from_secs(second);
+            assert_eq!(server.participation(situation, now), expected, "after {second} s");
+        }
+    }
+
     #[test]
     fn an_owner_with_a_failed_server_offers_its_vip_once() {
         let start = Instant::now();
@@ -55,28 +112,28 @@ mod tests {
         let health = |sure, up| Health { up, sure, since: start, error: None };
         let (up, down) = (health(true, true), health(true, false));
         let mut server = LocalServer::default();
-        assert_eq!(server.participation(None, true, at(0)), Participation::Takes);
+        assert_eq!(server.participation(unheard(None, true), at(0)), Participation::Takes);
         assert_eq!(
-            server.participation(Some(&down), true, at(0)),
+            server.participation(unheard(Some(&down), true), at(0)),
             Participation::Waits,
             "it was never there"
         );
-        assert_eq!(server.participation(Some(&up), true, at(1)), Participation::Takes);
+        assert_eq!(server.participation(unheard(Some(&up), true), at(1)), Participation::Takes);
         assert_eq!(
-            server.participation(Some(&health(false, false)), true, at(2)),
+            server.participation(unheard(Some(&health(false, false)), true), at(2)),
             Participation::Takes,
             "perhaps"
         );
-        assert_eq!(server.participation(Some(&down), true, at(3)), Participation::Leaves);
-        assert_eq!(server.participation(Some(&down), false, at(5)), Participation::Leaves);
-        assert_eq!(server.participation(Some(&down), false, at(6)), Participation::Waits);
+        assert_eq!(server.participation(unheard(Some(&down), true), at(3)), Participation::Leaves);
+        assert_eq!(server.participation(unheard(Some(&down), false), at(5)), Participation::Leaves);
+        assert_eq!(server.participation(unheard(Some(&down), false), at(6)), Participation::Waits);
         assert_eq!(
-            server.participation(Some(&down), true, at(60)),
+            server.participation(unheard(Some(&down), true), at(60)),
             Participation::Waits,
             "nobody has taken it"
         );
-        assert_eq!(server.participation(Some(&up), true, at(61)), Participation::Takes);
-        assert_eq!(server.participation(Some(&down), true, at(62)), Participation::Leaves);
+        assert_eq!(server.participation(unheard(Some(&up), true), at(61)), Participation::Takes);
+        assert_eq!(server.participation(unheard(Some(&down), true), at(62)), Participation::Leaves);
     }
 
     #[test]
@@ -84,7 +141,13 @@ mod tests {
         let now = Instant::now();
         let health = |up| Health { up, sure: true, since: now, error: None };
         let mut server = LocalServer::default();
-        assert_eq!(server.participation(Some(&health(true)), false, now), Participation::Takes);
-        assert_eq!(server.participation(Some(&health(false)), false, now), Participation::Waits);
+        assert_eq!(
+            server.participation(unheard(Some(&health(true)), false), now),
+            Participation::Takes
+        );
+        assert_eq!(
+            server.participation(unheard(Some(&health(false)), false), now),
+            Participation::Waits
+        );
     }
 }

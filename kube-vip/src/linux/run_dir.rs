@@ -7,6 +7,7 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
+use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 
@@ -25,6 +26,11 @@ pub fn run_dir() -> PathBuf {
         Some(dir) if !dir.is_empty() => dir.into(),
         _ => choose(is_read_only).into(),
     }
+}
+
+/// Whether the directory is in a container's own layer, which is lost with the container and would put secrets on disk.
+pub(crate) fn lacks_volume() -> bool {
+    statfs(&run_dir()).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
 }
 
 fn choose(is_read_only: impl Fn(&Path) -> bool) -> &'static str {

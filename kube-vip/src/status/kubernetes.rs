@@ -1,5 +1,7 @@
 //! Status of the Kubernetes API connection.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use super::feature_reports::FeatureReports;
@@ -33,6 +35,31 @@ pub struct OutageStatus {
     pub rule: Option<OutageRule>,
     /// Why a weaker rule applies than the settings allow, as "cause; remedy".
     pub reason: Option<String>,
+    /// The Leases that do not fail over within a second, because a move would end connections.
+    #[serde(default)]
+    pub failover_delays: Vec<FailoverDelay>,
+}
+
+/// How long the owner of a Lease may be silent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FailoverDelay {
+    /// `NAMESPACE/NAME`.
+    pub lease: String,
+    pub seconds: u64,
+    /// One Service whose connections a move would end, or the control plane. `None` if only the owner knows.
+    pub protects: Option<String>,
+}
+
+impl fmt::Display for FailoverDelay {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { lease, seconds, protects } = self;
+        write!(out, "Lease {lease} fails over after {seconds} s, because a move ends connections")?;
+        match protects {
+            Some(target) => write!(out, " to {target}"),
+            None => out.write_str(" on its owner"),
+        }
+    }
 }
 
 /// What decides ownership while Leases cannot be renewed.
@@ -42,7 +69,7 @@ pub struct OutageStatus {
 pub enum OutageRule {
     /// The only agent keeps its addresses.
     Alone,
-    /// Addresses are kept, and taken over within a second.
+    /// Addresses are kept, and taken over within a second unless they have a [`FailoverDelay`].
     Link,
     /// Addresses are kept while most agents hear each other, and taken over after the lease duration.
     Majority,
@@ -57,6 +84,9 @@ impl OutageStatus {
             OutageRule::Alone => "addresses are kept (no other agent)",
             OutageRule::Link if self.reason.is_some() => {
                 "addresses are kept, but failover takes 4 s"
+            }
+            OutageRule::Link if !self.failover_delays.is_empty() => {
+                "addresses are kept, and fail over"
             }
             OutageRule::Link => "addresses are kept, and fail over within a second",
             OutageRule::Majority => "addresses are kept while most agents hear each other",

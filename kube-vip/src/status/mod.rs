@@ -46,7 +46,9 @@ pub use finding::{Finding, Severity, Topic};
 pub use handshakes::{ConnectionStatus, HandshakeStatus};
 pub use http::{AgentHealth, HttpQuery, HttpServer};
 pub(crate) use http::{MAX_QUICK_SERVICES, offload};
-pub use kubernetes::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
+pub use kubernetes::{
+    FailoverDelay, KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus,
+};
 #[cfg(feature = "testing")]
 pub(crate) use lock::holder_of;
 pub use lock::{InstanceLock, LockError, VipLocks};

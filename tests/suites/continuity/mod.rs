@@ -2,6 +2,7 @@
 
 mod affinity;
 mod clients;
+mod hiccups;
 mod moves;
 mod restarts;
 mod silence;
@@ -32,6 +33,7 @@ fn connections_to_a_service_outlast_everyday_events() -> Result<()> {
             ("edits", withdrawal::edits),
             ("mistyped annotations", withdrawal::mistyped_annotations),
             ("the only Pod's node is silent", silence::only_pod),
+            ("a standby is cut off", hiccups::standby_with_stranger),
         ],
     )
 }
@@ -102,6 +104,7 @@ fn an_address_moves_only_if_it_must_without_bpf() -> Result<()> {
         run(
             &[("svc_election", "true")],
             &[
+                ("the owner has hiccups", hiccups::owner_of_proxied_port),
                 ("a new Lease", moves::new_lease),
                 ("an older Service joins", moves::older_service_joins),
                 ("a terminating Pod", withdrawal::terminating_local_pod),

@@ -17,7 +17,7 @@ use super::{
     patch, serve_on_all_nodes, serve_single_pod, web,
 };
 
-const PORT: u16 = 8080;
+pub(super) const PORT: u16 = 8080;
 
 #[test]
 fn a_killed_owner_of_the_control_plane_keeps_its_connections() -> Result<()> {
@@ -166,6 +166,6 @@ fn wait_until_owner(agent: &mut Agent) -> Result<()> {
     Ok(())
 }
 
-fn wildcards() -> [SocketAddr; 2] {
+pub(super) fn wildcards() -> [SocketAddr; 2] {
     [(Ipv4Addr::UNSPECIFIED, PORT).into(), (Ipv6Addr::UNSPECIFIED, PORT).into()]
 }

@@ -164,7 +164,8 @@ fn the_owner_is_labelled_and_changes_become_events() -> Result<()> {
 fn link_loss_ends_ownership_at_once_or_after_the_timeout() -> Result<()> {
     let lease = [("vip_leaseduration", "30"), ("vip_renewdeadline", "20")];
     let patient = [("vip_loseleadership", "true"), ("vip_loseleadership_timeout_seconds", "4")];
-    for (more, least, most) in [(&[][..], 0, 4), (&patient[..], 4, 10)] {
+    let at_once = [("vip_failoverdelay", "0")];
+    for (more, least, most) in [(&at_once[..], 0, 3), (&patient[..], 4, 10)] {
         let lab = Lab::bridge(3, 1)?;
         // Reach the API server over a second network, so that Lease renewals keep succeeding.
         lab.side_network(&["n1", "n2", "n3"])?;

@@ -76,7 +76,7 @@ fn rolling_update(plane: &mut ControlPlane, rounds: usize) -> Result<()> {
 #[test]
 fn the_control_planes_address_outlasts_its_api_servers() -> Result<()> {
     // No agent finds an API server on its node at this port, so each would leave the Lease to the others.
-    let settings = [("svc_enable", "false"), ("port", "6444")];
+    let settings = [("svc_enable", "false"), ("port", "6444"), ("vip_failoverdelay", "0")];
     ControlPlane::start(&settings)?.explain(|plane| {
         expect_link_rule(plane)?;
         nothing_moves(plane, ApiProxyMode::None, 2 * LEASE)?;

@@ -23,6 +23,13 @@ const TIMINGS: [(&str, &str); 3] =
 /// Allows for a busy machine; `cargo xtask bench failover` measures the times.
 const LIMIT: Duration = Duration::from_secs(4);
 
+/// The default of `vip_failoverdelay`, which applies without eBPF.
+const FAILOVER_DELAY: Duration = Duration::from_secs(3);
+
+fn failover_limit() -> Duration {
+    if has_bpf() { LIMIT } else { LIMIT + FAILOVER_DELAY }
+}
+
 fn web() -> [IpAddr; 2] {
     WEB.map(|address| address.parse().expect("an address"))
 }
@@ -72,7 +79,7 @@ fn expect_survivors(cluster: &Services, open: &mut Report, dead: &str) -> Result
     Ok(())
 }
 
-/// Runs `event`, which must cost new clients less than [`LIMIT`] and never show them two owners.
+/// Runs `event`, which must cost new clients less than [`failover_limit`] and never show them two owners.
 fn briefly(
     cluster: &mut Services,
     name: &str,
@@ -80,7 +87,7 @@ fn briefly(
 ) -> Result<()> {
     let gap = cluster.unanswered(web()[0], event).with_context(|| name.to_owned())?;
     println!("{name}: unanswered for {gap:?}");
-    ensure!(gap < LIMIT, "{name}: unanswered for {gap:?}");
+    ensure!(gap < failover_limit(), "{name}: unanswered for {gap:?}");
     Ok(())
 }
 
@@ -330,7 +337,9 @@ fn one_of_two_nodes_survives_the_control_plane_without_bpf() -> Result<()> {
 #[test]
 fn one_of_two_nodes_survives_the_control_plane_at_native_xdp() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(2, 1)?.and(API)?.native())?;
-    control_plane_reboots(lab, &[("vip_xdpmode", "native")])
+    // Only the gateway shows the survivor that it is not cut off. Otherwise it would wait for this delay.
+    lab.set_gateway("c1")?;
+    control_plane_reboots(lab, &[("vip_xdpmode", "native"), ("vip_failoverdelay", "8")])
 }
 
 #[test]
@@ -390,7 +399,7 @@ fn many_addresses_move_together_without_bpf() -> Result<()> {
                 cluster.owner_other_than(last, &owner).map(drop)
             })?;
             println!("power lost: {loses_power}; unanswered for {gap:?}");
-            ensure!(gap < LIMIT, "unanswered for {gap:?}");
+            ensure!(gap < failover_limit(), "unanswered for {gap:?}");
         }
         cluster.expect_new_client(address(100), LIMIT)
     };

@@ -45,6 +45,10 @@ pub(super) const ELECTION: Group = Group {
             .key("retryPeriod")
             .does("Seconds between attempts to acquire or renew the Lease")
             .history("1 before v1.1"),
+        setting("vip_failoverdelay", Kind::Number(0, 60), "3")
+            .flag("failoverDelay")
+            .key("failoverDelay")
+            .does("Seconds that an owner may be silent if a failover would end connections; 0 replaces every owner within a second"),
         switch("vip_strictlease")
             .flag("strictLease")
             .key("strictLease")

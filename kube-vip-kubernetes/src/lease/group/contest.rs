@@ -74,7 +74,7 @@ impl Contest {
             ClaimKind::Held | ClaimKind::Kept => {
                 self.contenders.get_mut(from).into_iter().for_each(|heard| *heard = now);
             }
-            ClaimKind::Veto => {}
+            ClaimKind::Veto | ClaimKind::Delay => {}
             ClaimKind::Intent
             | ClaimKind::Released
             | ClaimKind::Displaced

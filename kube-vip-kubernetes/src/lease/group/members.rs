@@ -65,7 +65,10 @@ pub(crate) struct Members {
     pub(super) obstacle: Option<String>,
     /// When a link check last saw another host's frame.
     pub(super) heard_link: Option<Duration>,
+    pub(super) heard_gateway: Option<Duration>,
     last_message: Option<Duration>,
+    /// The silence that this host tolerates while it hears only unrelated hosts.
+    pub(crate) failover_delay: Duration,
     max_delegates: usize,
     is_delegate: bool,
     /// The other agents.
@@ -93,7 +96,9 @@ impl Members {
             node,
             obstacle: Some("the other agents are not known yet".to_owned()),
             heard_link: None,
+            heard_gateway: None,
             last_message: None,
+            failover_delay: Duration::ZERO,
             max_delegates,
             is_delegate: true,
             delegates: BTreeMap::new(),
@@ -274,6 +279,11 @@ impl Members {
     /// The last proof that this host receives.
     pub(crate) fn network_heard(&self) -> Option<Duration> {
         self.last_message.max(self.heard_link)
+    }
+
+    /// When another agent or the gateway was last heard. Any other host may be cut off together with this one.
+    pub(crate) fn witness_heard(&self) -> Option<Duration> {
+        self.last_message.max(self.heard_gateway)
     }
 
     /// Whether a delegate that should run is not heard.

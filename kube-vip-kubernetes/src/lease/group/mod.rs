@@ -121,6 +121,34 @@ impl Group {
         self.seat(lease).links = links;
     }
 
+    /// Sets how long an owner may be silent if a move ends connections, as it does for the `costly` Leases.
+    pub fn set_failover_delay(&mut self, delay: Duration, costly: &BTreeSet<LeaseId>) {
+        self.members.failover_delay = delay;
+        for (lease, seat) in &mut self.seats {
+            seat.failover_delay = if costly.contains(lease) { delay } else { Duration::ZERO };
+        }
+    }
+
+    /// The delay that the owner of a Lease has announced, if any.
+    pub fn failover_delay(&self, lease: LeaseId) -> Option<Duration> {
+        let seat = self.seats.get(&lease).filter(|seat| !seat.links.is_empty())?;
+        let delay = if seat.is_owner() {
+            seat.failover_delay
+        } else {
+            seat.rival.as_ref()?.failover_delay()
+        };
+        (!delay.is_zero()).then_some(delay)
+    }
+
+    /// Whether another agent has the API server and would take the Lease at once; `None` if agents are not heard.
+    pub fn has_better_owner(&self, now: Duration, lease: LeaseId) -> Option<bool> {
+        let seat = self.seats.get(&lease)?;
+        match self.members.rule(now, &seat.links) {
+            Rule::Alone | Rule::Strict(_) => None,
+            _ => Some(seat.has_better_owner(now, &self.members)),
+        }
+    }
+
     /// Makes the agents tell each other whether they wait for a Lease, so that they do not all wait for each other.
     pub fn announce_reserves(&mut self, lease: LeaseId) {
         self.seat(lease).announces_reserve = true;
@@ -299,6 +327,15 @@ impl Group {
     /// Reports that some other host's frame has arrived, during or after a check.
     pub fn hear_link(&mut self, now: Duration) {
         let last = self.members.heard_link.replace(now);
+        if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
+            self.change_all();
+        }
+    }
+
+    /// Like [`Self::hear_link`], for a frame of the default gateway.
+    pub fn hear_gateway(&mut self, now: Duration) {
+        self.members.heard_link = Some(now);
+        let last = self.members.heard_gateway.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
             self.change_all();
         }

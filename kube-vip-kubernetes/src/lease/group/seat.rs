@@ -23,6 +23,8 @@ pub enum Responder {
     Agent,
     /// A host that may run Go kube-vip, or an agent that is not heard.
     Node,
+    /// The link could not be asked, so any node may answer.
+    Unknown,
 }
 
 /// A request to ask the link for the addresses of a Lease.
@@ -53,9 +55,29 @@ pub(crate) struct Rival {
     pub(crate) heard: Duration,
     /// Since then, another agent's probes of its host have failed.
     is_suspected: bool,
+    /// Its last [`ClaimKind::Delay`], and when that was heard.
+    delay: Duration,
+    delay_heard: Duration,
 }
 
 impl Rival {
+    fn new(node: &str, claim: Claim, now: Duration) -> Self {
+        Self {
+            node: node.to_owned(),
+            claim,
+            since: now,
+            heard: now,
+            is_suspected: false,
+            delay: Duration::ZERO,
+            delay_heard: now,
+        }
+    }
+
+    /// The silence that it has asked its successors to tolerate. That ends when it claims without asking.
+    pub(crate) fn failover_delay(&self) -> Duration {
+        if self.heard < self.delay_heard + HEARTBEAT * 3 / 2 { self.delay } else { Duration::ZERO }
+    }
+
     /// Whether it answers or is about to, as far as this host can hear.
     pub(crate) fn is_live(&self, now: Duration, members: &Members) -> bool {
         self.claim.kind.is_active() && now < self.heard + CLAIM_LIFETIME && !self.is_down(members)
@@ -84,6 +106,8 @@ pub(crate) struct Seat {
     /// The newest epoch under which any host is known to have answered.
     pub(crate) highest: Option<u32>,
     own: Option<Claim>,
+    /// The silence that this host asks its successors to tolerate.
+    pub(super) failover_delay: Duration,
     pub(crate) contest: Contest,
     /// How and when this host's last tenure ended.
     pub(crate) ended: Option<(Claim, Duration)>,
@@ -231,6 +255,13 @@ impl Seat {
                 });
                 return suspect.is_some_and(|it| !std::mem::replace(&mut it.is_suspected, true));
             }
+            ClaimKind::Delay => {
+                if let Some(rival) = self.rival.as_mut().filter(|rival| rival.node == from) {
+                    rival.delay = Duration::from_millis(claim.epoch.into());
+                    rival.delay_heard = now;
+                }
+                return false;
+            }
             ClaimKind::Reserve => {
                 let last = self.reserves.insert(from.to_owned(), now);
                 return last.is_none_or(|last| last + CLAIM_LIFETIME <= now);
@@ -262,8 +293,7 @@ impl Seat {
             }
             rival => {
                 self.was_contested |= is_owner && claim.kind != ClaimKind::Taking;
-                let node = from.to_owned();
-                *rival = Some(Rival { node, claim, since: now, heard: now, is_suspected: false });
+                *rival = Some(Rival::new(from, claim, now));
                 true
             }
         }
@@ -311,7 +341,16 @@ impl Seat {
         let ended = self.ended.filter(|(_, at)| self.announces_end && now < *at + CLAIM_LIFETIME);
         let veto = Claim { kind: ClaimKind::Veto, epoch: self.highest.unwrap_or_default() };
         let veto = std::mem::take(&mut self.vetoes).then_some(veto);
-        [ended.map(|(claim, _)| claim), self.own, veto].into_iter().flatten()
+        [ended.map(|(claim, _)| claim), self.own, self.delay_claim(), veto].into_iter().flatten()
+    }
+
+    fn delay_claim(&self) -> Option<Claim> {
+        // Without a link, successors wait for the whole term anyway.
+        if !self.is_owner() || self.failover_delay.is_zero() || self.links.is_empty() {
+            return None;
+        }
+        let milliseconds = u32::try_from(self.failover_delay.as_millis()).unwrap_or(u32::MAX);
+        Some(Claim { kind: ClaimKind::Delay, epoch: milliseconds })
     }
 
     /// Once the record has expired, an agent that sends no claims may have taken the Lease.

@@ -27,6 +27,8 @@ pub struct Succession {
     attempt: Attempt,
     /// Since when all requests have succeeded.
     api_since: Option<Duration>,
+    /// When the last one has.
+    api_answered: Option<Duration>,
     /// When the Lease was first read.
     first_read: Option<Duration>,
     /// The holder according to other agents' claims; `None` if the record is more recent.
@@ -74,6 +76,7 @@ impl Succession {
             tenure: None,
             attempt: Attempt::default(),
             api_since: None,
+            api_answered: None,
             first_read: None,
             claimant: None,
             has_ended: false,
@@ -160,6 +163,7 @@ impl Succession {
             Event::Heard(_) if step.seat.api_failed.is_some() => {}
             Event::Answered(_) | Event::Heard(_) => {
                 self.api_since.get_or_insert(now);
+                self.api_answered = Some(now);
                 step.seat.api_failed = None;
             }
             Event::Wake | Event::Fit(_) | Event::Waits(_) => {}

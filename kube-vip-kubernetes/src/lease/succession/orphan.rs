@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Step;
 use crate::lease::claim::HEARTBEAT;
+use crate::lease::group::Responder;
 
 /// A running agent is heard within this time after its host has returned.
 const AGENT_TIMEOUT: Duration = HEARTBEAT.saturating_add(Duration::from_millis(250));
@@ -48,6 +49,9 @@ impl OrphanWatch {
             self.next_check = now + CHECK_INTERVAL;
         }
         step.has_reached(self.next_check);
-        step.seat.check.is_some_and(|check| check.started >= suspected && check.responder.is_some())
+        step.seat.check.is_some_and(|check| {
+            check.started >= suspected
+                && matches!(check.responder, Some(Responder::Agent | Responder::Node))
+        })
     }
 }

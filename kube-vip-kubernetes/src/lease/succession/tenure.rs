@@ -278,13 +278,17 @@ impl Succession {
             // Otherwise it is a write of this process whose confirmation came too late.
             return candidate.has_namesake();
         }
+        // Only a restored etcd takes an agent's epoch back.
+        let is_of_member = holder.is_empty() || step.members.contains(holder);
+        if is_of_member && is_newer(tenure.epoch, epoch) {
+            return false;
+        }
         // A holder that hears no claims answers again once it has renewed.
         let is_predecessor = |it: &Record| {
             it == record
                 || it.holder == holder && it.transitions == epoch && step.members.contains(holder)
         };
         let is_replaced = tenure.predecessor.as_ref().is_some_and(is_predecessor)
-            || holder.is_empty() && is_newer(tenure.epoch, epoch)
             || step.members.contains(holder)
                 && wins((tenure.epoch, &candidate.name), (epoch, holder));
         tenure.confirmed.is_some() || !is_replaced

@@ -24,11 +24,16 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A starting agent has heard every holder after this long.
 const LISTENING_PERIOD: Duration = HEARTBEAT.saturating_add(Duration::from_millis(500));
 
+/// A host has been silent for at least this long when it counts as down.
+const DETECTION_TIME: Duration = Duration::from_millis(240);
+
 /// The progress towards a takeover.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Attempt {
     phase: Phase,
     not_before: Duration,
+    /// Since when the holder's host has been silent.
+    silent_since: Option<Duration>,
     /// The network was heard after a check had ended, which counts for the next one.
     has_heard: bool,
     /// Nothing was heard during or after the last check, so the probes of the next one may be lost too.
@@ -49,7 +54,7 @@ enum Phase {
     Waiting(Duration),
     /// The intent was announced then, and the link is being asked.
     Checking(Duration),
-    /// Nothing at all was heard during the check that began then.
+    /// The network was not heard during the check that began then.
     Deaf(Duration),
     /// The check has passed, and the record may be written until then.
     Acquiring(Duration),
@@ -69,12 +74,20 @@ impl Succession {
         let least = step.seat.highest.filter(|_| !self.resumes(step)).map(next_epoch);
         let write = Permission::WhenFree(least);
 
+        if rival.as_ref().is_some_and(|it| it.claim.kind.is_active() && it.is_down(step.members)) {
+            self.attempt.silent_since.get_or_insert(step.now.boot.saturating_sub(DETECTION_TIME));
+        } else {
+            self.attempt.silent_since = None;
+        }
+
         let live = step.live_rival();
         let is_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
         let is_plain = live.is_none() && step.seat.has_api && self.needs_no_check(step);
+        let failover_delay = rival.as_ref().map_or(Duration::ZERO, Rival::failover_delay);
         let is_vacant = self.candidate.fit
             && live.is_none()
             && !is_plain
+            && !self.is_silent_for_less_than(step, failover_delay)
             && (is_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
         let phase = if is_vacant { self.next_phase(step, rank, is_free) } else { Phase::Idle };
         self.attempt.phase = phase;
@@ -173,7 +186,7 @@ impl Succession {
                 } else if rival.is_down(members) {
                     Some(rival.heard)
                 } else if members.lacks_probes(&rival.node) {
-                    Some(rival.heard + CLAIM_LIFETIME)
+                    Some(rival.heard + CLAIM_LIFETIME.max(rival.failover_delay()))
                 } else {
                     without_api(rival.expiry(lease))
                 }
@@ -225,8 +238,11 @@ impl Succession {
                 Some(check) if check.responder.is_some() => self.retry(step, RETRY_AFTER_CHECK),
                 Some(_)
                     if !std::mem::take(&mut self.attempt.has_heard)
-                        && (self.attempt.was_deaf || !hears_network(step, since)) =>
+                        && (self.attempt.was_deaf || !self.hears_network(step, since)) =>
                 {
+                    if self.needs_witness(step) {
+                        self.candidate.ask_now(step.now);
+                    }
                     self.attempt.phase = Phase::Deaf(since);
                     self.next_phase(step, rank, is_free)
                 }
@@ -236,7 +252,7 @@ impl Succession {
                 }
             },
             Phase::Deaf(since) => {
-                self.attempt.has_heard = hears_network(step, since);
+                self.attempt.has_heard = self.hears_network(step, since);
                 self.attempt.was_deaf = !self.attempt.has_heard;
                 match self.attempt.has_heard || step.has_reached(since + RETRY_AFTER_CHECK) {
                     true => self.retry(step, Duration::ZERO),
@@ -248,6 +264,28 @@ impl Succession {
             }
             Phase::Acquiring(_) => self.retry(step, Duration::ZERO),
         }
+    }
+
+    /// A host that hears nothing may be the one that has failed.
+    fn hears_network(&self, step: &mut Step<'_>, since: Duration) -> bool {
+        let members = step.members;
+        match members.rule(step.now.boot, &step.seat.links) {
+            Rule::Link => {
+                let has_witness = members.witness_heard().max(self.api_answered) >= Some(since);
+                members.network_heard() >= Some(since) && (has_witness || !self.needs_witness(step))
+            }
+            Rule::Alone | Rule::Majority | Rule::UnverifiedLink => true,
+            Rule::Strict(_) => false,
+        }
+    }
+
+    /// Whether the holder's silence is too short for a host that hears no agent, gateway or API server.
+    fn needs_witness(&self, step: &mut Step<'_>) -> bool {
+        self.is_silent_for_less_than(step, step.members.failover_delay)
+    }
+
+    fn is_silent_for_less_than(&self, step: &mut Step<'_>, delay: Duration) -> bool {
+        self.attempt.silent_since.is_some_and(|since| !step.has_reached(since + delay))
     }
 
     /// How long this host leaves a Lease to others that has looked vacant `since`.
@@ -298,14 +336,5 @@ fn turn(rank: usize) -> u32 {
     match rank {
         ..SUCCESSORS => rank as u32,
         _ => SUCCESSORS as u32 + (rank / SUCCESSORS).ilog2(),
-    }
-}
-
-/// A host that hears nothing may be the one that has failed.
-fn hears_network(step: &Step<'_>, since: Duration) -> bool {
-    match step.members.rule(step.now.boot, &step.seat.links) {
-        Rule::Link => step.members.network_heard() >= Some(since),
-        Rule::Alone | Rule::Majority | Rule::UnverifiedLink => true,
-        Rule::Strict(_) => false,
     }
 }

@@ -7,6 +7,7 @@ use kube_vip_kubernetes::lease::{
     Action, Candidate, Event, Group, LeaseId, Message, Now, Succession,
 };
 
+use super::network::Network;
 use crate::client_go::ClientGo;
 use crate::clock::Clock;
 use crate::rng::Rng;
@@ -14,6 +15,7 @@ use crate::world::TIMING;
 
 pub(super) const LEASE: LeaseId = LeaseId(7);
 pub(super) const LINK: u32 = 2;
+const FAILOVER_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -98,7 +100,7 @@ impl Host {
     }
 
     /// Starts an agent that finds these others in the API.
-    pub(super) fn start(&mut self, now: Now, all: &[(String, Kind)], is_routed: bool, rng: Rng) {
+    pub(super) fn start(&mut self, now: Now, all: &[(String, Kind)], network: &Network, rng: Rng) {
         self.stop();
         (self.has_power, self.fence) = (true, Duration::ZERO);
         let candidate = Candidate::new(self.name.clone(), TIMING, true, rng.0);
@@ -110,7 +112,9 @@ impl Host {
                 group.set_obstacle(
                     all.iter().find(|it| it.1 == Kind::Strict).map(|it| it.0.clone()),
                 );
-                group.set_links(LEASE, (!is_routed).then_some(LINK).into_iter().collect());
+                group.set_links(LEASE, (!network.is_routed).then_some(LINK).into_iter().collect());
+                let costly = network.is_proxied.then_some(LEASE).into_iter().collect();
+                group.set_failover_delay(FAILOVER_DELAY, &costly);
                 for (node, links) in &self.memory.links {
                     group.restore_links(node, links.clone());
                 }

@@ -4,6 +4,7 @@
 
 mod clients;
 mod faults;
+mod hiccups;
 mod host;
 mod large_group;
 mod network;
@@ -77,7 +78,8 @@ fn whole_link(run: Run) -> Result<(), String> {
 }
 
 fn partitioned_link(run: Run) -> Result<(), String> {
-    let mut world = run.start(&run.agents(), Network::default());
+    let network = Network { is_proxied: run.seed % 3 == 1, ..Network::default() };
+    let mut world = run.start(&run.agents(), network);
     let result = disturb(&mut world, &[&HOST_FAULTS[..], &[Partition; 4]].concat());
     expect_overlap_within(&world, 1100 * MS).and(result)
 }
@@ -453,7 +455,7 @@ fn rare_schedules_have_one_owner() {
 
 #[test]
 fn broken_variants_are_caught() {
-    let variants: [(Mutation, Scenario); 7] = [
+    let variants: [(Mutation, Scenario); 9] = [
         (Mutation::LinkNotAsked, whole_link),
         (Mutation::ClaimsIgnored, partitioned_link),
         (Mutation::DeafnessIgnored, never_less_available),
@@ -461,6 +463,8 @@ fn broken_variants_are_caught() {
         (Mutation::DeadlineIgnored, whole_link),
         (Mutation::WithdrawalForgotten, whole_link),
         (Mutation::BacklogIgnored, starved_successors),
+        (Mutation::StrangersTrusted, hiccups::standby_among_strangers),
+        (Mutation::DelayIgnored, hiccups::short_silences),
     ];
     for (mutation, scenario) in variants {
         let run = |seed| scenario(Run { mutation: Some(mutation), ..Run::new(seed) }).err();

@@ -19,6 +19,10 @@ pub(super) struct Network {
     pub(super) is_isolating: bool,
     /// The addresses are announced as routes.
     pub(super) is_routed: bool,
+    /// A move of the addresses ends their connections.
+    pub(super) is_proxied: bool,
+    /// Otherwise there is one, on the first side.
+    pub(super) lacks_gateway: bool,
 }
 
 impl Network {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kube_vip_kubernetes::lease::{
-    Action, Answer, Event, Liveness, Message, ObservedLease, Record, Request, Responder,
+    Action, Answer, ClaimKind, Event, Liveness, Message, ObservedLease, Record, Request, Responder,
 };
 
 use super::clients::Clients;
@@ -32,6 +32,10 @@ pub(super) enum Mutation {
     WithdrawalForgotten,
     /// A successor does not read the messages that wait for it.
     BacklogIgnored,
+    /// Any neighbour counts as the gateway.
+    StrangersTrusted,
+    /// Successors do not learn that a move would end connections.
+    DelayIgnored,
 }
 
 /// Something that happens to one host's current process.
@@ -48,6 +52,7 @@ enum Input {
         started: Duration,
         responder: Option<usize>,
         heard: bool,
+        has_gateway: bool,
     },
     /// Actions that were decided before a pause.
     Actions(Vec<Action>),
@@ -181,7 +186,7 @@ impl World {
                 Some(SimEvent::Start(host)) => {
                     self.note(|| format!("n{host} starts"));
                     let (now, rng) = (self.hosts[host].clock.now(self.time), Rng(self.rng.next()));
-                    self.hosts[host].start(now, &self.roster, self.network.is_routed, rng);
+                    self.hosts[host].start(now, &self.roster, &self.network, rng);
                     self.handle(host, Input::Election(Event::Wake));
                 }
             }
@@ -303,13 +308,20 @@ impl World {
             Input::Response(..) | Input::Timer(_) => return,
             Input::Actions(actions) => self.act(index, actions),
             Input::Message { .. } if answers && self.mutation == Some(Mutation::ClaimsIgnored) => {}
-            Input::Message { from, link, message } => host.inbox.push_back((from, link, message)),
-            Input::Checked { started, responder, heard } => {
+            Input::Message { from, link, mut message } => {
+                if self.mutation == Some(Mutation::DelayIgnored) {
+                    message.claims.retain(|(_, claim)| claim.kind != ClaimKind::Delay);
+                }
+                host.inbox.push_back((from, link, message));
+            }
+            Input::Checked { started, responder, heard, has_gateway } => {
                 let Some(group) = host.group() else { return };
                 let is_agent = |other: usize| group.hears(now.boot, &self.roster[other].0);
                 let responder = responder
                     .map(|it| if is_agent(it) { Responder::Agent } else { Responder::Node });
-                if heard {
+                if heard && has_gateway {
+                    group.hear_gateway(now.boot);
+                } else if heard {
                     group.hear_link(now.boot);
                 }
                 group.checked(LEASE, started, responder);
@@ -450,6 +462,8 @@ impl World {
         });
         let heard = !network.is_routed
             && (!network.deaf.contains(&index) || self.mutation == Some(Mutation::DeafnessIgnored));
-        self.send(CHECK_TIME, index, Input::Checked { started, responder, heard });
+        let has_gateway = !network.lacks_gateway && network.side(index) == 0
+            || self.mutation == Some(Mutation::StrangersTrusted);
+        self.send(CHECK_TIME, index, Input::Checked { started, responder, heard, has_gateway });
     }
 }

@@ -9,13 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use kube_vip_kubernetes::lease::LeaseName;
-
-use crate::config::{Forwarding, LoadBalancer, Peer, Vip};
+use crate::config::{Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
-use crate::plan::{
-    AlternatePath, Backend, DataPlane, ForwardingPath, Frontend, nat, peers, silent_hosts,
-};
+use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
 use crate::view::{Hop, Probe, Silence, View};
 
 /// Delegates a frontend if it is bypassed, or if the service proxy reaches Pods that this host does not.
@@ -43,7 +39,7 @@ pub(super) fn apply(
     }
 }
 
-/// See [`DataPlane::stopped`]. A silent peer is not included, because its connections
+/// See [`DataPlane::stopped`](crate::plan::DataPlane::stopped). A silent peer is not included, because its connections
 /// may outlast a partition.
 pub(in crate::plan) fn stopped(
     view: &View,
@@ -63,23 +59,6 @@ fn has_lost_programs(view: &View, peer: &Peer) -> bool {
         peer.addresses.iter().any(|address| view.probes.get(address) == Some(&Probe::Left));
     let silence = view.silent_hosts().get(&peer.id).map(|host| host.silence);
     has_left && view.has_service_proxy || silence == Some(Silence::Rebooted)
-}
-
-/// The Leases with a port that the service proxy serves. `None` is the main Lease.
-pub fn proxied_leases(view: &View, dataplane: &DataPlane) -> BTreeSet<Option<LeaseName>> {
-    if !view.has_service_proxy {
-        return BTreeSet::new();
-    }
-
-    let vips = &view.config.vips;
-    let leases: BTreeSet<Option<&LeaseName>> = if super::by_nftables(view) {
-        vips.records().map(Vip::lease).collect()
-    } else {
-        let delegated =
-            dataplane.frontends.iter().filter(|(_, frontend)| frontend.delegated.is_some());
-        delegated.map(|((address, ..), _)| vips.lease(address)).collect()
-    };
-    leases.into_iter().map(Option::<&LeaseName>::cloned).collect()
 }
 
 /// The reason to delegate a port to the service proxy, if any.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
-pub use self::delegation::proxied_leases;
 pub(super) use self::delegation::stopped;
 pub(super) use self::offline_nodes::OfflineNodes;
 use super::backend_paths::Topology;

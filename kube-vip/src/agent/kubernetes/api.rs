@@ -4,8 +4,11 @@ use kube_vip_kubernetes::client::{Access, ClientOptions};
 use kube_vip_kubernetes::lease::Rule;
 
 use super::Cluster;
+use crate::election::kubernetes::group::AgentGroup;
 use crate::settings::Manager;
-use crate::status::{KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus};
+use crate::status::{
+    FailoverDelay, KubernetesStatus, OutageRule, OutageStatus, RequestStatus, WatchStatus,
+};
 
 const DEFAULT_API_PORT: u16 = 6443;
 
@@ -72,7 +75,24 @@ fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
         Some(_) => (Some(OutageRule::Majority), None),
     };
     let (seconds, kept_leases) = (duration.map(|it| it.as_secs()), report.map_or(0, |it| it.kept));
-    OutageStatus { seconds, kept_leases, rule, reason }
+    let group = cluster.and_then(|cluster| cluster.group.as_ref());
+    let failover_delays = match group {
+        Some(group) if rule == Some(OutageRule::Link) => failover_delays(group),
+        _ => Vec::new(),
+    };
+    OutageStatus { seconds, kept_leases, rule, reason, failover_delays }
+}
+
+fn failover_delays(group: &AgentGroup) -> Vec<FailoverDelay> {
+    let mut delays = Vec::new();
+    for lease in group.delayed_leases() {
+        delays.push(FailoverDelay {
+            lease: lease.name.to_string(),
+            seconds: lease.delay.as_secs(),
+            protects: lease.cost.map(|cost| cost.to_string()),
+        });
+    }
+    delays
 }
 
 /// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.

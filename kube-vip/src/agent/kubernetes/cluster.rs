@@ -20,7 +20,7 @@ use crate::drivers::peers::Discovery;
 use crate::election::kubernetes::group::{AgentGroup, GroupTasks, Membership};
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
 use crate::features::{ClusterAccess, PoolInputs};
-use crate::settings::Manager;
+use crate::settings::{Manager, ManagerOptions};
 use crate::sources::kubernetes::{self, Publisher};
 use crate::status::api::Reporter;
 
@@ -30,6 +30,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The agent's Kubernetes components.
 pub(crate) struct Cluster {
     pub(crate) manager: Manager,
+    pub(crate) options: ManagerOptions,
     /// `NAMESPACE/NAME` of the main Lease, with Lease election.
     pub(crate) lease: Option<String>,
     pub(crate) reporter: Reporter,
@@ -46,7 +47,7 @@ pub(crate) struct Cluster {
 ///
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
-pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
+pub(crate) async fn join(manager: Manager, options: ManagerOptions) -> anyhow::Result<Setup> {
     let server = saved::enable(api::access(&manager), &manager).await;
     let mut candidacy = candidacy(&manager, &server).await?;
     let plane = manager.control_plane.as_ref();
@@ -105,6 +106,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let api = Some(server.clone());
     let cluster = Some(Cluster {
         manager,
+        options,
         lease,
         reporter,
         server,

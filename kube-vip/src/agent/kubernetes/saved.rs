@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use kube_vip_kubernetes::client::{Access, ClientOptions, connect, own_namespace};
 use kube_vip_kubernetes::saved::{SavedState, Storage};
-use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
@@ -18,8 +17,7 @@ use crate::settings::Manager;
 /// Lets `server`'s watches save and restore their objects.
 pub(super) async fn enable(server: Access, manager: &Manager) -> Access {
     let dir = run_dir();
-    // A container's own layer is lost with it, and would put Secrets on disk.
-    if statfs(&dir).is_ok_and(|it| it.filesystem_type() == OVERLAYFS_SUPER_MAGIC) {
+    if run_dir::lacks_volume() {
         info!(
             "not saving the cluster state: {} is not a volume; mount it from the host to let \
              the agent restart during an API outage",

@@ -13,13 +13,14 @@ use super::incumbents::Incumbents;
 use super::locality::{Locality, OwnLeases};
 use super::rebalance::Rebalancer;
 use crate::election::Placement;
+use crate::plan::{MoveCost, MoveCosts};
 
 #[derive(Default)]
 pub(super) struct Assignment {
     pub(super) own: OwnLeases,
     pub(super) placement: Placement,
-    /// The Leases with a port that the service proxy serves; `None` until they are known.
-    pub(super) proxied: Option<BTreeSet<Key>>,
+    /// `None` until they are known.
+    pub(super) costs: Option<MoveCosts>,
     pub(super) rebalancer: Option<Rebalancer>,
     pub(super) incumbents: Incumbents,
 }
@@ -47,7 +48,7 @@ impl Assignment {
 
             // Such a move is not worth the connections that it would end.
             let key = store.key(lease.clone());
-            if self.is_proxied(&key) || with_local_clients.contains(&key) {
+            if self.has_cost(&key) || with_local_clients.contains(&key) {
                 *part = Participation::Takes;
             }
         }
@@ -75,8 +76,9 @@ impl Assignment {
         })
     }
 
-    fn is_proxied(&self, lease: &Key) -> bool {
-        self.proxied.as_ref().is_none_or(|leases| leases.contains(lease))
+    /// Whether a move of the Lease may end connections.
+    pub(super) fn has_cost(&self, lease: &Key) -> bool {
+        self.costs.as_ref().is_none_or(|costs| costs.contains_key(lease))
     }
 
     /// Whether the node may keep the Lease.
@@ -89,8 +91,11 @@ impl Assignment {
     fn incumbent(&self, lease: &LeaseName, locality: &Locality) -> Option<&str> {
         let node = self.incumbents.get(lease, Instant::now())?;
 
-        // A new preference applies at once if no move ends a connection.
-        let are_moves_free = self.proxied.as_ref().is_some_and(BTreeSet::is_empty);
+        // A new preference applies at once unless some Service has connections to lose.
+        let are_moves_free = self
+            .costs
+            .as_ref()
+            .is_some_and(|costs| costs.values().all(|cost| *cost == MoveCost::ControlPlane));
         let yields = are_moves_free && locality.prefers_other(node);
         (self.is_eligible(node, locality) && !yields).then_some(node)
     }

@@ -28,10 +28,10 @@ use super::{Candidacy, ElectionStore, ServiceElection};
 use crate::config::{self, Config, Owner, ServicePorts, Vip};
 use crate::drivers::dataplane::Fence;
 use crate::election::carrier::Carrier;
-use crate::election::local_server::LocalServer;
+use crate::election::local_server::{self, LocalServer};
 use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
 use crate::linux::socket_table;
-use crate::plan;
+use crate::plan::{self, MoveCosts};
 use crate::settings::LinkDownPolicy;
 use crate::sources::links::Links;
 use crate::sources::preflight::primary_name;
@@ -61,6 +61,7 @@ pub struct Candidates {
     is_placement_due: bool,
     many: SharedWatch,
     unlinked: LinkDownPolicy,
+    failover_delay: Duration,
     able: bool,
     reserve: bool,
     /// Health history of this node's API server.
@@ -133,6 +134,7 @@ impl Candidates {
             is_placement_due: true,
             many,
             unlinked,
+            failover_delay: Duration::ZERO,
             able: true,
             reserve: false,
             server: LocalServer::default(),
@@ -407,6 +409,10 @@ impl Election for Candidates {
         let now = Instant::now();
         let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
         for (lease, candidate) in &mut self.candidates {
+            let has_connections = candidate.owns() && self.assignment.has_cost(lease);
+            candidate.carrier.min_timeout =
+                if has_connections { self.failover_delay } else { Duration::ZERO };
+
             let link = links.get(&lease.as_ref()).copied();
             let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));
             let others = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
@@ -430,10 +436,14 @@ impl Election for Candidates {
             return self.prefer(config);
         };
         self.group().into_iter().for_each(AgentGroup::announce_reserves);
-        // While all API servers are down, a handover helps no client.
-        let may_leave = main.owns() && self.group().is_none_or(AgentGroup::reaches_api);
-        let part =
-            self.server.participation(priority.health.get(&check), may_leave, Instant::now());
+        let situation = local_server::Situation {
+            health: priority.health.get(&check),
+            owns: main.owns(),
+            reaches_api: self.group().is_none_or(AgentGroup::reaches_api),
+            has_better_peer: self.group().and_then(AgentGroup::has_better_owner),
+            check_time: check.how.period + check.how.timeout,
+        };
+        let part = self.server.participation(situation, Instant::now());
         if config.features.preferred_node.is_none() {
             main.set_participation(part);
         }
@@ -452,8 +462,12 @@ impl Election for Candidates {
         }
     }
 
-    fn set_proxied(&mut self, leases: BTreeSet<Key>) {
-        self.assignment.proxied = Some(leases);
+    fn set_move_costs(&mut self, costs: MoveCosts, failover_delay: Duration) {
+        if let Some(group) = self.group() {
+            group.set_move_costs(&costs, failover_delay);
+        }
+        self.assignment.costs = Some(costs);
+        self.failover_delay = failover_delay;
     }
 
     fn is_verified(&self, vip: &IpAddr) -> Option<bool> {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sle
 use tracing::{debug, warn};
 
 use self::query::Query;
-pub(crate) use self::query::{default_router, list};
+pub(crate) use self::query::{default_router, gateways, list};
 use self::table::{Effect, Neighbour, Route, Table, Target};
 use super::throttle;
 use crate::linux::netlink::{EVENT_BUFFER, Event, Events, NetlinkError};

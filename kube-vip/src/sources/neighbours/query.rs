@@ -26,6 +26,19 @@ pub(crate) async fn list() -> Result<Vec<Entry>, NetlinkError> {
     Query::open()?.entries().await
 }
 
+/// The default gateway of each IP version. Looks up a documentation address (RFC 5737, RFC 3849), because listing the
+/// routes can take long.
+pub(crate) async fn gateways() -> Result<Vec<Entry>, NetlinkError> {
+    let query = Query::open()?;
+    let mut gateways = Vec::new();
+    for remote in [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])] {
+        if let Route::Via { gateway, interface, .. } = query.path(remote).await? {
+            gateways.push(Entry { interface, address: gateway, is_resolved: true });
+        }
+    }
+    Ok(gateways)
+}
+
 /// The default router on an interface, with its other addresses. IPv6 routers are often known by a link-local one.
 pub(crate) async fn default_router(
     interface: u32,

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 
 use crate::status::columns::{Style, not_ready, ready};
 use crate::status::{
-    ClientsPath, ClientsStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus,
-    FenceStrength, KubernetesStatus, QuorumHostStatus, QuorumRole, QuorumStatus,
+    ClientsPath, ClientsStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FailoverDelay,
+    FenceStatus, FenceStrength, KubernetesStatus, QuorumHostStatus, QuorumRole, QuorumStatus,
     ReplicationHostStatus, ReplicationStatus, Status, XdpMode,
 };
 
@@ -53,6 +53,7 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
             let reason = outage.reason.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
             let _ = writeln!(out, "{line}{reason}");
         }
+        failover_delays(out, &outage.failover_delays);
     }
     if let Some(agreed) = &status.quorum {
         out.push_str(&quorum(agreed, style));
@@ -205,5 +206,15 @@ fn egress(mode: EgressMode) -> &'static str {
         EgressMode::Tcx => "tcx",
         EgressMode::Clsact => "clsact",
         EgressMode::None => "no egress program",
+    }
+}
+
+fn failover_delays(out: &mut String, delays: &[FailoverDelay]) {
+    const MAX_LINES: usize = 3;
+    for delay in delays.iter().take(MAX_LINES) {
+        let _ = writeln!(out, "{delay}");
+    }
+    if delays.len() > MAX_LINES {
+        let _ = writeln!(out, "-o json lists all {} Leases with such a delay", delays.len());
     }
 }

@@ -19,6 +19,8 @@ use crate::view::Mac;
 /// A message arrives on the link and by UDP. A later copy is a replay.
 const DUPLICATE_WINDOW: Duration = Duration::from_millis(200);
 
+const MAX_MACS: usize = 64;
+
 /// How to reach and authenticate an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Card {
@@ -33,7 +35,7 @@ pub(super) type Cards = BTreeMap<String, Card>;
 pub(super) struct Agent {
     pub(super) card: Card,
     pub(super) is_expected: bool,
-    /// The sources of its frames.
+    /// Its addresses on the Leases' links.
     pub(super) macs: BTreeSet<Mac>,
     key: Key,
     last: Option<LastMessage>,
@@ -153,14 +155,20 @@ impl Directory {
             Some(last) if envelope.sequence <= last.sequence => return Err(Rejection::Irrelevant),
             _ => {
                 let message = envelope.open().ok_or(Rejection::Forged)?;
+
+                // Any neighbour can repeat a message. Its frame's source counts only for an earlier release, and
+                // only if the message is known to be new.
+                let source = source.filter(|_| agent.last.is_some());
+                let macs = envelope.macs().unwrap_or_else(|| source.into_iter().collect());
+                let room = MAX_MACS.saturating_sub(agent.macs.len());
+                agent.macs.extend(macs.into_iter().take(room));
+
                 let (sequence, signature) = (envelope.sequence, *envelope.signature);
                 agent.last =
                     Some(LastMessage { sequence, signature, has_api: message.has_api, at: now });
                 message
             }
         };
-        const MAX_MACS: usize = 64;
-        agent.macs.extend(source.filter(|_| agent.macs.len() < MAX_MACS));
         Ok((node, message))
     }
 }
@@ -173,6 +181,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_neighbour_that_repeats_a_message_is_not_taken_for_the_agent() {
+        let own = BTreeSet::from([Mac([2; 6])]);
+        let mut signer = Signer::new(&[1; 32]).unwrap();
+        let mut directory = Directory::new("n1".into(), String::new(), false);
+        directory.insert(
+            "n2",
+            Card { key: signer.public_key(), port: 1, addresses: Vec::new() },
+            true,
+        );
+
+        let [first, second] = [(); 2].map(|()| signer.encode(&Message::default(), &own).remove(0));
+        for bytes in [&first, &first, &second] {
+            directory.authenticate(Duration::ZERO, bytes, Some(Mac([4; 6]))).unwrap();
+        }
+        assert_eq!(directory.agents["n2"].macs, own);
+    }
+
+    #[test]
     fn only_fresh_messages_of_listed_agents_are_accepted() {
         let [mut listed, mut stranger] = [1, 2].map(|seed| Signer::new(&[seed; 32]).unwrap());
         let mut directory = Directory::new("n1".into(), String::new(), false);
@@ -180,13 +206,17 @@ mod tests {
         directory.read_cards(&[("n2".to_owned(), card)].into());
         let message =
             Message::new(true, vec![(LeaseId(1), Claim { kind: ClaimKind::Held, epoch: 1 })]);
-        let [first, second, mut forged] = [(); 3].map(|()| listed.encode(&message).remove(0));
+        let [first, second, mut forged] =
+            [(); 3].map(|()| listed.encode(&message, &BTreeSet::new()).remove(0));
         forged[50] ^= 1;
         let mut claims = |seconds, bytes: &[u8]| {
             let result = directory.authenticate(Duration::from_secs(seconds), bytes, None);
             result.map(|(node, message)| (node.to_owned(), message.claims.len()))
         };
-        assert_eq!(claims(0, &stranger.encode(&message)[0]), Err(Rejection::Irrelevant));
+        assert_eq!(
+            claims(0, &stranger.encode(&message, &BTreeSet::new())[0]),
+            Err(Rejection::Irrelevant)
+        );
         assert_eq!(claims(0, &forged), Err(Rejection::Forged));
         assert_eq!(claims(0, &second), Ok(("n2".to_owned(), 1)));
         assert_eq!(claims(0, &second), Ok(("n2".to_owned(), 0)), "the copy by another path");

@@ -32,6 +32,14 @@ pub(super) struct Outcome {
     pub(super) started: Duration,
     /// Who has answered, for which address and on which interface.
     pub(super) answers: BTreeSet<(Mac, IpAddr, u32)>,
+    /// The addresses for which no probe could be sent, so that silence proves nothing.
+    pub(super) unasked: BTreeSet<IpAddr>,
+}
+
+/// Another host whose frame has arrived.
+pub(super) enum Witness {
+    Gateway,
+    Other,
 }
 
 struct Check {
@@ -53,6 +61,7 @@ pub(super) struct LinkChecker {
     /// The last neighbour that was heard, and when neighbours were last asked.
     witness: Option<IpAddr>,
     asked: Duration,
+    gateways: BTreeSet<IpAddr>,
 }
 
 impl LinkChecker {
@@ -69,7 +78,12 @@ impl LinkChecker {
         if let Some(check) = shared {
             return check.outcome.leases.push(lease);
         }
-        let outcome = Outcome { leases: vec![lease], started: now, answers: BTreeSet::new() };
+        let outcome = Outcome {
+            leases: vec![lease],
+            started: now,
+            answers: BTreeSet::new(),
+            unasked: samples.keys().copied().collect(),
+        };
         self.checks.push(Check { outcome, holder, samples, round: 0, is_periodic, due: now });
     }
 
@@ -105,9 +119,11 @@ impl LinkChecker {
             let is_silent =
                 check.outcome.answers.is_empty() && (check.round == 0 || !check.is_periodic);
             for (address, index) in check.samples.iter().filter(|_| is_silent) {
-                let link = links.iter().find(|link| link.index == *index);
-                if let Some((socket, link)) = self.socket.as_ref().zip(link) {
-                    let _ = socket.send(link.index, &frames::probe(link.mac, *address));
+                // On a link that is down, this host cannot become a second owner.
+                let link =
+                    links.iter().find(|link| link.index == *index && link.up && link.carrier);
+                if link.is_none_or(|link| send_probe(self.socket.as_ref(), link, *address)) {
+                    check.outcome.unasked.remove(address);
                 }
             }
             asks_witnesses |= check.round < 2 && self.heard < check.outcome.started;
@@ -120,15 +136,21 @@ impl LinkChecker {
         done
     }
 
-    /// Asks for some hosts of the neighbour table: the last one heard, then resolved ones at random.
+    /// Asks for some neighbours: the gateways, the last one heard, then resolved ones at random.
     async fn ask_witnesses(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) {
         let Some(socket) = &self.socket else { return };
         let link = |index| links.iter().find(|link| link.index == index);
-        let mut known = neighbours::list().await.unwrap_or_default();
+
+        let mut known = neighbours::gateways().await.unwrap_or_default();
+        self.gateways = known.iter().map(|gateway| gateway.address).collect();
+        let others = neighbours::list().await.unwrap_or_default();
+        known.extend(others.into_iter().filter(|other| !self.gateways.contains(&other.address)));
+
         known.retain(|it| link(it.interface).is_some() && !is_vip(&it.address));
         let (random, last) = (RandomState::new(), self.witness.take());
         known.sort_by_key(|it| {
-            (Some(it.address) != last, !it.is_resolved, random.hash_one(it.address))
+            let is_gateway = self.gateways.contains(&it.address);
+            (!is_gateway, Some(it.address) != last, !it.is_resolved, random.hash_one(it.address))
         });
         for neighbour in known.iter().take(WITNESSES) {
             let Some(link) = link(neighbour.interface) else { continue };
@@ -154,18 +176,23 @@ impl LinkChecker {
         self.socket.as_ref()?.try_receive(buffer).ok()
     }
 
-    /// Notes a frame. Returns whether it came from another host.
-    pub(super) fn handle_frame(&mut self, interface: u32, frame: &[u8], all: &Links) -> bool {
+    /// Notes a frame, and returns its sender unless that is this host.
+    pub(super) fn handle_frame(
+        &mut self,
+        interface: u32,
+        frame: &[u8],
+        all: &Links,
+    ) -> Option<Witness> {
         // A switch port in hairpin mode returns this host's own frames.
         if frames::split(frame).is_none_or(|(source, _)| is_own(all, source)) {
-            return false;
+            return None;
         }
         self.heard = now();
-        if let Some((address, mac)) = frames::claim(frame) {
-            self.witness = Some(address).filter(|it| !it.is_unspecified()).or(self.witness);
-            self.answered(address, mac, Some(interface));
-        }
-        true
+
+        let Some((address, mac)) = frames::claim(frame) else { return Some(Witness::Other) };
+        self.witness = Some(address).filter(|it| !it.is_unspecified()).or(self.witness);
+        self.answered(address, mac, Some(interface));
+        Some(if self.gateways.contains(&address) { Witness::Gateway } else { Witness::Other })
     }
 
     /// Notes a host's claim to an address.
@@ -179,6 +206,11 @@ impl LinkChecker {
             }
         }
     }
+}
+
+/// Returns whether the probe has left.
+fn send_probe(socket: Option<&AsyncPacketSocket>, link: &Link, address: IpAddr) -> bool {
+    socket.is_some_and(|socket| socket.send(link.index, &frames::probe(link.mac, address)).is_ok())
 }
 
 /// The macvlan of a leased address does not count, because another owner would have the same MAC address.

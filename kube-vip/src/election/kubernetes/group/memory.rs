@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::directory::{Card, Directory};
 use super::{Shared, now};
-use crate::linux::StateFile;
+use crate::linux::{StateFile, run_dir};
 
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -74,6 +74,10 @@ pub(super) async fn save(
     seed: String,
     mut end: oneshot::Receiver<()>,
 ) {
+    if run_dir::lacks_volume() {
+        return;
+    }
+
     let (mut saved, mut has_failed) = (Memory::default(), false);
     loop {
         let is_last = timeout(SAVE_INTERVAL, &mut end).await.is_ok();

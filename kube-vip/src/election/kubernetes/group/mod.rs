@@ -32,6 +32,7 @@ pub use self::wire::claim;
 use self::wire::{ETHERTYPE, Signer};
 use crate::config::Config;
 use crate::linux::{AsyncPacketSocket, PacketSocket, StateFile, boot_time, run_dir};
+use crate::plan::{MoveCost, MoveCosts};
 use crate::sources::links::Links;
 use crate::sources::neighbours::Hops;
 use crate::sources::probes::Datagrams;
@@ -88,6 +89,7 @@ struct Shared {
     /// The cards on the main Lease, once it exists.
     cards: watch::Sender<Option<Cards>>,
     dropped_claims: mpsc::Sender<(IpAddr, Mac)>,
+    costs: watch::Sender<MoveCosts>,
 }
 
 /// The group's state, for the status.
@@ -98,6 +100,14 @@ pub(crate) struct GroupReport {
     pub(crate) unprobed: Option<String>,
     /// For how long the requests for all Leases have failed.
     pub(crate) without_api: Option<Duration>,
+}
+
+/// A Lease whose owner may be silent for `delay`.
+pub(crate) struct DelayedLease {
+    pub(crate) name: LeaseName,
+    pub(crate) delay: Duration,
+    /// `None` if only the owner knows.
+    pub(crate) cost: Option<MoveCost>,
 }
 
 fn now() -> Duration {
@@ -147,6 +157,7 @@ impl GroupTasks {
             interfaces: watch::Sender::default(),
             cards: watch::Sender::default(),
             dropped_claims: claims,
+            costs: watch::Sender::default(),
         });
         shared.read_nodes(nodes.as_ref());
 
@@ -216,6 +227,34 @@ impl AgentGroup {
                 group.set_links(LeaseId::of(lease.unwrap_or(&self.0.main_lease)), links);
             }
         });
+    }
+
+    pub(super) fn set_move_costs(&self, costs: &MoveCosts, failover_delay: Duration) {
+        let leases = costs.keys().map(|lease| lease.as_ref().unwrap_or(&self.0.main_lease));
+        let costly = leases.map(LeaseId::of).collect();
+        self.0.group.with(|group| group.set_failover_delay(failover_delay, &costly));
+        self.0.costs.send_replace(costs.clone());
+    }
+
+    pub(crate) fn delayed_leases(&self) -> Vec<DelayedLease> {
+        let vips = self.0.config.borrow().vips.clone();
+        let keys: BTreeSet<_> = vips.records().map(|vip| vip.lease().cloned()).collect();
+
+        let mut delayed = Vec::new();
+        for key in keys {
+            let cost = self.0.costs.borrow().get(&key).cloned();
+            let name = key.unwrap_or_else(|| self.0.main_lease.clone());
+            if let Some(delay) = self.0.group.with(|group| group.failover_delay(LeaseId::of(&name)))
+            {
+                delayed.push(DelayedLease { name, delay, cost });
+            }
+        }
+        delayed
+    }
+
+    /// See [`Group::has_better_owner`]; for the main Lease.
+    pub(super) fn has_better_owner(&self) -> Option<bool> {
+        self.0.group.with(|group| group.has_better_owner(now(), LeaseId::of(&self.0.main_lease)))
     }
 
     /// Reads a version of the main Lease.

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::directory::{Card, Rejection};
-use super::link_check::{LinkChecker, Outcome, Samples};
+use super::link_check::{LinkChecker, Outcome, Samples, Witness};
 use super::wire::{ETHERTYPE, Signer};
 use super::{Connections, QUEUED_FRAMES, Shared, now};
 use crate::config::{Config, Owner, Vip};
@@ -118,9 +118,15 @@ impl Runner {
     }
 
     fn handle_link_frame(&self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
-        let is_relevant = self.shared.interfaces.borrow().contains(&interface);
-        if is_relevant && checker.handle_frame(interface, frame, &self.connections.links.borrow()) {
-            self.shared.group.with(|group| group.hear_link(now()));
+        if !self.shared.interfaces.borrow().contains(&interface) {
+            return;
+        }
+
+        let witness = checker.handle_frame(interface, frame, &self.connections.links.borrow());
+        match witness {
+            Some(Witness::Gateway) => self.shared.group.with(|group| group.hear_gateway(now())),
+            Some(Witness::Other) => self.shared.group.with(|group| group.hear_link(now())),
+            None => {}
         }
     }
 
@@ -152,8 +158,9 @@ impl Runner {
         });
         let (to, links): (Vec<_>, _) = (to.collect(), self.links());
         drop((directory, config));
+        let macs = links.iter().map(|link| link.mac).collect();
         // Errors show up as silence.
-        for datagram in self.signer.encode(message) {
+        for datagram in self.signer.encode(message, &macs) {
             for link in &links {
                 let _ = self
                     .frames
@@ -189,8 +196,8 @@ impl Runner {
             checker.start(now, request, samples);
         }
         for outcome in checker.poll(&self.links(), |it| config.vips.contains(it)).await {
-            let (directory, Outcome { leases, started, answers }) =
-                (self.shared.directory(), outcome);
+            let Outcome { leases, started, answers, unasked } = outcome;
+            let directory = self.shared.directory();
             self.shared.group.with(|group| {
                 let is_agent = |mac| {
                     let mut agents =
@@ -205,7 +212,8 @@ impl Runner {
                             .may_be_node(&config, *mac, address, *link)
                             .then_some(Responder::Node),
                     });
-                let responder = responder.max();
+                let unknown = (!unasked.is_empty()).then_some(Responder::Unknown);
+                let responder = responder.max().or(unknown);
                 leases.into_iter().for_each(|lease| group.checked(lease, started, responder));
             });
         }

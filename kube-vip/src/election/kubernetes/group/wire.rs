@@ -1,12 +1,15 @@
 //! The signed wire format of claims. No I/O.
 //!
 //! ```text
-//! message  "kvlc" | version (1) | flags (1) | number of claims (2) | public key (32) | sequence number (8)
-//!          | claims | Ed25519 signature of all that (64)
-//! claim    Lease (8) | epoch (4) | kind (1)
+//! message  "kvlc" | version (1) | flags (1) | number of entries (2) | public key (32) | sequence number (8)
+//!          | entries | Ed25519 signature of all that (64)
+//! entry    Lease (8) | epoch (4) | kind of claim (1)
+//!      or  one of the sender's MAC addresses (6) | zero (6) | 128 (1)
 //! ```
 //!
 //! Integers are in network byte order. One signature serves all receivers, so a message can be broadcast.
+
+use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,18 +18,22 @@ use kube_vip_kubernetes::lease::{Claim, ClaimKind, LeaseId, Message};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use crate::linux::boot_time;
+use crate::view::Mac;
 
 /// Local Experimental EtherType 1 (RFC 9542 §3).
 pub(super) const ETHERTYPE: u16 = 0x88b5;
 
 const PREFIX: [u8; 5] = *b"kvlc\x01";
 const HAS_API: u8 = 1;
+/// A flag that earlier releases do not set.
+const LISTS_MACS: u8 = 2;
+const MAC_KIND: u8 = 128;
 const HEADER: usize = 48;
-const CLAIM: usize = 13;
+const ENTRY: usize = 13;
 const SIGNATURE: usize = 64;
 
 /// Keeps a datagram within IPv6's minimum MTU.
-const MAX_CLAIMS: usize = 80;
+const MAX_ENTRIES: usize = 80;
 
 /// A public key or a private key's seed.
 pub(super) type Key = [u8; 32];
@@ -54,25 +61,34 @@ impl Signer {
     }
 
     /// Splits a message into datagrams.
-    pub(super) fn encode(&mut self, message: &Message) -> Vec<Vec<u8>> {
-        let empty = message.claims.is_empty().then_some(&[][..]);
-        let parts = message.claims.chunks(MAX_CLAIMS).chain(empty);
-        parts.map(|claims| self.sign(message.has_api, claims)).collect()
+    pub(super) fn encode(&mut self, message: &Message, macs: &BTreeSet<Mac>) -> Vec<Vec<u8>> {
+        let mut entries = Vec::new();
+        for (LeaseId(lease), Claim { kind, epoch }) in &message.claims {
+            entries.put_u64(*lease);
+            entries.put_u32(*epoch);
+            entries.put_u8(*kind as u8);
+        }
+        for Mac(octets) in macs {
+            entries.put_slice(octets);
+            entries.put_bytes(0, 6);
+            entries.put_u8(MAC_KIND);
+        }
+
+        if entries.is_empty() {
+            return vec![self.sign(message.has_api, &[])];
+        }
+        entries.chunks(MAX_ENTRIES * ENTRY).map(|part| self.sign(message.has_api, part)).collect()
     }
 
-    fn sign(&mut self, has_api: bool, claims: &[(LeaseId, Claim)]) -> Vec<u8> {
+    fn sign(&mut self, has_api: bool, entries: &[u8]) -> Vec<u8> {
         // A key outlives its process, but not a reboot.
         self.sequence = boot_time().max(self.sequence + 1);
         let mut bytes = PREFIX.to_vec();
-        bytes.put_u8(if has_api { HAS_API } else { 0 });
-        bytes.put_u16(claims.len() as u16);
+        bytes.put_u8(LISTS_MACS | if has_api { HAS_API } else { 0 });
+        bytes.put_u16((entries.len() / ENTRY) as u16);
         bytes.put_slice(self.pair.public_key().as_ref());
         bytes.put_u64(self.sequence);
-        for (LeaseId(lease), Claim { kind, epoch }) in claims {
-            bytes.put_u64(*lease);
-            bytes.put_u32(*epoch);
-            bytes.put_u8(*kind as u8);
-        }
+        bytes.put_slice(entries);
         let signature = self.pair.sign(&bytes);
         bytes.put_slice(signature.as_ref());
         bytes
@@ -92,7 +108,7 @@ impl<'a> Envelope<'a> {
         let (&[_, high, low], rest) = bytes.strip_prefix(&PREFIX)?.split_first_chunk()?;
         let (key, rest) = rest.split_first_chunk()?;
         let sequence = u64::from_be_bytes(*rest.first_chunk()?);
-        let length = HEADER + CLAIM * usize::from(u16::from_be_bytes([high, low]));
+        let length = HEADER + ENTRY * usize::from(u16::from_be_bytes([high, low]));
         let (signed, rest) = bytes.split_at_checked(length)?;
         Some(Self { key, sequence, signature: rest.first_chunk()?, signed })
     }
@@ -100,11 +116,21 @@ impl<'a> Envelope<'a> {
     /// The message, if its key has signed it. Claims of unknown kinds are skipped.
     pub(super) fn open(&self) -> Option<Message> {
         UnparsedPublicKey::new(&ED25519, self.key).verify(self.signed, self.signature).ok()?;
-        let claims = self.signed[HEADER..].chunks_exact(CLAIM).filter_map(|mut claim| {
+        let claims = self.signed[HEADER..].chunks_exact(ENTRY).filter_map(|mut claim| {
             let (lease, epoch) = (LeaseId(claim.get_u64()), claim.get_u32());
             Some((lease, Claim { kind: ClaimKind::of(claim.get_u8())?, epoch }))
         });
         Some(Message::new(self.signed[PREFIX.len()] & HAS_API != 0, claims.collect()))
+    }
+
+    /// The sender's MAC addresses, once [`Self::open`] has succeeded. `None` from an earlier release.
+    pub(super) fn macs(&self) -> Option<Vec<Mac>> {
+        if self.signed[PREFIX.len()] & LISTS_MACS == 0 {
+            return None;
+        }
+        let entries = self.signed[HEADER..].chunks_exact(ENTRY);
+        let macs = entries.filter(|entry| entry.last() == Some(&MAC_KIND));
+        macs.map(|entry| entry.first_chunk().copied().map(Mac)).collect()
     }
 }
 
@@ -112,7 +138,7 @@ impl<'a> Envelope<'a> {
 #[cfg(feature = "testing")]
 pub fn claim(bytes: &[u8]) {
     if let Some(envelope) = Envelope::parse(bytes) {
-        assert!(envelope.open().is_none_or(|it| it.claims.len() * CLAIM < bytes.len()));
+        assert!(envelope.open().is_none_or(|it| it.claims.len() * ENTRY < bytes.len()));
     }
 }
 
@@ -130,7 +156,7 @@ mod tests {
     fn long_messages_are_split_and_numbered() {
         let mut signer = Signer::new(&[7; 32]).unwrap();
         for (claims, parts) in [(0, 1), (80, 1), (300, 4)] {
-            let datagrams = signer.encode(&message(claims));
+            let datagrams = signer.encode(&message(claims), &BTreeSet::new());
             assert_eq!(datagrams.len(), parts);
             assert!(datagrams.iter().all(|it| it.len() <= 1280 - 48));
             let envelopes: Vec<_> =
@@ -144,7 +170,8 @@ mod tests {
 
     #[test]
     fn any_changed_or_missing_byte_is_rejected() {
-        let bytes = Signer::new(&[7; 32]).unwrap().encode(&message(2)).remove(0);
+        let bytes =
+            Signer::new(&[7; 32]).unwrap().encode(&message(2), &[Mac([2; 6])].into()).remove(0);
         let open = |bytes: &[u8]| Envelope::parse(bytes)?.open();
         assert_eq!(open(&bytes), Some(message(2)));
         for at in 0..bytes.len() {

@@ -1,0 +1,26 @@
+//! The settings that [`Manager`](super::Manager) cannot gain without breaking its struct literals.
+
+use std::time::Duration;
+
+use super::{Settings, Words, resolve};
+
+/// Further settings of `kube-vip manager`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ManagerOptions {
+    /// How long an owner may be silent if a failover would end connections.
+    pub failover_delay: Duration,
+}
+
+impl Default for ManagerOptions {
+    fn default() -> Self {
+        resolve(&Words::new(), &Words::new(), None).manager_options()
+    }
+}
+
+impl Settings {
+    /// [`Self::manager`] reports any invalid value.
+    pub fn manager_options(&self) -> ManagerOptions {
+        ManagerOptions { failover_delay: Duration::from_secs(self.number("vip_failoverdelay")) }
+    }
+}

@@ -1,0 +1,109 @@
+//! Short faults must move no address if that costs connections, and must not keep a dead owner from being replaced.
+
+use super::faults::Fault::{ApiDown, Drain, Partition, PowerLoss};
+use super::faults::{ensure, set};
+use super::network::Network;
+use super::world::World;
+use super::{Run, check, expect_overlap_within};
+use crate::clock::{MS, SECOND};
+
+fn proxied() -> Network {
+    Network { is_proxied: true, ..Network::default() }
+}
+
+/// Cuts a host off for up to two seconds, and then lets it run.
+fn silence(world: &mut World, host: usize) {
+    let length = world.rng.between(100 * MS, 2 * SECOND);
+    set(world, Partition, host, true);
+    world.run_for(length);
+
+    let pause = world.rng.between(SECOND, 5 * SECOND);
+    set(world, Partition, host, false);
+    world.run_for(pause);
+}
+
+fn expect_no_move(world: &World) -> Result<(), String> {
+    ensure(world.clients.moves == 0, || format!("a needless move: {:?}", world.clients))?;
+    expect_overlap_within(world, 0)
+}
+
+pub(super) fn short_silences(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), proxied());
+    set(&mut world, ApiDown, 0, run.seed % 8 < 4);
+    for _ in 0..8 {
+        let host = world.rng.between(0, world.hosts.len() as u64) as usize;
+        silence(&mut world, host);
+    }
+    expect_no_move(&world)
+}
+
+/// The second side of the link has a client, which the standby still hears.
+pub(super) fn standby_among_strangers(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    let standby = (world.clients.owner.ok_or("no owner")? + 1) % world.hosts.len();
+    for _ in 0..4 {
+        silence(&mut world, standby);
+    }
+    expect_no_move(&world)
+}
+
+fn death(run: Run, network: Network, is_api_down: bool, limit: u64) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), network);
+    let owner = world.clients.owner.ok_or("no owner")?;
+    set(&mut world, ApiDown, 0, is_api_down);
+    set(&mut world, PowerLoss, owner, true);
+    world.run_for(10 * SECOND);
+
+    let clients = &world.clients;
+    ensure(clients.downtime < limit && clients.moves == 1, || format!("{clients:?}"))
+}
+
+fn restored_lease(run: Run) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), Network::default());
+    let (_, backup) = world.lease.clone().ok_or("no Lease")?;
+    let earlier = world.clients.owner.ok_or("no owner")?;
+    for is_on in [true, false] {
+        set(&mut world, Drain, earlier, is_on);
+        world.run_for(5 * SECOND);
+    }
+
+    world.clients.moves = 0;
+    world.clients.downtime = 0;
+    world.lease = world.lease.take().map(|(version, _)| (version + 1, backup));
+    world.run_for(20 * SECOND);
+
+    let (_, record) = world.lease.as_ref().ok_or("no Lease")?;
+    ensure(record.holder != world.hosts[earlier].name, || "the record is outdated".to_owned())?;
+    ensure(world.clients.downtime == 0, || format!("a gap: {:?}", world.clients))?;
+    expect_no_move(&world)
+}
+
+#[test]
+fn a_silence_of_two_seconds_moves_no_proxied_address() {
+    check(short_silences);
+}
+
+#[test]
+fn a_standby_that_hears_only_strangers_for_a_moment_evicts_nobody() {
+    check(standby_among_strangers);
+}
+
+#[test]
+fn the_dead_owner_of_a_proxied_address_is_replaced_within_four_seconds() {
+    check(|run| death(run, proxied(), run.seed % 8 < 4, 4 * SECOND));
+}
+
+#[test]
+fn a_successor_needs_no_gateway() {
+    check(|run| {
+        let network = Network { lacks_gateway: true, ..Network::default() };
+        let is_api_down = run.seed % 8 < 4;
+        let has_witness = !is_api_down || run.agents().len() > 2;
+        death(run, network, is_api_down, if has_witness { SECOND } else { 4 * SECOND })
+    });
+}
+
+#[test]
+fn a_restored_lease_does_not_interrupt_its_owner() {
+    check(restored_lease);
+}

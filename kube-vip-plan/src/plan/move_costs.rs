@@ -1,0 +1,67 @@
+//! Finds the Leases that cannot move to another node without ending connections.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_kubernetes::lease::LeaseName;
+
+use super::DataPlane;
+use super::frontends::by_nftables;
+use crate::config::Owner;
+use crate::view::View;
+
+/// Connections that exist only on the owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MoveCost {
+    /// Those to the control plane's VIP, unless the eBPF programs balance them.
+    ControlPlane,
+    /// Those to the Service port with this name, which the service proxy serves.
+    ProxiedPort(Arc<str>),
+}
+
+/// One example for each Lease that has any. `None` is the main Lease.
+pub type MoveCosts = BTreeMap<Option<LeaseName>, MoveCost>;
+
+impl fmt::Display for MoveCost {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ControlPlane => out.write_str("the control plane"),
+            Self::ProxiedPort(name) => write!(out, "Service {name}"),
+        }
+    }
+}
+
+pub fn move_costs(view: &View, dataplane: &DataPlane) -> MoveCosts {
+    let vips = &view.config.vips;
+    let mut costs = BTreeMap::new();
+
+    let is_balanced = !by_nftables(view) && !view.config.load_balancers.is_empty();
+    for vip in vips.records() {
+        if !is_balanced && !vip.of_service && vip.owner != Owner::Everyone {
+            costs.insert(vip.lease(), MoveCost::ControlPlane);
+        }
+    }
+
+    for (address, name) in proxied_ports(view, dataplane) {
+        if let Some(vip) = vips.get(address).filter(|vip| vip.owner != Owner::Everyone) {
+            costs.entry(vip.lease()).or_insert_with(|| MoveCost::ProxiedPort(Arc::clone(name)));
+        }
+    }
+    costs.into_iter().map(|(lease, cost)| (lease.cloned(), cost)).collect()
+}
+
+/// The address and name of each port that the service proxy serves.
+fn proxied_ports<'a>(view: &'a View, dataplane: &'a DataPlane) -> Vec<(&'a IpAddr, &'a Arc<str>)> {
+    if !view.has_service_proxy {
+        return Vec::new();
+    }
+    if by_nftables(view) {
+        return view.ports.iter().map(|((address, ..), port)| (address, &port.name)).collect();
+    }
+
+    let delegated = dataplane.frontends.iter().filter(|(_, frontend)| frontend.delegated.is_some());
+    delegated.map(|((address, ..), frontend)| (address, &frontend.name)).collect()
+}

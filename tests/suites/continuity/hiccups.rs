@@ -1,0 +1,128 @@
+//! Short faults of nodes and of etcd move no address whose connections would end.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use lab::{
+    Client, ControlPlane, Kubernetes, OwnerPoller, Server, Services, VIPS, eventually,
+    expect_one_answer,
+};
+
+use super::clients::Clients;
+use super::restarts::{PORT, wildcards};
+use super::{LONG_LEASE, SETTLE_TIME, TIMEOUT, other_node, serve_on_all_nodes, web};
+
+const HICCUP: Duration = Duration::from_millis(1500);
+
+#[test]
+fn the_control_planes_address_outlasts_hiccups() -> Result<()> {
+    let settings = [&LONG_LEASE[..], &[("svc_enable", "false")]].concat();
+    ControlPlane::start(&settings)?.explain(|plane| {
+        let first = plane.owner()?;
+        expect_delay(plane, "the control plane")?;
+        plane.etcd().back_up()?;
+
+        let gap = plane.stage("the owner dies", |plane| {
+            plane.lab.unplug(&first)?;
+            plane.agent(&first).process().kill()
+        })?;
+        ensure!(gap < Duration::from_secs(10), "replaced only after {gap:?}");
+        plane.agent(&first).cli(&["cleanup", "--all"])?;
+        plane.lab.plug_in(&first)?;
+        plane.agent(&first).restart()?;
+        let owner = plane.owner_other_than(&first)?;
+        expect_delay(plane, "the control plane")?;
+
+        let _server = Server::start(plane.lab.host(&owner), &wildcards())?;
+        let client = Client::start(plane.lab.host("c1"))?;
+        let clients = Clients::start(&client, &VIPS, PORT)?;
+        disturb(plane, &owner)?;
+        clients.expect_unbroken().context("the owner's hiccups")?;
+
+        let clients = Clients::start(&client, &VIPS, PORT)?;
+        plane.etcd().process().freeze()?;
+        sleep(Duration::from_secs(8));
+        plane.etcd().process().thaw()?;
+        sleep(2 * SETTLE_TIME);
+        clients.expect_unbroken().context("a stall of etcd")?;
+
+        restore_etcd(plane, &owner)?;
+        ensure!(!plane.agent(&first).log().contains("the same name"), "a false namesake");
+        Ok(())
+    })
+}
+
+/// The backup names an earlier owner. The API servers keep running, so that the agents have no other reason to move.
+fn restore_etcd(plane: &mut ControlPlane, owner: &str) -> Result<()> {
+    let gap = plane.stage("etcd is restored", |plane| {
+        plane.etcd().restore()?;
+        let current = plane.owner()?;
+        ensure!(current == owner, "the address has moved from {owner} to {current}");
+        Ok(())
+    })?;
+    ensure!(gap < SETTLE_TIME, "unanswered for {gap:?}");
+    Ok(())
+}
+
+pub(super) fn owner_of_proxied_port(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    expect_delay(cluster, "Service default/web")?;
+
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+    disturb(cluster, &owner)?;
+    clients.expect_unbroken()
+}
+
+/// A standby and a client lose their shared uplink.
+pub(super) fn standby_with_stranger(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    let standby = other_node(&owner);
+    cluster.expect_rule(&[standby], "link")?;
+    let logged = cluster.agent(standby).log().len();
+
+    let cut_off = [standby, "c1"];
+    let mut others: Vec<&str> = cluster.lab.hosts().iter().map(lab::Host::name).collect();
+    others.retain(|host| !cut_off.contains(host));
+
+    // The standby hears the client's requests for the address.
+    let poller = OwnerPoller::start(cluster.lab.host("c1"), web()[0])?;
+    cluster.lab.partition(&cut_off, &others)?;
+    sleep(HICCUP);
+    cluster.lab.heal()?;
+    sleep(HICCUP);
+    expect_one_answer(&poller.finish_answered()?)?;
+
+    ensure!(!cluster.agent(standby).log()[logged..].contains("taking over"), "a takeover");
+    ensure!(cluster.lab.owner_of(web()[0])? == owner, "the address has left {owner}");
+    Ok(())
+}
+
+/// Pauses the owner as a snapshot would, and then takes its carrier.
+fn disturb(cluster: &mut Kubernetes, owner: &str) -> Result<()> {
+    cluster.lab.isolate(owner)?;
+    cluster.agent(owner).process().freeze()?;
+    sleep(HICCUP);
+    cluster.lab.heal()?;
+    cluster.agent(owner).process().thaw()?;
+    sleep(SETTLE_TIME);
+
+    cluster.lab.unplug(owner)?;
+    sleep(HICCUP / 2);
+    cluster.lab.plug_in(owner)?;
+    sleep(SETTLE_TIME);
+    Ok(())
+}
+
+/// Waits until all agents report the default delay, and what it protects.
+fn expect_delay(cluster: &Kubernetes, target: &str) -> Result<()> {
+    let line = format!("fails over after 3 s, because a move ends connections to {target}");
+    for agent in &cluster.agents {
+        eventually(TIMEOUT, "a failover delay", || {
+            let status = agent.cli(&["status"]).unwrap_or_else(|error| format!("{error:#}"));
+            ensure!(status.contains(&line), "{status}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
