@@ -36,7 +36,9 @@ pub(in crate::status) const EXAMPLE: &str = r#"{
             "watches": [{"resource": "leases", "stale_seconds": 0, "error": null}],
             "pools": {"problems": [], "usage": [{"name": "default", "source": "ConfigMap",
                 "family": "IPv4", "used": 1, "size": 21, "auto_assign": true}]},
-            "outage": {"seconds": null, "kept_leases": 0, "rule": null, "reason": null}},
+            "outage": {"seconds": null, "kept_leases": 0,
+                "failover_delays": [{"lease": "kube-system/plndr-cp-lock", "seconds": 3, "protects": "the control plane"}],
+                "rule": null, "reason": null}},
         "process": {"cpu_seconds": 1.5, "resident_bytes": 14336000, "virtual_bytes": 480000000,
             "open_files": 40, "most_files": 1024, "started": 1700000000.5},
         "vips": [

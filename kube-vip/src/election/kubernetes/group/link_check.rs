@@ -217,3 +217,32 @@ fn send_probe(socket: Option<&AsyncPacketSocket>, link: &Link, address: IpAddr) 
 fn is_own(links: &Links, mac: Mac) -> bool {
     links.values().any(|link| link.mac == mac && link.kind != "macvlan")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_probe_that_cannot_be_sent_leaves_its_address_unasked() {
+        let missing = Link { index: i32::MAX as u32, up: true, carrier: true, ..Link::default() };
+        let address = IpAddr::from([192, 0, 2, 1]);
+        let outcome = Outcome {
+            leases: Vec::new(),
+            started: now(),
+            answers: BTreeSet::new(),
+            unasked: [address].into(),
+        };
+        let samples = [(address, missing.index)].into();
+        let check =
+            Check { outcome, holder: None, samples, round: 0, is_periodic: false, due: now() };
+        let mut checker = LinkChecker { checks: vec![check], ..LinkChecker::default() };
+
+        let links = [missing];
+        let mut outcomes = Vec::new();
+        while outcomes.is_empty() {
+            tokio::time::sleep(ROUND_TIME).await;
+            outcomes = checker.poll(&links, |_| false).await;
+        }
+        assert_eq!(outcomes[0].unasked, [address].into());
+    }
+}
