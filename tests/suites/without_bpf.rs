@@ -135,7 +135,7 @@ fn labels_and_failover(cluster: &mut Services) -> Result<()> {
 }
 
 #[test]
-fn an_owner_cut_off_by_policy_local_is_reported() -> Result<()> {
+fn services_that_kube_proxy_cannot_serve_are_reported() -> Result<()> {
     let test = |cluster: &mut Services| {
         let owner = eventually(TIMEOUT, "a holder", || {
             cluster.server.holder("plndr-svcs-lock")?.context("none")
@@ -147,7 +147,17 @@ fn an_owner_cut_off_by_policy_local_is_reported() -> Result<()> {
         };
         cluster.agent(&owner).wait_until("a warning", warns)?;
         cluster.run_pod(&owner, "web")?;
-        cluster.agent(&owner).wait_until("no warning", |it| !warns(it)).map(drop)
+        cluster.agent(&owner).wait_until("no warning", |it| !warns(it))?;
+
+        let metadata = "annotations: {kube-vip.io/loadbalancerIPs: 10.77.0.119, \
+                        kube-vip.io/allow-reconcile-without-endpoints: 'true'}";
+        cluster.serve("empty", "nothing", metadata)?;
+        eventually(TIMEOUT, "a finding", || {
+            let result = cluster.agent(&owner).cli(&["doctor", "default/empty"]);
+            let text = result.unwrap_or_else(|error| format!("{error:#}"));
+            ensure!(text.contains("no endpoint is ready"), "{text}");
+            Ok(())
+        })
     };
     without_bpf(|| Services::start(&[])?.explain(test))
 }

@@ -32,6 +32,7 @@ pub(super) fn services<'a>(
         let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
         let mut status = of(service, &snapshot.view.ports, owner, packets);
         status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
+        status.troubles.extend(no_proxy_endpoints(snapshot, service, &status));
         status.troubles.extend(no_local_pod(snapshot, &service.name, &status));
         let condition = verdicts.condition(&inputs, ports(service).filter_map(|it| Port::of(&it)));
         status.troubles.extend(
@@ -45,6 +46,27 @@ pub(super) fn services<'a>(
         ServiceStatus { announced, ..status }
     };
     services.map(with_routes).collect()
+}
+
+/// A port of the service proxy has no frontend here that would report its lack of backends.
+fn no_proxy_endpoints(
+    snapshot: &Snapshot,
+    service: &config::Service,
+    status: &ServiceStatus,
+) -> Option<ServiceProblem> {
+    if !status.pods.is_empty()
+        || status.troubles.iter().any(|problem| problem.reason == "NoEndpoints")
+    {
+        return None;
+    }
+
+    let mut balancers = ports(service).filter_map(|port| snapshot.view.ports.get(&port));
+    let is_proxied =
+        balancers.any(|port| !snapshot.has_programs || port.forwarding == Forwarding::Bypass);
+    is_proxied.then(|| ServiceProblem {
+        reason: "AnnouncedWithoutEndpoints".to_owned(),
+        text: "the address is announced, but no endpoint is ready; check the selector and the readiness probes".to_owned(),
+    })
 }
 
 /// With policy Local, the service proxy and tunnels drop traffic on a node without a Pod.
