@@ -55,7 +55,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether the node is [spared](Self::spared) for no other reason than a cordon.
+    /// Whether the node is [spared](Self::spared) for no other reason than a cordon or a `NoExecute` taint.
     pub fn is_only_cordoned(&self) -> bool {
         self.peers.contains_key(ONLY_CORDONED)
     }
@@ -113,16 +113,18 @@ impl Cached for Node {
 
         let is_excluded = object.labels().contains_key(EXCLUDED)
             || is_true(WITHOUT_NETWORK)
-            || spec.taints.iter().any(|it| it.effect == "NoExecute" || it.key == OUT_OF_SERVICE);
+            || spec.taints.iter().any(|it| it.key == OUT_OF_SERVICE);
+        let is_cordoned =
+            spec.unschedulable || spec.taints.iter().any(|it| it.effect == "NoExecute");
         let mut peers: PeerAnnotations = annotation::KEYS.into_iter().filter_map(known).collect();
-        if spec.unschedulable && !is_excluded {
+        if is_cordoned && !is_excluded {
             peers.insert(ONLY_CORDONED, String::new());
         }
 
         Some(Self {
             addresses: internal.filter_map(|it| address(&it.address)).collect(),
             ready: is_true("Ready"),
-            spared: is_excluded || spec.unschedulable,
+            spared: is_excluded || is_cordoned,
             created: object.metadata.creation_timestamp.clone(),
             control_plane: object.labels().contains_key(CONTROL_PLANE),
             pods,
