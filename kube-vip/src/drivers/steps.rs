@@ -165,7 +165,8 @@ impl Driver for dataplane::Driver {
         if is_audit {
             self.audit();
         }
-        self.set_open_flows(OpenFlows::plan(transition.view, &from.dataplane, &to.dataplane));
+        let flows = OpenFlows::plan(transition.view, &from.dataplane, &to.dataplane);
+        self.set_open_flows(flows, &transition.view.ports);
 
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {

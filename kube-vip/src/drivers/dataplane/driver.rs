@@ -32,7 +32,7 @@ use super::fence::{Fence, FenceError};
 use super::fence_kind::FenceMechanism;
 use super::nftables::driver::NftDataPlane;
 use super::nftables::{self, FenceHook, LocalClientRules};
-use crate::config::{Config, Limits, LocalClients, TransportAddr};
+use crate::config::{Config, Limits, LocalClients, ServicePorts, TransportAddr};
 use crate::linux::capabilities;
 use crate::plan::{DataPlane, OpenFlows};
 use crate::view::Link;
@@ -321,9 +321,9 @@ impl Driver {
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows) {
+    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, ports: &ServicePorts) {
         if let Some(kernel) = &mut self.kernel {
-            kernel.map_sync.set_open_flows(flows);
+            kernel.map_sync.set_open_flows(flows, ports);
         }
     }
 

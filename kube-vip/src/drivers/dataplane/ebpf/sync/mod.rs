@@ -18,6 +18,7 @@ mod inherited_hops;
 mod leases;
 mod nodes;
 mod recovery;
+mod removed_ports;
 mod replaced;
 mod snapshot;
 mod source_ranges;
@@ -53,6 +54,7 @@ use self::delta::Delta;
 use self::drains::Drains;
 use self::far_nodes::FarNodes;
 use self::inherited_hops::InheritedHops;
+use self::removed_ports::RemovedPorts;
 use self::replaced::Replaced;
 use super::counters::TrafficReader;
 use super::frontend_cache::FrontendCache;
@@ -63,7 +65,7 @@ use super::sys::{MapTemplate, SysError, network_namespace};
 use super::table_pins::TablePins;
 use super::table_pool::TablePool;
 use super::tables::TableSpec;
-use crate::config::{Limits, LocalClients, TransportAddr};
+use crate::config::{Limits, LocalClients, ServicePorts, TransportAddr};
 use crate::linux::memory::pack;
 use crate::plan::{self, DataPlane, OpenFlows};
 
@@ -145,6 +147,7 @@ pub struct MapSync {
     served: BTreeSet<TransportAddr>,
     drains: Drains,
     replaced: Replaced,
+    removed_ports: RemovedPorts,
     affinities: Affinities,
     table_pins: TablePins,
     /// Tables are built and installed on several threads.
@@ -227,6 +230,7 @@ impl MapSync {
             served: BTreeSet::new(),
             drains: Drains::default(),
             replaced: Replaced::default(),
+            removed_ports: RemovedPorts::default(),
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
             pool: RwLock::new(TablePool::new(maps)?),
@@ -242,8 +246,9 @@ impl MapSync {
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows) {
+    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, ports: &ServicePorts) {
         self.open_flows = flows;
+        self.removed_ports.follow(ports, &self.frontends_from, Instant::now());
     }
 
     /// Pins tables from now on.
@@ -281,6 +286,14 @@ impl MapSync {
         desired: &DataPlane,
         closed: u16,
     ) -> Result<Changes, SyncError> {
+        // Removed ports must not take the room of others.
+        let is_crowded = self.usage().iter().any(|(_, (used, capacity))| 2 * used > *capacity);
+        if is_crowded || !self.is_synced {
+            self.removed_ports.clear();
+        }
+        let extended = self.removed_ports.add_to(desired, Instant::now());
+        let desired = extended.as_ref().unwrap_or(desired);
+
         let addresses = self.changed_vips(desired);
         let sure = std::mem::replace(&mut self.is_synced, false);
         if !sure {
@@ -301,7 +314,11 @@ impl MapSync {
 
     /// The time after which [`apply`](Self::apply) has work even if the plan is unchanged.
     pub(crate) fn changes_in(&self) -> Option<Duration> {
-        let deadlines = [self.replaced.next_deadline(), self.inherited_hops.next_deadline()];
+        let deadlines = [
+            self.replaced.next_deadline(),
+            self.removed_ports.next_deadline(),
+            self.inherited_hops.next_deadline(),
+        ];
         Some(deadlines.into_iter().flatten().min()?.saturating_duration_since(Instant::now()))
     }
 
