@@ -43,6 +43,7 @@ impl<'a> PreviousPlan<'a> {
             && dataplane.digest == seed
             && (&dataplane.nodes, &dataplane.detours) == (nodes, alternate_paths)
             && self.view.hops == view.hops
+            && self.view.cut_off == view.cut_off
             && self.view.silent_hosts() == view.silent_hosts()
             && self.view.outdated_ports() == view.outdated_ports()
             && links(self.view) == links(view)

@@ -57,7 +57,7 @@ pub struct View {
     pub fenced: bool,
     /// This host forwards as the others do, so routers may send it connections that began elsewhere.
     pub converged: bool,
-    /// This host is, or recently was, isolated from its peers, and must not reset routed connections.
+    /// This host may not know its peers' connections, as after a partition, and must not reset any.
     pub cut_off: bool,
     /// kube-proxy or a replacement runs on this node, and knows the addresses of Services.
     pub has_service_proxy: bool,

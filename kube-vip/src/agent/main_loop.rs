@@ -212,6 +212,7 @@ impl Agent {
             routes,
             handover,
             silence,
+            self.unheard_peers.changes_in(Instant::now()),
             inheritance,
             state.drivers.dataplane.changes_in(),
         ]

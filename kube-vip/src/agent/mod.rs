@@ -37,6 +37,7 @@ mod start;
 mod state;
 mod status;
 mod takeover;
+mod unheard_peers;
 mod waiting;
 mod witness;
 

@@ -56,6 +56,7 @@ impl Agent {
         view.converged = self.converge(state, &view, is_partial);
         view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now())
             || self.silences.include_all_peers(&view.config);
+        self.judge_unheard_peers(state, &mut view);
         self.share_health(state, &view);
         let desired = self.plan(state, &view);
         if is_large_change(&state.desired.dataplane, &desired.dataplane) {
@@ -173,6 +174,16 @@ impl Agent {
         let have_silences_changed = self.silences.update(&observations, now);
         self.sources.probe_returned(self.silences.returned());
         has_changed || have_silences_changed
+    }
+
+    fn judge_unheard_peers(&mut self, state: &State, view: &mut View) {
+        let Some(cluster) = &state.cluster else { return };
+        let lacks_agent =
+            |node: &str| cluster.group.as_ref().is_some_and(|group| group.has_lost(node));
+
+        // A copy, because the group's task reads these while it holds the group's locks.
+        let pings = self.sources.liveness.all.borrow().clone();
+        self.unheard_peers.update(view, &pings, lacks_agent, Instant::now());
     }
 
     fn keep_inherited_addresses(&mut self, state: &State, view: &mut View) {

@@ -13,7 +13,7 @@ use crate::sources::neighbours::Hops;
 use crate::sources::probes::Returned;
 use crate::view::{Hop, Probe, Probes, Silence, SilentHost, SilentHosts, View};
 
-const RESET_AFTER: Duration = Duration::from_secs(15);
+pub(super) const RESET_AFTER: Duration = Duration::from_secs(15);
 
 /// Kubelets must reconnect before their Nodes count as unready.
 const RESET_API_SERVER_AFTER: Duration = Duration::from_secs(3);

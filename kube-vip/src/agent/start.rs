@@ -31,6 +31,7 @@ use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use super::state::{Agent, Phase, State};
 use super::status::SavedSnapshot;
+use super::unheard_peers::UnheardPeers;
 use super::{affinity, clock, nat_next_hops, requests};
 use crate::config::{self, Config};
 use crate::connections::Monitor;
@@ -219,6 +220,7 @@ pub(super) async fn run(
         stale_peers: StalePeers::default(),
         dead_hosts: DeadHosts::default(),
         silences: Silences::default(),
+        unheard_peers: UnheardPeers::default(),
         inheritance,
         connection_events: ConnectionEvents::default(),
         handover: Handover::default(),

@@ -19,6 +19,7 @@ use super::silences::Silences;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use super::status::SavedSnapshot;
+use super::unheard_peers::UnheardPeers;
 use crate::config::{Config, ServicePorts};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
@@ -43,6 +44,7 @@ pub(super) struct Agent {
     pub(super) stale_peers: StalePeers,
     pub(super) dead_hosts: DeadHosts,
     pub(super) silences: Silences,
+    pub(super) unheard_peers: UnheardPeers,
     pub(super) inheritance: Inheritance,
     pub(super) connection_events: ConnectionEvents,
     pub(super) handover: Handover,

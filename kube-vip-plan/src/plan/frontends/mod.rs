@@ -203,6 +203,8 @@ pub(super) fn of_service(
     vip: IpAddr,
 ) -> Frontend {
     let mut frontend = with_pods(topology, balancer, vip);
+    // A port without ready Pods may still have connections on a peer.
+    frontend.silent |= topology.view.cut_off;
     delegation::apply(topology, balancer, vip, &mut frontend);
     frontend
 }

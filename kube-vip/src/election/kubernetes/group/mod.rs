@@ -288,6 +288,11 @@ impl AgentGroup {
         self.0.group.with(|group| group.misses(now(), node))
     }
 
+    /// Whether an agent whose frames used to arrive is no longer heard.
+    pub(crate) fn has_lost(&self, node: &str) -> bool {
+        self.0.group.with(|group| !group.links_of(node).is_empty() && group.misses(now(), node))
+    }
+
     /// Whether the API server is unreachable, and this node has an agent that is not heard.
     pub(crate) fn is_absent_in_outage(&self, node: &str) -> bool {
         let has_agent = self.0.directory().agents.get(node).is_some_and(|it| it.is_expected);
