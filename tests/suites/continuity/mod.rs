@@ -4,6 +4,7 @@ mod affinity;
 mod clients;
 mod hiccups;
 mod moves;
+mod removals;
 mod restarts;
 mod silence;
 mod withdrawal;
@@ -32,6 +33,7 @@ fn connections_to_a_service_outlast_everyday_events() -> Result<()> {
             ("an unready Pod", withdrawal::unready_pod),
             ("edits", withdrawal::edits),
             ("mistyped annotations", withdrawal::mistyped_annotations),
+            ("a removed port", removals::mistyped_port),
             ("the only Pod's node is silent", silence::only_pod),
             ("a standby is cut off", hiccups::standby_with_stranger),
         ],
@@ -44,6 +46,7 @@ fn connections_to_a_service_outlast_long_withdrawals() -> Result<()> {
         &[],
         &[
             ("a deselected Pod", withdrawal::deselected_pod),
+            ("a removed Service", removals::replaced_service),
             ("a draining Pod", withdrawal::draining_pod),
             ("a cordon with a local client", withdrawal::cordon_with_local_client),
             ("a cordon", withdrawal::cordon_with_proxied_port),
@@ -62,6 +65,7 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
             ("changes without an agent", restarts::changes_without_agent),
             ("session affinity", affinity::silent_node_and_absent_agent),
             ("an absent agent", restarts::absent_agent),
+            ("a boot beside a silent node", restarts::boot_beside_silent_node),
             ("a quick reboot", silence::quick_reboot),
             ("a reboot", silence::reboot_without_api),
         ],
@@ -105,6 +109,7 @@ fn an_address_moves_only_if_it_must_without_bpf() -> Result<()> {
             &[("svc_election", "true")],
             &[
                 ("the owner has hiccups", hiccups::owner_of_proxied_port),
+                ("a taint", moves::taint),
                 ("a new Lease", moves::new_lease),
                 ("an older Service joins", moves::older_service_joins),
                 ("a terminating Pod", withdrawal::terminating_local_pod),

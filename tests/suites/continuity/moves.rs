@@ -4,6 +4,7 @@ use std::thread::sleep;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{Services, has_bpf};
+use serde_json::json;
 
 use super::clients::Clients;
 use super::{
@@ -46,6 +47,20 @@ pub(super) fn older_service_joins(cluster: &mut Services) -> Result<()> {
 
     clients.expect_unbroken()?;
     expect_owner(cluster, &owner)
+}
+
+/// Kubernetes sets this taint whenever a kubelet is unready.
+pub(super) fn taint(cluster: &mut Services) -> Result<()> {
+    let owner = serve_through_proxy(cluster)?;
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+
+    let node = format!("/api/v1/nodes/{owner}");
+    let taint = json!({ "key": "node.kubernetes.io/not-ready", "effect": "NoExecute" });
+    cluster.admin.merge(&node, &json!({ "spec": { "taints": [taint] } }))?;
+    sleep(SETTLE_TIME);
+    cluster.admin.merge(&node, &json!({ "spec": { "taints": null } }))?;
+
+    clients.expect_unbroken()
 }
 
 fn serve_through_proxy(cluster: &mut Services) -> Result<String> {

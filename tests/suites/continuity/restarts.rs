@@ -91,17 +91,23 @@ pub(super) fn absent_agent(cluster: &mut Services) -> Result<()> {
 }
 
 pub(super) fn owner_beside_node_without_programs(cluster: &mut Services) -> Result<()> {
-    let SinglePod { owner, node, .. } = serve_single_pod(cluster)?;
-    let mut nodes = cluster.node_names().into_iter();
-    let third = nodes.find(|name| *name != owner && *name != node).context("no third node")?;
+    // Segments visit a slot's previous hosts in the order of their names, so this one comes before the Pod's node.
+    let owner = serve_on_all_nodes(cluster)?;
+    let next = cluster.node_names().into_iter().find(|name| *name > owner);
+    let third = next.unwrap_or_else(|| "n1".to_owned());
+    cluster.end_pods(&owner)?;
+    cluster.end_pods(&third)?;
+    expect_served(cluster)?;
     let clients = Clients::start(&cluster.client, &web(), 80)?;
 
     // With programs, this node would get half of the slots.
     cluster.agent(&third).stop()?;
     cluster.agent(&third).cli(&["cleanup", "--all"])?;
     sleep(2 * SETTLE_TIME);
-    cluster.run_pod(&third, "web")?;
 
+    // The owner gets no report of the connections before its tables change.
+    cluster.agent(&owner).process().kill()?;
+    cluster.run_pod(&third, "web")?;
     cluster.agent(&owner).restart()?;
     wait_until_owner(cluster.agent(&owner))?;
     cluster.agent(&third).restart()?;
@@ -168,4 +174,29 @@ fn wait_until_owner(agent: &mut Agent) -> Result<()> {
 
 pub(super) fn wildcards() -> [SocketAddr; 2] {
     [(Ipv4Addr::UNSPECIFIED, PORT).into(), (Ipv6Addr::UNSPECIFIED, PORT).into()]
+}
+
+/// A node boots and takes the address while the node of a draining Pod is silent, so it has no report from there.
+pub(super) fn boot_beside_silent_node(cluster: &mut Services) -> Result<()> {
+    let SinglePod { owner, node, pod } = serve_single_pod(cluster)?;
+    let mut held = super::clients::hold(&cluster.client, &web()[..1], 80)?;
+    cluster.set_ready(&pod, false)?;
+    sleep(SETTLE_TIME);
+
+    cluster.lab.isolate(&node)?;
+    cluster.agent(&owner).process().kill()?;
+    cluster.agent(&owner).cli(&["cleanup", "--all"])?;
+    cluster.agent(&owner).restart()?;
+    wait_until_owner(cluster.agent(&owner))?;
+    sleep(SETTLE_TIME);
+
+    let (backend, connection) = &mut held[0];
+    let reply = std::thread::scope(|scope| {
+        let request = scope.spawn(|| connection.who());
+        sleep(Duration::from_secs(1));
+        cluster.lab.heal()?;
+        request.join().expect("the client has panicked")
+    })?;
+    ensure!(reply == *backend, "{reply:?} instead of {backend:?}");
+    Ok(())
 }
