@@ -32,6 +32,9 @@ fn observe(cluster: &mut Services, mut traffic: impl FnMut(&Services) -> Result<
 
 /// Stand-ins for the two places at which plugins deny all ingress. The second would admit what kube-proxy masquerades.
 pub(super) fn network_policies(cluster: &mut Services, pods: &[Host]) -> Result<()> {
+    // Without a default route, retransmitted SYNs are evidence of that other fault.
+    cluster.lab.set_gateway("c1")?;
+
     let nodes: Vec<Host> = cluster.lab.nodes().cloned().collect();
     for (hosts, hook, rules) in [
         (&nodes[..], "forward", "ip daddr 10.244.0.0/16 ct state new reject"),
