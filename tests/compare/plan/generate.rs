@@ -5,7 +5,7 @@ use lab::SeededRng;
 
 use super::Mode;
 use super::sequence::{
-    Client, Fault, FaultKind, Label, Node, Operation, Place, Round, Scenario, Step,
+    Client, Family, Fault, FaultKind, Label, Node, Operation, Place, Round, Scenario, Step,
 };
 use super::settings::{self, Setting};
 use super::state::State;
@@ -206,6 +206,12 @@ impl Generator {
         for _ in 0..STEADY_SERVICES {
             round.scenarios.push(self.initial_scenario());
         }
+
+        // A burst fills one table of one node, which random Services often do not use.
+        if let Some(burst) = round.faults.iter().find(|step| step.action.kind.is_burst()) {
+            round.scenarios.pop();
+            round.scenarios.push(dual_stack_service_on(burst.action.node));
+        }
     }
 
     fn fault(&mut self, at: Millis) -> Step<Fault> {
@@ -243,6 +249,16 @@ fn conflict(one: Fault, other: Fault) -> bool {
         || (one.kind.stops_agent() && other.kind.stops_agent())
 }
 
+fn dual_stack_service_on(node: Node) -> Scenario {
+    let clients = Family::ALL.map(|family| Client { place: Place::Link, family }).to_vec();
+    let mut scenario = Scenario { clients, steps: Vec::new() };
+
+    let slot = state_at(&scenario, 0).free_slots().into_iter().find(|slot| slot.node == node);
+    scenario.steps.extend(slot.map(|slot| lasting(0, Operation::Start(slot, Label::Blue))));
+    scenario.steps.push(lasting(0, Operation::Set(settings::DUAL_STACK)));
+    scenario
+}
+
 fn state_at(scenario: &Scenario, time: Millis) -> State {
     let found = scenario.states().into_iter().rfind(|(since, _)| *since <= time);
     let (_, state) = found.expect("there is a state at time 0");
@@ -265,7 +281,6 @@ fn toggle(at: Millis, state: &State, setting: Setting) -> Step<Operation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::sequence::Family;
 
     const SIZE: Size = Size { services: 84, operations: 10, fault_sequences: 4 };
 

@@ -143,6 +143,21 @@ impl Record {
         false
     }
 
+    /// Whether a node is silent in `span`, and fell silent before a rebooted one could get its reports.
+    pub(super) fn is_silent_during_boot(&self, span: Span) -> bool {
+        for reboot in self.outages.iter().filter(|outage| outage.fault.kind == FaultKind::Reboot) {
+            for Outage { fault, span: silence } in self.link_outages(span) {
+                if fault.kind.silences_node()
+                    && fault.node != reboot.fault.node
+                    && reboot.span.widen(0, MARGIN).contains(silence.from)
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
     /// Whether the node's agent left during a silence, so that its tables still avoid some nodes in `span`.
     pub(super) fn has_missed_return(&self, node: Node, span: Span) -> bool {
         self.agent_absences(node).filter(|absence| absence.overlaps(span)).any(|absence| {

@@ -208,7 +208,9 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     }
 
     // A move explains nothing for a connection that we balance ourselves.
-    if is_proxied(record, interruption)
+    let is_flushed = !target.client.place.is_external()
+        && record.states(move_span).iter().any(|state| state.get("flush-conntrack").is_some());
+    if (is_proxied(record, interruption) || is_flushed)
         && let Some(class) = record.class_of_move(target, move_span)
     {
         return class;
@@ -254,6 +256,10 @@ fn has_lost_its_node(record: &Record, interruption: &Interruption<'_>) -> bool {
 /// Whether a node was silent before a UDP session could be reported. The report later moves the session back.
 fn was_unreported_in_silence(record: &Record, interruption: &Interruption<'_>) -> bool {
     let Interruption { flow, span, .. } = *interruption;
+    if record.is_silent_during_boot(span) {
+        return true;
+    }
+
     for stay in stays(flow, span.from) {
         let confirmed = stay.since + flow.traffic.period().max(ONE_WAY_TIME);
         let unreported = Span::new(stay.since, record.report_time(confirmed));
