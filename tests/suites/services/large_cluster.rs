@@ -216,25 +216,36 @@ fn a_delegate_tells_the_only_eligible_node_that_the_owner_has_died() -> Result<(
     let (vip, mut nodes) = (addresses()[0], NODES);
     nodes.sort_by_key(|node| NODES.iter().filter(|it| it != &node && precedes(it, node)).count());
     let [_, quiet @ ..] = nodes;
-    Services::start_in(Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?, &[])?.explain(|cluster| {
-        for node in quiet {
-            let label = json!({"metadata": {"labels": {"edge": "true"}}});
-            cluster.admin.merge(&format!("/api/v1/nodes/{node}"), &label)?;
-        }
-        add_delegates(cluster, quiet[0])?;
-        cluster.run_pod(nodes[0], "web")?;
-        let annotations = format!("kube-vip.io/loadbalancerIPs: {vip}, kube-vip.io/nodes: edge");
-        cluster.serve("web", "web", &format!("annotations: {{{annotations}}}"))?;
-        cluster.expect_all_pods(vip)?;
-        let owner = cluster.lab.owner_of(vip)?;
-        let successor = quiet.into_iter().find(|it| *it != owner).context("no successor")?;
-        keeping_connections(cluster, |cluster| {
-            cluster.lab.unplug(&owner)?;
-            eventually(TIMEOUT, "a successor", || cluster.lab.owner_of(vip)).map(drop)
-        })?;
-        let log = cluster.agent(successor).log();
-        let decision = format!("taking over from {owner}, whose host has stopped answering");
-        ensure!(log.contains(&decision), "{successor} did not learn of the death");
-        Ok(())
-    })
+
+    // Otherwise the Lease can expire before a busy successor has had its turn.
+    let settings = [("vip_leaseduration", "30"), ("vip_renewdeadline", "20")];
+    Services::start_in(Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?, &settings)?.explain(
+        |cluster| {
+            for node in quiet {
+                let label = json!({"metadata": {"labels": {"edge": "true"}}});
+                cluster.admin.merge(&format!("/api/v1/nodes/{node}"), &label)?;
+            }
+            add_delegates(cluster, quiet[0])?;
+            cluster.run_pod(nodes[0], "web")?;
+            let annotations =
+                format!("kube-vip.io/loadbalancerIPs: {vip}, kube-vip.io/nodes: edge");
+            cluster.serve("web", "web", &format!("annotations: {{{annotations}}}"))?;
+            cluster.expect_all_pods(vip)?;
+            let owner = cluster.lab.owner_of(vip)?;
+            let successor = quiet.into_iter().find(|it| *it != owner).context("no successor")?;
+            keeping_connections(cluster, |cluster| {
+                cluster.lab.unplug(&owner)?;
+                eventually(TIMEOUT, "a successor", || cluster.lab.owner_of(vip)).map(drop)
+            })?;
+            let log = cluster.agent(successor).log();
+            let decision = format!("taking over from {owner}, whose host has stopped answering");
+            let takeovers: Vec<_> =
+                log.lines().filter(|line| line.contains("taking over")).collect();
+            ensure!(
+                log.contains(&decision),
+                "{successor} did not learn of the death: {takeovers:?}"
+            );
+            Ok(())
+        },
+    )
 }

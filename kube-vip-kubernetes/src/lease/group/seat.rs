@@ -88,8 +88,10 @@ impl Rival {
     }
 
     /// Whether its kernel has outlived its claims. Without an agent, it would not yield after a silence.
+    ///
+    /// A dead host's last claim can be a heartbeat old, and it still counts as up until its next probes have failed.
     pub(crate) fn has_lost_agent(&self, members: &Members) -> bool {
-        members.last_up(&self.node).is_some_and(|at| at > self.heard + HEARTBEAT * 3 / 2)
+        members.last_up(&self.node).is_some_and(|at| at > self.heard + 2 * HEARTBEAT)
     }
 
     /// When its fence has certainly closed, unless it is heard again. It may have extended it since its last message.
@@ -363,5 +365,24 @@ impl Seat {
     pub(super) fn request(&self, lease: LeaseId, is_periodic: bool) -> CheckRequest {
         let holder = self.rival.as_ref().filter(|_| !is_periodic).map(|it| it.node.clone());
         CheckRequest { lease, holder, is_periodic }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Liveness;
+    use super::*;
+
+    #[test]
+    fn late_probes_do_not_make_a_dead_host_look_like_one_without_an_agent() {
+        for (noticed_ms, has_lost_agent) in [(1700, false), (2500, true)] {
+            let mut members = Members::new("n1".to_owned(), 1);
+            members.set([("n2".to_owned(), true)].into());
+            members.set_liveness("n2", Liveness::Up, Duration::ZERO);
+            members.set_liveness("n2", Liveness::Late, Duration::from_millis(noticed_ms));
+
+            let rival = Rival::new("n2", Claim { kind: ClaimKind::Held, epoch: 1 }, Duration::ZERO);
+            assert_eq!(rival.has_lost_agent(&members), has_lost_agent);
+        }
     }
 }
