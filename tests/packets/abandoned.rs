@@ -122,7 +122,8 @@ fn the_kernel_answers_for_a_vip_only_once_no_address_of_the_agents_is_left() {
         let desired = kube_vip::plan::DataPlane { addresses_expire, ..desired.clone() };
         // The agent was killed while releasing the VIP: the address remains, but another host owns it.
         let mut kernel = alone(&desired);
-        for silent in [AGENT_TIMEOUT_SECONDS + 1, EXPIRY - 1] {
+        // The real clock runs on between the packets.
+        for silent in [AGENT_TIMEOUT_SECONDS + 1, EXPIRY - 5] {
             kernel.set_clock(now() - silent);
             kernel.xdp(&request).dropped(&[Reason::ArpSwallowed]);
             kernel.xdp(&asked).dropped(&[Reason::NdSwallowed]);

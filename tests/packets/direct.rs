@@ -4,6 +4,7 @@ use kube_vip_common::stats::Reason;
 
 use super::cluster::*;
 use super::frames::*;
+use super::halfopen::establish;
 use super::kernel::*;
 
 const FAMILIES: [bool; 2] = [false, true];
@@ -98,6 +99,22 @@ fn a_direct_handshake_from_the_same_port_removes_the_flow() {
             // The other direction is forgotten too.
             assert!(kernel.xdp(&of(ACK).frame()).counted.contains_key(&Reason::NoFlowReset));
         }
+    }
+}
+
+#[test]
+fn a_direct_client_gets_the_answer_of_a_backend_in_time_wait() {
+    let at = At::Pod(1);
+    let mut kernel = Kernel::owning(&held(everywhere(&[at])));
+    for v6 in FAMILIES {
+        let of = |flags| Packet::tcp(v6, (SOURCE, PORT), flags, b"");
+        establish(&mut kernel, v6, at);
+        kernel.run_egress(&reply(&direct(of(FIN | ACK), at)).frame());
+        kernel.run_xdp(&of(FIN | ACK).frame());
+
+        kernel.run_xdp(&direct(of(SYN), at).frame());
+        let answer = reply(&direct(of(ACK), at));
+        kernel.egress(&answer.frame()).untouched(&answer.frame());
     }
 }
 

@@ -4,7 +4,7 @@
 //! older one keeps the port and the newer one gets a substitute. The records of a finished balanced connection are
 //! removed instead, or they would rewrite the backend's replies.
 
-use kube_vip_common::flow::{self, CLIENT_DONE, DIRECT, ENDS};
+use kube_vip_common::flow::{self, CLIENT_DONE, DIRECT, ENDS, RESET};
 use kube_vip_common::stats::Reason;
 
 use super::transport::{self, Transport};
@@ -119,10 +119,16 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
 
     let (_, client, ports) = F::tuple_parts(reply);
     let balanced = record::flow_tuple::<F>(client, ports, origin);
-    if is_ongoing::<F>(&balanced, reply, origin) {
+    let state = state::<F>(&balanced, reply, origin);
+    if state == State::Open {
         return Tuple::InUse;
     }
-    if ports.protocol == protocol::TCP {
+
+    // A reset may be forged. A closed connection cannot wait for the SYN-ACK, because a backend in TIME-WAIT may
+    // answer with an ACK, which the client must see and reset (RFC 9293 §3.5.1).
+    if ports.protocol == protocol::TCP
+        && (state == State::Reset || maps::in_place(F::half(), reply).is_some())
+    {
         record::mark_direct::<F>(reply);
         return Tuple::Closing;
     }
@@ -130,35 +136,47 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
     // An idle UDP flow needs no removal, and one that has moved to another backend must stay.
     let _ = F::replies().remove(reply);
     let _ = F::half().remove(reply);
-    if ports.protocol == protocol::SCTP {
+    if state == State::Closed || ports.protocol == protocol::SCTP {
         record::forget::<F>(&balanced, reply);
     }
     count::reason(Reason::FlowReplaced);
     Tuple::Free
 }
 
-/// Whether a balanced flow still needs the reply record `origin`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+enum State {
+    Open,
+    Reset,
+    /// Both ends have sent a FIN.
+    Closed,
+    /// It is idle, unconfirmed or with another backend.
+    Absent,
+}
+
+/// The state of the balanced flow that has the reply record `origin`.
 #[inline(always)]
-fn is_ongoing<F: Family>(balanced: &F::Tuple, reply: &F::Tuple, origin: &F::Endpoint) -> bool {
+fn state<F: Family>(balanced: &F::Tuple, reply: &F::Tuple, origin: &F::Endpoint) -> State {
     let (backend, _, ports) = F::tuple_parts(reply);
     let mut record = maps::in_place(F::flows(), balanced);
     if record.is_none() && ports.protocol == protocol::UDP {
         record = maps::in_place(F::half(), balanced);
     }
-    let Some(record) = record else { return false };
+    let Some(record) = record else { return State::Absent };
 
     let (address, port, _) = F::parts(record);
     if address != backend || port != ports.source {
-        return false;
+        return State::Absent;
     }
 
     let now = maps::clock();
     match ports.protocol {
-        protocol::TCP => !flow::is_over(record.marks()),
-        protocol::UDP => {
-            !deliver::is_over(now, record.seen()) || !deliver::is_over(now, origin.seen())
-        }
+        protocol::TCP if flow::is_over(record.marks() & !RESET) => State::Closed,
+        protocol::TCP if record.marks() & RESET != 0 => State::Reset,
+        protocol::TCP => State::Open,
+        protocol::UDP if !deliver::is_over(now, record.seen()) => State::Open,
+        protocol::UDP if !deliver::is_over(now, origin.seen()) => State::Open,
         // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8).
-        _ => false,
+        _ => State::Absent,
     }
 }

@@ -30,7 +30,12 @@ pub(super) fn handle(host: &mut Host, frame: &Frame, ip: &Ip, transport: &Transp
                 None => Action::Dropped(Reason::FlowTableFull),
             };
         }
-        if flow.protocol == TCP {
+
+        let record = host.has.flows.get(&balanced);
+        let record = record.filter(|it| (it.address, it.port) == (backend.address, backend.port));
+        let is_closed = record.is_some_and(|it| it.ends.client_done && it.ends.backend_done);
+        let is_reset = record.is_some() && !is_closed;
+        if flow.protocol == TCP && (is_reset || host.has.half.contains_key(&reply)) {
             // The backend's SYN-ACK will tell when the old connection is gone.
             for map in [&mut host.has.replies, &mut host.has.half] {
                 map.entry(reply).and_modify(|vip| vip.direct = true);
@@ -40,7 +45,7 @@ pub(super) fn handle(host: &mut Host, frame: &Frame, ip: &Ip, transport: &Transp
 
         host.has.replies.remove(&reply);
         host.has.half.remove(&reply);
-        if flow.protocol == SCTP {
+        if is_closed || flow.protocol == SCTP {
             host.has.forget(&balanced, &reply);
         }
         action = Action::Counted(Reason::FlowReplaced);
