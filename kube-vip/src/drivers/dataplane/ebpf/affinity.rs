@@ -233,6 +233,10 @@ impl SessionTable {
                 continue;
             }
             let same = before.filter(|before| before.server == server);
+            // Flow records outlive their Pod, and must not displace a session with a live one.
+            if here && same.is_none() && !clients.has_backend(server) {
+                continue;
+            }
             let is_changed = same.is_none_or(|it| {
                 seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1)
             });
@@ -308,6 +312,11 @@ impl LastConnection {
 }
 
 impl Clients {
+    fn has_backend(&self, server: SocketAddr) -> bool {
+        let Some(recipe) = &self.recipe else { return true };
+        recipe.entries().any(|entry| SocketAddr::new(entry.address, entry.port) == server)
+    }
+
     fn entries(&mut self, port: TransportAddr) -> Entries {
         let by_client = match &self.recipe {
             Some(recipe) if !self.last.is_empty() => {
@@ -445,6 +454,14 @@ mod tests {
         let again = Session { seen: 200_000, ..first };
         sessions.note([again], true);
         assert_eq!(sessions.news(), [again]);
+    }
+
+    #[test]
+    fn a_flow_to_a_deleted_pod_displaces_no_session() {
+        let (sessions, came) = visited(&[1, 2, 3]);
+        sessions.note([Session { server: server(9), seen: 200, ..came[0] }], true);
+        assert!(sessions.delivered().contains(&came[0]));
+        assert_eq!(sessions.news(), []);
     }
 
     #[test]
