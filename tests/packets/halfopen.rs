@@ -119,6 +119,23 @@ pub(crate) fn establish(kernel: &mut Kernel, v6: bool, at: At) {
 }
 
 #[test]
+fn a_connection_continues_when_its_port_returns_with_other_backends() {
+    let here = At::Pod(1);
+    for v6 in FAMILIES {
+        let mut desired = held(everywhere(&[here]));
+        let mut kernel = Kernel::owning(&desired);
+        establish(&mut kernel, v6, here);
+
+        desired.frontends = Default::default();
+        kernel.apply(&desired);
+        kernel.apply(&held(everywhere(&[At::Peer])));
+
+        let segment = ack(v6, 1);
+        kernel.xdp(&segment.frame()).passed(&delivered(&segment, here).frame(), &[]);
+    }
+}
+
+#[test]
 fn a_handshake_keeps_its_backend_when_the_table_changes() {
     let (here, there) = (At::Pod(1), At::Peer);
     let mut kernel = Kernel::owning(&held(everywhere(&[here])));

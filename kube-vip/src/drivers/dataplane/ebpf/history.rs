@@ -84,6 +84,13 @@ impl PreviousTable {
         }
     }
 
+    /// Makes this host look for a local flow before it forwards a packet of any slot.
+    pub(crate) fn add_this_host(&mut self) {
+        for slot in &mut self.0 {
+            slot.was_here = true;
+        }
+    }
+
     /// Fills the free places in the histories of this host's slots.
     pub(crate) fn add_hosts(&mut self, nodes: &[u16], hosts: &BTreeSet<u32>) {
         let others = hosts.iter().map(|host| *host as u16).filter(|host| *host != THIS_NODE);

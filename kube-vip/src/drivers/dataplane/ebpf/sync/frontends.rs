@@ -257,12 +257,16 @@ impl MapSync {
             return Ok(None);
         }
 
+        let has_returned = before.is_none() && self.removed_ports.was_deleted(&port);
         let mut new = recipe.table();
         let standbys = recipe.without_this_host().map(|others| others.table().nodes);
         let mut before =
             before.unwrap_or_else(|| PreviousTable::of(standbys.as_ref().unwrap_or(&new.nodes)));
         if let Some(standbys) = &standbys {
             before.add_standbys(&new.nodes, standbys);
+        }
+        if has_returned {
+            before.add_this_host();
         }
 
         // Peers notice an absent agent at different times, and one that still forwards starts sessions on any host.
@@ -380,6 +384,7 @@ impl MapSync {
         for port in gone {
             ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
             self.partial.remove(port);
+            self.removed_ports.note_deleted(*port);
             let size = self.ports.remove(port).map(|it| it.slots);
             old.extend(size.and_then(TableSize::from_slots).map(|size| (*port, size)));
         }

@@ -2,7 +2,7 @@
 //!
 //! That happens when a Service is recreated, hands the port to another, or has an edit undone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,8 @@ type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
 pub(super) struct RemovedPorts {
     service_ports: ServicePorts,
     removed: BTreeMap<TransportAddr, RemovedPort>,
+    /// The TCP ports that have left the maps most recently.
+    deleted: VecDeque<TransportAddr>,
 }
 
 struct RemovedPort {
@@ -62,6 +64,18 @@ impl RemovedPorts {
             extended.frontends.insert(*port, Arc::clone(&removed.frontend));
         }
         Some(extended)
+    }
+
+    pub(super) fn note_deleted(&mut self, port: TransportAddr) {
+        if port.2 == Protocol::Tcp {
+            self.deleted.push_front(port);
+            self.deleted.truncate(MAX_PORTS);
+        }
+    }
+
+    /// Whether a new frontend may have flow records from an earlier one.
+    pub(super) fn was_deleted(&self, port: &TransportAddr) -> bool {
+        self.deleted.contains(port)
     }
 
     pub(super) fn clear(&mut self) {
