@@ -198,9 +198,10 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
         }
     }
 
-    // A killed owner keeps the address for its own processes until its agent is back.
-    let mut move_span =
-        if target.client.place.is_external() { span } else { record.with_agent_lag(span) };
+    // Until its agent is back, a former owner keeps the address for its own processes, and its proxied UDP sessions.
+    let ends_with_move =
+        target.client.place.is_external() && flow.traffic.protocol() == Protocol::Tcp;
+    let mut move_span = if ends_with_move { span } else { record.with_agent_lag(span) };
 
     // A download still arrives through the former owner for a while.
     if flow.traffic.protocol() == Protocol::Tcp {
