@@ -254,7 +254,7 @@ pub(crate) fn service(service: &ServiceStatus) -> impl Iterator<Item = Finding> 
             CONNECTIONS_FAIL | PROXY_FALLBACK => return None,
             ServiceCondition::DELEGATED | "LeftToMetalLB" | "AllocatedOnly" => Topic::note,
             "AddressPending" | "LeasePending" | "NotOnThisNode" => Topic::warning,
-            "PortTaken" | "NoEndpoints" | "NoLocalEndpoints" => Topic::error,
+            "PortTaken" | "NoEndpoints" | "NoLocalEndpoints" | "NodesUnreachable" => Topic::error,
             _ if Some(problem) == fatal => Topic::error,
             _ => Topic::warning,
         };
@@ -317,6 +317,8 @@ pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec
             "run an agent on that node, or move the Pod".to_owned()
         } else if error.starts_with("the Pod does not serve") {
             "check its readiness probe".to_owned()
+        } else if error.starts_with("no probe reply") {
+            "check that its host and that host's agent run, and that the port is open".to_owned()
         } else if UNREACHABLE.iter().any(|text| error.contains(text)) {
             "check that its host runs and is connected".to_owned()
         } else {
@@ -336,6 +338,7 @@ mod tests {
         for (error, remedy) in [
             ("n2 has no agent", "run an agent"),
             ("n2 does not answer at 10.0.0.2", "check that its host runs"),
+            ("no probe reply from n2 at 10.0.0.2", "check that its host and"),
             ("its node n2 does not answer", "check that its host runs"),
             ("no ARP/NDP reply from 10.0.0.2", "check that its host runs"),
             ("connection refused", "start the server"),

@@ -97,6 +97,7 @@ fn connections_to_a_service_outlast_everyday_events_without_bpf() -> Result<()> 
                 ("a killed owner", restarts::owner_of_proxied_port),
                 ("a cordon", withdrawal::cordon_with_proxied_port),
                 ("one of several nodes is silent", silence::several_pods),
+                ("the only Pod's node is dead", silence::diagnosis_of_only_pod),
             ],
         )
     })

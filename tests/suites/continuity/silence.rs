@@ -33,6 +33,21 @@ pub(super) fn only_pod(cluster: &mut Services) -> Result<()> {
     expect_reset_after_death(cluster, &node)
 }
 
+pub(super) fn diagnosis_of_only_pod(cluster: &mut Services) -> Result<()> {
+    let SinglePod { owner, node, .. } = serve_single_pod(cluster)?;
+    silence(&cluster.lab, &node)?;
+
+    let finding = format!("all its Pods are on nodes that do not answer: {node}");
+    let agent = cluster.agent(&owner);
+    let result = eventually(TIMEOUT, "a diagnosis", || {
+        let report = agent.cli(&["doctor"]).err().context("doctor finds no error")?;
+        ensure!(format!("{report:#}").contains(&finding), "{report:#}");
+        Ok(())
+    });
+    cluster.lab.heal()?;
+    result
+}
+
 fn expect_reset_after_death(cluster: &Services, node: &str) -> Result<()> {
     let held = clients::hold(&cluster.client, &web(), 80)?;
     silence(&cluster.lab, node)?;

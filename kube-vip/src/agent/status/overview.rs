@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::services::services;
 use super::{Snapshot, frontends, vips};
-use crate::config::Protocol;
+use crate::config::{Protocol, ServiceCondition};
 use crate::plan::{ForwardingPath, Frontend};
 use crate::sources::kubernetes::UNKNOWN_NODE;
 use crate::status::diagnosis::{NOT_READY, diagnose};
@@ -57,12 +57,18 @@ pub(in super::super) fn findings(snapshot: &Snapshot) -> Vec<Finding> {
         planned.vips.get(vip).is_some_and(|it| it.grant.is_some())
             && (ports.peek().is_none() || ports.any(|(_, it)| it.delegated.is_some()))
     };
-    let local = snapshot.config.services.values().filter(|it| {
-        it.troubles.is_empty() && &*it.policy == "Local" && it.vips.iter().any(is_proxied_here)
-    });
+    let proxied = snapshot
+        .config
+        .services
+        .values()
+        .filter(|it| it.troubles.is_empty() && it.vips.iter().any(is_proxied_here));
     let mut with_problems = services(snapshot, with_conditions);
-    let local = local.flat_map(|it| services(snapshot, std::iter::once(it)));
-    with_problems.extend(local.filter(|it| !it.troubles.is_empty()).take(MAX_ROWS));
+    let proxied = proxied.flat_map(|it| services(snapshot, std::iter::once(it)));
+    let failing = proxied.filter(|service| {
+        let mut reasons = service.troubles.iter().map(|problem| &problem.reason);
+        reasons.any(|reason| service.policy == "Local" || reason != ServiceCondition::DELEGATED)
+    });
+    with_problems.extend(failing.take(MAX_ROWS));
     let mut found =
         diagnose(&Status {
             vips: vips(snapshot, contested.chain(unowned.take(MAX_ROWS))),

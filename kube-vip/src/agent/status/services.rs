@@ -13,6 +13,10 @@ use crate::config::{
 use crate::connections::{Frontends, Port};
 use crate::plan::shared_address;
 use crate::status::{ServiceProblem, ServiceStatus};
+use crate::text::words::abridge;
+use crate::view::Silence;
+
+const MAX_NAMES: usize = 3;
 
 pub(super) fn services<'a>(
     snapshot: &Snapshot,
@@ -33,6 +37,7 @@ pub(super) fn services<'a>(
         let mut status = of(service, &snapshot.view.ports, owner, packets);
         status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
         status.troubles.extend(no_proxy_endpoints(snapshot, service, &status));
+        status.troubles.extend(no_live_node(snapshot, &status));
         status.troubles.extend(no_local_pod(snapshot, &service.name, &status));
         let condition = verdicts.condition(&inputs, ports(service).filter_map(|it| Port::of(&it)));
         status.troubles.extend(
@@ -66,6 +71,26 @@ fn no_proxy_endpoints(
     is_proxied.then(|| ServiceProblem {
         reason: "AnnouncedWithoutEndpoints".to_owned(),
         text: "the address is announced, but no endpoint is ready; check the selector and the readiness probes".to_owned(),
+    })
+}
+
+/// Endpoints stay ready for most of a minute after their node has died.
+fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServiceProblem> {
+    let nodes: Vec<&String> = status.pods.keys().collect();
+    let is_silent = |node: &&String| {
+        let host = snapshot.view.silent_hosts().get(*node);
+        host.is_some_and(|host| matches!(host.silence, Silence::Prolonged | Silence::Dead))
+    };
+    if nodes.is_empty() || !nodes.iter().all(is_silent) {
+        return None;
+    }
+
+    let names = abridge(&nodes, MAX_NAMES);
+    Some(ServiceProblem {
+        reason: "NodesUnreachable".to_owned(),
+        text: format!(
+            "all its Pods are on nodes that do not answer: {names}; check them with `kubectl get nodes`"
+        ),
     })
 }
 

@@ -58,7 +58,10 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     if let Some(agreed) = &status.quorum {
         out.push_str(&quorum(agreed, style));
     }
-    if let Some(progress) = &status.replication {
+    let has_flows = status.data_plane.as_ref().is_none_or(|it| it.kind == DataPlaneKind::Programs);
+    if let Some(progress) =
+        status.replication.as_ref().filter(|it| has_flows || it.trouble.is_some())
+    {
         replication(out, progress, style);
     }
     if let Some(reason) = &status.config.refused {

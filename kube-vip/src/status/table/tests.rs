@@ -26,6 +26,7 @@ eth0: native XDP, tcx
 fence: eBPF, at lease expiry
 clients on this host: redirected to backends
 Kubernetes: https://10.77.0.11:6443/
+Lease kube-system/plndr-cp-lock fails over after 3 s, because a move ends connections to the control plane
 quorum: leader n2; voters n1 n2; learners n3; drained n2
 quorum: VIPs not configured on all hosts: 10.77.0.101
 quorum: n4: membership differs from this host's configuration
