@@ -241,10 +241,10 @@ impl<W: Wanted> Writer<W> {
             Ok(client) => client,
             Err(error) => return self.log(due[0].name(), Err(error)),
         };
-        let writes = due.iter().map(|wanted| write(client.clone(), wanted, self.is_record));
+        let writes = due.iter().map(|wanted| write_with_retries(&client, wanted, self.is_record));
         for (wanted, result) in due.iter().zip(join_all(writes).await) {
             let result = match result {
-                // The Service was changed or deleted concurrently; the watch triggers another pass.
+                // The Service was deleted, or keeps changing.
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
                 result => result,
             };
@@ -286,6 +286,22 @@ fn annotate(object: &mut FullService, wanted: &impl Wanted) -> bool {
         all.extend(value.clone().map(|value| (key, value)));
         is_changed || old != value
     })
+}
+
+/// Repeats a write that met another edit at once, because kube-proxy refuses clients until the status has the address.
+async fn write_with_retries(
+    client: &Client,
+    wanted: &impl Wanted,
+    is_record: bool,
+) -> kube::Result<()> {
+    const RETRIES: usize = 3;
+    for _ in 0..RETRIES {
+        match write(client.clone(), wanted, is_record).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => return result,
+        }
+    }
+    write(client.clone(), wanted, is_record).await
 }
 
 /// Uses `update`, because Go kube-vip's RBAC rules do not grant `patch`. Unknown fields are preserved.
