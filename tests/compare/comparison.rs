@@ -73,7 +73,15 @@ struct Comparison {
 }
 
 pub(crate) fn compare(mode: Mode) -> Result<()> {
-    let options = Options::from_environment()?;
+    run(mode, Options::from_environment()?)
+}
+
+/// Replays a sequence that once failed.
+pub(crate) fn replay(mode: Mode, sequence: &str) -> Result<()> {
+    run(mode, Options { replay: Some(sequence.parse()?), ..Options::from_environment()? })
+}
+
+fn run(mode: Mode, options: Options) -> Result<()> {
     let rounds = match options.replay.clone() {
         Some(Sequence { scenario, faults }) => {
             vec![Round { scenarios: vec![scenario; COPIES], faults }]

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::comparison::compare;
+use crate::comparison::{compare, replay};
 use crate::plan::Mode;
 
 #[test]
@@ -37,4 +37,11 @@ fn no_bpf() -> Result<()> {
 #[ignore = "`cargo xtask compare` runs it"]
 fn no_bpf_election() -> Result<()> {
     compare(Mode::NoBpfElection)
+}
+
+#[test]
+fn a_fixed_port_reaches_kube_proxy_after_its_service_was_absent() -> Result<()> {
+    let sequence = "link/v6; 0 start n1/c blue; 0.8 start n3/a blue; 1.1+2.5 set type=NodePort; \
+                    7.9 set announce-only=true; 12 scale 2";
+    replay(Mode::Election, sequence)
 }

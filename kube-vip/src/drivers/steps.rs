@@ -1,6 +1,7 @@
 //! What each of these drivers does in the steps of a transition.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_base::CowSet;
@@ -55,6 +56,7 @@ impl Driver for Addresses {
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
             record_added(report, transition, outcome);
+            forget_missed_handshakes(transition);
             // The switch lifts the fence of a removed VIP, and the kernel would answer for its address.
             let report = match transition.may_have_leftovers() {
                 true => self.retain(|held| !transition.unfences(held)).await,
@@ -141,6 +143,34 @@ fn record_added(report: Report, transition: &Transition<'_>, outcome: &mut Outco
     });
     outcome.foreign = report.foreign;
     outcome.fail(report.errors);
+}
+
+/// Deletes the conntrack entries that would keep a newly delegated port's connections from the service proxy. They
+/// stem from packets that arrived while the port did not exist.
+fn forget_missed_handshakes(transition: &Transition<'_>) {
+    let (before, after) = (&transition.from.dataplane, &transition.to.dataplane);
+    let mut ports = BTreeSet::new();
+    for change in before.frontends.changes(&after.frontends) {
+        let (vip, port, _) = *change.key;
+        if change.old.is_some_and(|old| old.delegated.is_none())
+            && change.new.is_some_and(|new| new.delegated.is_some())
+            && after.vips.get(&vip).is_some_and(|vip| vip.held)
+        {
+            ports.insert(SocketAddr::new(vip, port));
+        }
+    }
+    if ports.is_empty() {
+        return;
+    }
+
+    let result = tokio::task::block_in_place(|| {
+        netfilter::Filter::open()?.delete_connections(|it| {
+            !it.is_replied && it.server == it.target && ports.contains(&it.target)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete stale conntrack entries; a client that reuses its port may be refused once");
+    }
 }
 
 impl Driver for Proxies {

@@ -34,7 +34,9 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
             && check(record, flow, pod, record.with_agent_lag(span)).is_none()
         {
             Class::Listed(Difference::AbsentAgent)
-        } else if is_conntrack_leak(record, flow, span) {
+        } else if is_conntrack_leak(record, flow, span)
+            || outlasts_readiness(record, flow, pod, span)
+        {
             Class::Uncompared
         } else if record.pod(pod).is_none() {
             Class::Failure
@@ -45,6 +47,21 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
         findings.push(Finding { symptom, class, at: span.to, detail });
     }
     findings
+}
+
+/// Both sides leave a UDP session with its unready Pod while no other serves. The reference may have no such session.
+fn outlasts_readiness(record: &Record, flow: &Flow, pod: PodId, span: Span) -> bool {
+    if flow.traffic.protocol() == Protocol::Tcp || flow.traffic == Traffic::UdpRequests {
+        return false;
+    }
+
+    let states = record.states(record.with_lag(span));
+    let mut services =
+        states.iter().filter_map(|state| state.service_at(flow.target, Protocol::Udp));
+    services.any(|service| {
+        service.usable_endpoints().next().is_none()
+            && service.endpoints().any(|endpoint| endpoint.serial == pod.serial)
+    })
 }
 
 /// kube-proxy can keep the UDP flows of a port that was removed or had no endpoints. Whether the
