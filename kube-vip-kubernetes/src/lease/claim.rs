@@ -108,6 +108,10 @@ pub(super) fn next_epoch(epoch: u32) -> u32 {
     epoch.wrapping_add(1) & EPOCH_MASK
 }
 
+pub(super) fn previous_epoch(epoch: u32) -> u32 {
+    epoch.wrapping_sub(1) & EPOCH_MASK
+}
+
 /// Serial number arithmetic (RFC 1982 §3.2), because epochs wrap.
 pub(super) fn is_newer(epoch: u32, than: u32) -> bool {
     (1..=EPOCH_MASK / 2).contains(&(epoch.wrapping_sub(than) & EPOCH_MASK))

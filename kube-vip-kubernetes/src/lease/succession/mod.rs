@@ -7,6 +7,7 @@
 
 mod orphan;
 mod tenure;
+mod unwitnessed;
 mod vacancy;
 
 use std::time::Duration;
@@ -233,6 +234,11 @@ impl Succession {
             return Some(Some(node));
         }
         (!step.seat.has_api || self.record().is_some_and(|it| it.holder == node)).then_some(None)
+    }
+
+    /// When another agent, the gateway or the API server was last heard.
+    fn last_witness(&self, step: &Step<'_>) -> Option<Duration> {
+        step.members.witness_heard().max(self.api_answered)
     }
 
     fn newest_epoch(&self, step: &Step<'_>) -> Option<u32> {

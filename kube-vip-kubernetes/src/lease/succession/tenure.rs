@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::orphan::OrphanWatch;
+use super::unwitnessed::Unwitnessed;
 use super::{Attempt, Step, Succession};
 use crate::lease::candidate::Permission;
 use crate::lease::claim::{Claim, ClaimKind, HEARTBEAT, is_newer, wins};
@@ -41,6 +42,7 @@ pub(super) struct Tenure {
     /// When a check found a node that answers without claiming.
     challenged: Option<Duration>,
     orphan: OrphanWatch,
+    unwitnessed: Option<Unwitnessed>,
 }
 
 impl Tenure {
@@ -54,6 +56,14 @@ impl Tenure {
 
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed.is_some() && self.kept_since.is_none()
+    }
+
+    /// The announcement of a takeover has the real epoch, so that an owner that can hear it yields.
+    fn claimed_epoch(&self) -> u32 {
+        match self.unwitnessed {
+            Some(unwitnessed) if self.until.is_some() => unwitnessed.claimed_epoch,
+            _ => self.epoch,
+        }
     }
 
     fn offer(&mut self, step: &mut Step<'_>, until: Duration) {
@@ -115,7 +125,12 @@ impl Tenure {
 
 impl Succession {
     /// Claims the Lease on the group's evidence.
-    pub(super) fn take(&mut self, step: &mut Step<'_>, epoch: u32) {
+    pub(super) fn take(
+        &mut self,
+        step: &mut Step<'_>,
+        epoch: u32,
+        unwitnessed: Option<Unwitnessed>,
+    ) {
         self.decision = Some(match &step.seat.rival {
             Some(Rival { node, claim, .. }) if !claim.kind.is_active() => {
                 format!("taking over from {node}, which has released the Lease")
@@ -127,7 +142,10 @@ impl Succession {
             None => "taking the Lease without the API server, since no agent claims it".to_owned(),
         });
         let tenure = Tenure::new(epoch, step.now.boot + TAKEOVER_DELAY, self.record().cloned());
-        self.tenure = Some(Tenure { is_checked: true, ..tenure });
+        self.tenure = Some(Tenure { is_checked: true, unwitnessed, ..tenure });
+        if unwitnessed.is_some() {
+            self.candidate.ask_now(step.now);
+        }
         step.seat.contest.delay = TAKEOVER_DELAY;
         self.hold(step);
     }
@@ -164,6 +182,7 @@ impl Succession {
 
     pub(super) fn permission(&self, tenure: &Tenure) -> Permission {
         match tenure.confirmed {
+            None if tenure.unwitnessed.is_some() => Permission::None,
             Some(_) if self.candidate.holds() => Permission::WhenFree(None),
             _ => Permission::Always(tenure.epoch),
         }
@@ -191,7 +210,7 @@ impl Succession {
             (until, None) if until <= tenure.confirmed => ClaimKind::Held,
             _ => ClaimKind::Kept,
         };
-        let claim = Claim { kind, epoch: tenure.epoch };
+        let claim = Claim { kind, epoch: tenure.claimed_epoch() };
         self.tenure = Some(tenure);
         match end {
             Some(kind) => self.end(step, kind),
@@ -201,8 +220,9 @@ impl Succession {
 
     fn end(&mut self, step: &mut Step<'_>, kind: ClaimKind) {
         let Some(mut tenure) = self.tenure.take() else { return };
+        let epoch = tenure.claimed_epoch();
         tenure.withdraw(step);
-        step.seat.end(step.now.boot, Claim { kind, epoch: tenure.epoch });
+        step.seat.end(step.now.boot, Claim { kind, epoch });
         (self.attempt, self.has_ended) = (Attempt::default(), true);
     }
 
@@ -219,6 +239,9 @@ impl Succession {
             Some(rival) => self.resolve(step, tenure, rival)?,
             None => tenure.contested_since = None,
         }
+
+        let last_witness = self.last_witness(step);
+        tenure.unwitnessed.take_if(|unwitnessed| unwitnessed.has_ended(step, last_witness));
         if tenure.orphan.poll(step, tenure.start) {
             // That host cannot yield, so this one waits for its term to end.
             return tenure.concede(step);
@@ -302,11 +325,11 @@ impl Succession {
         rival: &Rival,
     ) -> Result<(), ClaimKind> {
         let is_stronger =
-            wins((rival.claim.epoch, &rival.node), (tenure.epoch, &self.candidate.name));
+            wins((rival.claim.epoch, &rival.node), (tenure.claimed_epoch(), &self.candidate.name));
         let loses = match (tenure.until.is_some(), rival.claim.kind != ClaimKind::Taking) {
             // The suspected holder is alive, or another successor was faster. A weaker one yields to the record.
             (false, true) => tenure.confirmed.is_none() || is_stronger,
-            (true, false) => is_newer(rival.claim.epoch, tenure.epoch),
+            (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
             (false, false) | (true, true) => is_stronger,
         };
         if loses {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::unwitnessed::Unwitnessed;
 use super::{Step, Succession};
 use crate::lease::candidate::Permission;
 use crate::lease::claim::{CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, next_epoch};
@@ -247,7 +248,8 @@ impl Succession {
                     self.next_phase(step, rank, is_free)
                 }
                 Some(_) => {
-                    self.take(step, self.newest_epoch(step).map_or(0, next_epoch));
+                    let unwitnessed = self.unwitnessed(step);
+                    self.take(step, self.newest_epoch(step).map_or(0, next_epoch), unwitnessed);
                     Phase::Idle
                 }
             },
@@ -271,7 +273,7 @@ impl Succession {
         let members = step.members;
         match members.rule(step.now.boot, &step.seat.links) {
             Rule::Link => {
-                let has_witness = members.witness_heard().max(self.api_answered) >= Some(since);
+                let has_witness = self.last_witness(step) >= Some(since);
                 members.network_heard() >= Some(since) && (has_witness || !self.needs_witness(step))
             }
             Rule::Alone | Rule::Majority | Rule::UnverifiedLink => true,
@@ -282,6 +284,15 @@ impl Succession {
     /// Whether the holder's silence is too short for a host that hears no agent, gateway or API server.
     fn needs_witness(&self, step: &mut Step<'_>) -> bool {
         self.is_silent_for_less_than(step, step.members.failover_delay)
+    }
+
+    /// `None` unless only strangers were heard since the holder was found silent.
+    fn unwitnessed(&self, step: &Step<'_>) -> Option<Unwitnessed> {
+        let noticed = self.attempt.silent_since? + DETECTION_TIME;
+        let rival = step.seat.rival.as_ref()?;
+        let is_alone =
+            self.last_witness(step) < Some(noticed) && !step.members.failover_delay.is_zero();
+        is_alone.then(|| Unwitnessed::new(rival.claim.epoch, step.now.boot))
     }
 
     fn is_silent_for_less_than(&self, step: &mut Step<'_>, delay: Duration) -> bool {

@@ -47,6 +47,29 @@ pub(super) fn standby_among_strangers(run: Run) -> Result<(), String> {
     expect_no_move(&world)
 }
 
+/// The standby takes over on its side, and must give way when it returns.
+fn long_cut_of_standby(run: Run) -> Result<(), String> {
+    let mut world =
+        run.start(&run.agents(), if run.seed % 16 < 8 { proxied() } else { Network::default() });
+    set(&mut world, ApiDown, 0, run.seed % 8 < 4);
+    let standby = (world.clients.owner.ok_or("no owner")? + 1) % world.hosts.len();
+    for _ in 0..3 {
+        let length = world.rng.between(5 * SECOND, 40 * SECOND);
+        set(&mut world, Partition, standby, true);
+        world.run_for(length);
+        ensure(world.hosts[standby].answers(world.time), || "its side is not served".to_owned())?;
+
+        set(&mut world, Partition, standby, false);
+        world.run_for(10 * SECOND);
+    }
+
+    let clients = &world.clients;
+    ensure((clients.moves, clients.downtime) == (0, 0), || {
+        format!("a needless move: {clients:?}")
+    })?;
+    expect_overlap_within(&world, 300 * MS)
+}
+
 fn death(run: Run, network: Network, is_api_down: bool, limit: u64) -> Result<(), String> {
     let mut world = run.start(&run.agents(), network);
     let owner = world.clients.owner.ok_or("no owner")?;
@@ -86,6 +109,11 @@ fn a_silence_of_two_seconds_moves_no_proxied_address() {
 #[test]
 fn a_standby_that_hears_only_strangers_for_a_moment_evicts_nobody() {
     check(standby_among_strangers);
+}
+
+#[test]
+fn a_standby_that_returns_from_a_long_cut_evicts_nobody() {
+    check(long_cut_of_standby);
 }
 
 #[test]

@@ -61,6 +61,8 @@ pub(super) struct Host {
     pub(super) watched: u64,
     /// Unanswered liveness probes, for the hosts that have answered before.
     pub(super) misses: BTreeMap<usize, u32>,
+    /// Like a release without `vip_failoverdelay`, it announces and honours no delay, and trusts any neighbour.
+    pub(super) lacks_delay: bool,
     memory: Memory,
     delegates: Option<usize>,
 }
@@ -83,6 +85,7 @@ impl Host {
             timer: 0,
             watched: 0,
             misses: BTreeMap::new(),
+            lacks_delay: false,
             memory: Memory::default(),
             delegates,
         }
@@ -114,7 +117,9 @@ impl Host {
                 );
                 group.set_links(LEASE, (!network.is_routed).then_some(LINK).into_iter().collect());
                 let costly = network.is_proxied.then_some(LEASE).into_iter().collect();
-                group.set_failover_delay(FAILOVER_DELAY, &costly);
+                if !self.lacks_delay {
+                    group.set_failover_delay(FAILOVER_DELAY, &costly);
+                }
                 for (node, links) in &self.memory.links {
                     group.restore_links(node, links.clone());
                 }

@@ -84,6 +84,20 @@ fn partitioned_link(run: Run) -> Result<(), String> {
     expect_overlap_within(&world, 1100 * MS).and(result)
 }
 
+/// Every second agent is replaced by one without the failover delay.
+fn partitioned_versions(run: Run) -> Result<(), String> {
+    let network = Network { is_proxied: run.seed % 3 == 1, ..Network::default() };
+    let mut world = run.start(&run.agents(), network);
+    for host in (0..world.hosts.len()).step_by(2) {
+        world.hosts[host].lacks_delay = true;
+        world.start_after(host, 0);
+        world.run_for(5 * SECOND);
+    }
+
+    let result = disturb(&mut world, &[&HOST_FAULTS[..], &[Partition; 4]].concat());
+    expect_overlap_within(&world, 1100 * MS).and(result)
+}
+
 fn one_way_link(run: Run) -> Result<(), String> {
     let mut world = run.start(&run.agents(), Network::default());
     let faults = [ApiDown, ApiCut, Drain, OneWay(run.seed % 8 < 4)];
@@ -364,6 +378,11 @@ fn no_client_sees_two_owners_while_the_link_is_whole() {
 #[test]
 fn overlap_after_a_partition_is_brief() {
     check(partitioned_link);
+}
+
+#[test]
+fn overlap_among_mixed_versions_is_brief() {
+    check(partitioned_versions);
 }
 
 #[test]

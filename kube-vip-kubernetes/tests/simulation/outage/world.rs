@@ -309,7 +309,7 @@ impl World {
             Input::Actions(actions) => self.act(index, actions),
             Input::Message { .. } if answers && self.mutation == Some(Mutation::ClaimsIgnored) => {}
             Input::Message { from, link, mut message } => {
-                if self.mutation == Some(Mutation::DelayIgnored) {
+                if host.lacks_delay || self.mutation == Some(Mutation::DelayIgnored) {
                     message.claims.retain(|(_, claim)| claim.kind != ClaimKind::Delay);
                 }
                 host.inbox.push_back((from, link, message));

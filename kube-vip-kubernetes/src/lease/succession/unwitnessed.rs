@@ -1,0 +1,34 @@
+//! A takeover by a host that heard no agent, gateway or API server, and may be the one that is cut off.
+//!
+//! It claims an older epoch than its predecessor's, and leaves the record alone. If the predecessor lives, agents of
+//! every release thus let that one win when the link heals.
+
+use std::time::Duration;
+
+use super::Step;
+use crate::lease::claim::{HEARTBEAT, previous_epoch};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unwitnessed {
+    pub(super) claimed_epoch: u32,
+    since: Duration,
+    first_witness: Option<Duration>,
+}
+
+impl Unwitnessed {
+    pub(super) fn new(predecessors_epoch: u32, now: Duration) -> Self {
+        Self { claimed_epoch: previous_epoch(predecessors_epoch), since: now, first_witness: None }
+    }
+
+    /// Whether the network has been back for so long that a live predecessor would have been heard.
+    pub(super) fn has_ended(
+        &mut self,
+        step: &mut Step<'_>,
+        last_witness: Option<Duration>,
+    ) -> bool {
+        if self.first_witness.is_none() && last_witness >= Some(self.since) {
+            self.first_witness = Some(step.now.boot);
+        }
+        self.first_witness.is_some_and(|time| step.has_reached(time + HEARTBEAT))
+    }
+}
