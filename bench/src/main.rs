@@ -11,6 +11,7 @@ mod emulated;
 mod failover;
 mod figures;
 mod frames;
+mod idle;
 mod katran;
 mod kernel;
 mod kube_proxy;
@@ -70,7 +71,7 @@ struct Arguments {
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
     /// With `services`, `routers`, `memory` or `failover`: also measure this kube-vip-compatible program. With
-    /// `metallb`: the directory with MetalLB's programs. With `katran`: its compiled `balancer.bpf.c`
+    /// `metallb` or `idle`: the directory with MetalLB's programs. With `katran`: its compiled `balancer.bpf.c`
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
     /// With `packets`, `profile`, `live`, `swaps`, `streams` or `alternatives`: in a virtual machine with this kernel, where an instruction
@@ -86,7 +87,7 @@ struct Arguments {
 }
 
 /// Section names, in execution order.
-const SECTIONS: [&str; 20] = [
+const SECTIONS: [&str; 21] = [
     "packets",
     "profile",
     "verifier",
@@ -104,13 +105,14 @@ const SECTIONS: [&str; 20] = [
     "routers",
     "memory",
     "metallb",
+    "idle",
     "alternatives",
     "proxy",
     "katran",
 ];
 
 /// Slow sections, which run only when named.
-const LONG: [&str; 11] = [
+const LONG: [&str; 12] = [
     "egress",
     "failover",
     "services",
@@ -119,6 +121,7 @@ const LONG: [&str; 11] = [
     "routers",
     "memory",
     "metallb",
+    "idle",
     "alternatives",
     "proxy",
     "katran",
@@ -178,7 +181,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 20] = [
+    let sections: [(&str, &dyn Fn() -> Section); 21] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -207,6 +210,11 @@ fn measure(arguments: &Arguments) {
             key: "metallb",
             title: "Beside MetalLB".to_owned(),
             rows: reason(metallb::measure(arguments.peer.as_deref(), quick)),
+        }),
+        ("idle", &|| Section {
+            key: "idle",
+            title: "Three nodes and ten Services at rest".to_owned(),
+            rows: reason(idle::measure(arguments.peer.as_deref())),
         }),
         ("alternatives", &|| Section {
             key: "alternatives",

@@ -40,8 +40,17 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 8] =
-    ["--kubernetes", "changes", "egress", "kubeProxy", "memory", "metallb", "routers", "services"];
+const WITH_KUBERNETES: [&str; 9] = [
+    "--kubernetes",
+    "changes",
+    "egress",
+    "idle",
+    "kubeProxy",
+    "memory",
+    "metallb",
+    "routers",
+    "services",
+];
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let json = args.json.then(|| "--json".to_owned());

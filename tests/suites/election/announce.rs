@@ -84,7 +84,7 @@ fn a_new_owner_announces_in_every_form_at_once_in_a_burst_and_then_at_the_interv
     let mut leader = start(&lab, "n1", |_| {})?;
     let held = held.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     leader.wait_ready()?;
-    thread::sleep(BURST + 4 * INTERVAL);
+    thread::sleep(BURST + 6 * INTERVAL);
     let frames = capture.finish()?;
     let reported = frames.iter().filter_map(|frame| Some((frame.at, announced(frame)?)));
     let reported = reported.collect::<Vec<_>>();
@@ -108,9 +108,12 @@ fn a_new_owner_announces_in_every_form_at_once_in_a_burst_and_then_at_the_interv
         ensure!(*beyond - first > Duration::from_secs(1), "{form:?}: a short burst: {after:?}");
         let settled = times.iter().filter(|at| **at - first >= BURST).collect::<Vec<_>>();
         ensure!(settled.len() >= 2, "{form:?} stops after the burst: {after:?}");
+
+        // The two forms of ARP take turns.
+        let period = if form == FORMS[2] { INTERVAL } else { 2 * INTERVAL };
         for pair in settled.windows(2) {
             let gap = *pair[1] - *pair[0];
-            let wanted = INTERVAL.mul_f64(0.6)..INTERVAL.mul_f64(1.8);
+            let wanted = period.mul_f64(0.6)..period.mul_f64(1.8);
             ensure!(wanted.contains(&gap), "{form:?}: {gap:?} between two: {after:?}");
         }
     }

@@ -89,6 +89,9 @@ impl Shared {
         let records = match message {
             Message::Greeting => {
                 self.caught_up.record_greeting(from);
+                if let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == from) {
+                    outbox.greeted.notify_waiters();
+                }
                 return Ok(Outcome::Accepted);
             }
             Message::Bulletin(body) => {

@@ -18,6 +18,8 @@ const MAX_QUEUED_CHANGES: usize = 1 << 16;
 pub(super) struct Outbox {
     inner: Mutex<Inner>,
     pub(super) work: Notify,
+    /// The peer has sent a greeting, as a new agent does.
+    pub(super) greeted: Notify,
 }
 
 #[derive(Default)]

@@ -26,6 +26,10 @@ const EACH_STRAY: Duration = Duration::from_micros(10);
 /// that the other connections close.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// After this many keepalives in a row, the next one also waits for the peer's greeting, or for [`IDLE_DELAY`].
+const IDLE_AFTER: u32 = 20;
+const IDLE_DELAY: Duration = Duration::from_millis(2500);
+
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Retry delay after a peer was unreachable or not ready.
@@ -40,8 +44,16 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Replicates to the peer `node` until the task is aborted. Without urgent records it starts after `delay`.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, delay: Duration) {
     let pace = shared.pace.subscribe();
-    let mut sender =
-        PeerSender { shared, node, outbox, pace, sweep: None, began: 0, free: Instant::now() };
+    let mut sender = PeerSender {
+        shared,
+        node,
+        outbox,
+        pace,
+        sweep: None,
+        began: 0,
+        keepalives: 0,
+        free: Instant::now(),
+    };
     sender.wait_before_connect(delay).await;
     let mut refresh = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
@@ -94,6 +106,8 @@ struct PeerSender {
     sweep: Option<mpsc::Receiver<Vec<NatRecord>>>,
     /// Start of the last scan, in seconds of the data plane clock.
     began: u32,
+    /// Greetings since the last message of another kind.
+    keepalives: u32,
     /// Earliest send time that the rate limit allows.
     free: Instant,
 }
@@ -159,7 +173,8 @@ impl PeerSender {
         let keepalive = {
             let pace = self.pace.borrow_and_update();
             let is_needed = self.sweep.is_none() && pace.is_attentive();
-            is_needed.then(|| sleep(KEEPALIVE_INTERVAL * pace.entry_factor()))
+            let interval = KEEPALIVE_INTERVAL * pace.entry_factor();
+            is_needed.then(|| keepalive_due(&self.outbox, interval, self.keepalives >= IDLE_AFTER))
         };
         let sweep = &mut self.sweep;
         let found = async {
@@ -186,6 +201,9 @@ impl PeerSender {
 
     /// Sends a message. An error holds the delay before a full resync.
     async fn send_message(&mut self, message: Message) -> Result<(), Duration> {
+        let is_keepalive = matches!(message, Message::Greeting) && self.outbox.is_reachable();
+        self.keepalives = if is_keepalive { self.keepalives.saturating_add(1) } else { 0 };
+
         sleep_until(self.free).await;
         let (translations, strays) = match &message {
             Message::Translations(records) => (records.len(), 0),
@@ -222,6 +240,13 @@ impl PeerSender {
             // The peer runs an incompatible version, possibly during a rolling upgrade.
             _ => Err(INCOMPATIBLE_RETRY_DELAY),
         }
+    }
+}
+
+async fn keepalive_due(outbox: &Outbox, interval: Duration, is_idle: bool) {
+    sleep(interval).await;
+    if is_idle {
+        let _ = timeout_at(Instant::now() + IDLE_DELAY, outbox.greeted.notified()).await;
     }
 }
 

@@ -250,7 +250,7 @@ impl Prober {
         self.sockets.bind_missing();
         for (address, (target, state)) in &mut self.peers {
             let probes = state.poll_probes(now, target.size.is_some());
-            if !probes.is_empty() {
+            if !probes.is_empty() && (state.take_notice(now) || self.leaving) {
                 let notice = notice(
                     self.leaving,
                     state.challenge(now),

@@ -59,6 +59,8 @@ pub(super) struct PeerState {
     /// Whether a `Hello` has arrived since the last reply.
     greeted: bool,
     challenge: Challenge,
+    /// Something has happened since the last regular notice.
+    has_news: bool,
     /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
     proved: Option<Instant>,
     /// The peer's latest challenge, to be echoed as proof; 0 if none.
@@ -104,6 +106,7 @@ impl PeerState {
             state: State::Pending,
             served: None,
             greeted: false,
+            has_news: true,
             challenge: Challenge { since: now, now: 0, before: 0 },
             proved: None,
             wanted: 0,
@@ -286,7 +289,16 @@ impl PeerState {
         }
     }
 
+    /// Whether a notice goes with the next probe. At rest, only a new challenge needs one.
+    pub(super) fn take_notice(&mut self, now: Instant) -> bool {
+        std::mem::take(&mut self.has_news)
+            || self.state != State::Answered
+            || !self.can_prove(now)
+            || now - self.challenge.since >= CHALLENGE_INTERVAL
+    }
+
     fn make_due(&mut self, due: Instant) {
+        self.has_news = true;
         (self.due, self.expected_since) = (due, self.expected_since.min(due));
     }
 

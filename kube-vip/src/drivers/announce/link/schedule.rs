@@ -60,17 +60,32 @@ pub(super) struct Schedule {
     number: u32,
     round: usize,
     failures: u32,
+    is_defence: bool,
 }
 
 impl Schedule {
     /// The first round is due at once.
     pub(super) fn new(now: Instant, number: u32) -> Self {
-        Self { started: now, number, round: 0, failures: 0 }
+        Self { started: now, number, round: 0, failures: 0, is_defence: false }
     }
 
     /// Whether the burst is over.
     pub(super) fn settled(&self) -> bool {
         self.round >= BURST.len() && self.failures == 0
+    }
+
+    /// Which of an announcement's `forms` to send now. After the burst they take turns, as with Go kube-vip.
+    pub(super) fn select<'a, T>(&self, forms: &'a [T]) -> &'a [T] {
+        if !self.settled() || self.is_defence {
+            return forms;
+        }
+        let index = self.round % forms.len();
+        &forms[index..=index]
+    }
+
+    /// Makes the next round use all forms.
+    pub(super) fn defend(&mut self) {
+        self.is_defence = true;
     }
 
     /// Records a successful round and returns when the next is due. Rounds missed by a suspended or busy host are
@@ -81,7 +96,9 @@ impl Schedule {
             *self = Self::new(now, self.number);
         }
         self.failures = 0;
+        self.is_defence = false;
         if self.round >= BURST.len() {
+            self.round += 1;
             return now + cadence.period();
         }
         let (last, earliest) = (BURST.len() - 1, now + cadence.burst_gap());

@@ -152,7 +152,10 @@ impl Verifier {
             }
             shapes.extend(target.other_links.iter().map(|hop| (Shape::OtherLink, *hop)));
             shapes.extend(target.vips.iter().map(|(vip, hop)| (Shape::Reply(*vip), *hop)));
-            let services = target.service_vips.iter();
+
+            // Any Service's address proves the path, so the others are needed only after a loss.
+            let is_proven = self.replies.state() == PathState::Open && !self.replies.is_suspect();
+            let services = target.service_vips.iter().take(if is_proven { 1 } else { usize::MAX });
             shapes.extend(services.map(|(vip, hop)| (Shape::ServiceReply(*vip), *hop)));
         }
         // Last, so that a full queue drops it rather than the others.

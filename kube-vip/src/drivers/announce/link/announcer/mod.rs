@@ -190,6 +190,7 @@ impl State {
                 self.queue.remove(&(entry.due, announcement.clone()));
                 self.queue.insert((now, announcement.clone()));
                 entry.due = now;
+                entry.pace.defend();
             }
         }
     }
@@ -211,7 +212,7 @@ impl State {
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
         let mut result = Ok(());
-        for frame in &frames::announcement(announcement.mac, address) {
+        for frame in entry.pace.select(&frames::announcement(announcement.mac, address)) {
             if !allowed(&address) {
                 result = Err(io::Error::other("this host does not currently own the VIP"));
                 break;

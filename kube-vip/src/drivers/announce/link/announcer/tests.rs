@@ -81,7 +81,8 @@ async fn a_new_vip_is_announced_at_once_in_both_forms_then_in_a_burst() {
         assert!(at.abs_diff(expected) <= 9, "{times:?}");
     }
     assert_eq!(times.len(), expected.len());
-    assert_eq!(bench.announcer.sent()[&"192.0.2.1".parse::<IpAddr>().unwrap()], 18);
+    assert_eq!(bench.announcer.sent()[&"192.0.2.1".parse::<IpAddr>().unwrap()], 16);
+    assert_ne!(sent[14].1, sent[15].1, "the forms take turns after the burst");
 }
 
 #[tokio::test(start_paused = true)]
