@@ -44,6 +44,22 @@ impl Lab {
         self.add_faults(&["ingress", "egress"].map(|hook| port_rule(host, hook, &rule)).concat())
     }
 
+    /// Makes the firewall of each node admit this many pings a second, ahead of conntrack. `None` ends the limit.
+    pub fn limit_pings(&self, per_second: Option<u32>) -> Result<()> {
+        let mut rules = "add table inet pings\ndelete table inet pings\n".to_owned();
+        if let Some(rate) = per_second {
+            let limit =
+                if rate == 0 { String::new() } else { format!("limit rate over {rate}/second") };
+            rules = format!(
+                "{rules}add table inet pings\n\
+                 add chain inet pings limiting {{ type filter hook prerouting priority -300; }}\n\
+                 add rule inet pings limiting icmp type echo-request {limit} drop\n\
+                 add rule inet pings limiting icmpv6 type echo-request {limit} drop\n"
+            );
+        }
+        self.nodes().try_for_each(|node| node.feed(&["nft", "-f", "-"], &rules))
+    }
+
     /// Throttles a host's link in both directions, queueing frames for up to 300 ms.
     pub fn slow_down(&self, host: &str) -> Result<()> {
         let line = "tc qdisc replace dev DEV root tbf rate 2mbit burst 16kb latency 300ms";

@@ -224,6 +224,14 @@ impl<'a> Topology<'a> {
 
     /// The path to a usable peer, for traffic to `vip`.
     pub(super) fn to_peer(&self, peer: &Peer, vip: IpAddr) -> ForwardingPath {
+        // However a packet reached the peer, its reply would leave by the VIP's link.
+        if let Some(name) = self.view.config.interface_of(&vip)
+            && let Some(link) = self.view.links.get(name)
+            && self.view.dead_links().has_peer(&peer.id, link.index)
+        {
+            return ForwardingPath::None(format!("{} does not answer on {name}", peer.id));
+        }
+
         let v4 = vip.is_ipv4();
         match self.nodes.get(&peer.id).and_then(|node| node.hop(v4)) {
             Some(_) => self.over_link(vip, peer).map_or(ForwardingPath::Peer, ForwardingPath::Link),

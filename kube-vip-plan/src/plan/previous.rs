@@ -46,6 +46,7 @@ impl<'a> PreviousPlan<'a> {
             && self.view.cut_off == view.cut_off
             && self.view.silent_hosts() == view.silent_hosts()
             && self.view.outdated_ports() == view.outdated_ports()
+            && self.view.dead_links() == view.dead_links()
             && links(self.view) == links(view)
             && assigned_local_addresses(self.view) == assigned_local_addresses(view)
             && obstacles(self.view) == obstacles(view)

@@ -1,5 +1,6 @@
 //! A snapshot of this host's configuration and observed state.
 
+mod dead_links;
 mod egress;
 mod paths;
 pub mod served;
@@ -14,6 +15,8 @@ use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::Name;
 use tokio::time::Instant;
 
+#[doc(hidden)]
+pub use self::dead_links::DeadLinks;
 pub use self::egress::{Blocks, EgressPod, EgressPods, EgressPorts, PortClaim};
 pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 pub use self::served::Served;

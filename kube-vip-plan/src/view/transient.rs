@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Hop, Probe, Probes, View};
+use super::{DeadLinks, Hop, Probe, Probes, View};
 use crate::config::{FeatureValue, TransportAddr};
 
 /// The peers that have stopped answering, by id.
@@ -83,6 +83,19 @@ impl View {
     pub fn set_silent_hosts(&mut self, hosts: SilentHosts) {
         if hosts != *self.silent_hosts() {
             self.set_observation(hosts);
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn dead_links(&self) -> &DeadLinks {
+        static NONE: DeadLinks = DeadLinks { own: BTreeSet::new(), peers: BTreeMap::new() };
+        self.config.features.data.get().unwrap_or(&NONE)
+    }
+
+    #[doc(hidden)]
+    pub fn set_dead_links(&mut self, links: DeadLinks) {
+        if links != *self.dead_links() {
+            self.set_observation(links);
         }
     }
 

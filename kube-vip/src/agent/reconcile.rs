@@ -50,6 +50,7 @@ impl Agent {
         let elected = self.elect(state);
 
         let mut view = self.view(state, elected, hops, forwards);
+        view.set_dead_links(self.sources.dead_links.borrow_and_update().clone());
         self.silences.add_to(&mut view);
         self.stale_peers.add_to(&mut view);
         self.keep_inherited_addresses(state, &mut view);
@@ -339,6 +340,11 @@ impl Agent {
     pub(super) fn set_eligibility(&mut self, state: &State, view: &View) {
         let (fenced, leaving) = (state.is_fenced(), self.phase == Phase::Leaving || view.drained);
         let mut links = Cow::Borrowed(&view.links);
+        for index in &view.dead_links().own {
+            if let Some(link) = links.to_mut().values_mut().find(|link| link.index == *index) {
+                link.carrier = false;
+            }
+        }
         for (name, attachment) in state.drivers.dataplane.attachments() {
             // A first installation may reset the links of all hosts at once, and none should give up its VIPs for that.
             if attachment.reset_remaining().is_some()

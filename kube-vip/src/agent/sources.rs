@@ -21,7 +21,7 @@ use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
 use crate::sources::probes::{self, Notifier};
 use crate::sources::{liveness, service_proxy};
-use crate::view::{Hop, Probe, Probes, Targets, View};
+use crate::view::{DeadLinks, Hop, Probe, Probes, Targets, View};
 
 /// Time allowed for the kernel to resolve reachable peers.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -46,6 +46,7 @@ pub(super) struct Sources {
     election_port: Option<u16>,
     pace: watch::Sender<Pace>,
     pub(super) liveness: liveness::Results,
+    pub(super) dead_links: watch::Receiver<DeadLinks>,
     /// The hosts whose liveness the tables need, and those that the election needs.
     forwarded_to: watch::Sender<BTreeSet<IpAddr>>,
     monitored: watch::Sender<BTreeSet<IpAddr>>,
@@ -84,9 +85,13 @@ impl Sources {
         );
         let balanced = watch::Sender::default();
         let (forwarded_to, monitored) = (watch::Sender::default(), watch::Sender::default());
+        let links = links::follow().await?;
+        let hops = neighbours::follow_at(destinations.subscribe(), pace.subscribe()).await?;
+        let sockets = liveness::Sockets::new(links.clone(), hops.clone(), targets.subscribe());
         Ok(Self {
-            links: links::follow().await?,
-            hops: neighbours::follow_at(destinations.subscribe(), pace.subscribe()).await?,
+            links,
+            hops,
+            dead_links: watch::Sender::default().subscribe(),
             destinations,
             probes,
             targets,
@@ -98,6 +103,7 @@ impl Sources {
                 [forwarded_to.subscribe(), monitored.subscribe()],
                 background.subscribe(),
                 pace.subscribe(),
+                sockets,
             ),
             pace,
             background,
@@ -185,7 +191,11 @@ impl Sources {
         contested: mpsc::Sender<Vec<IpAddr>>,
     ) -> Connections {
         self.election_port = Some(port);
+        let dead_links = watch::Sender::default();
+        self.dead_links = dead_links.subscribe();
         Connections {
+            dead_links,
+            messages: self.liveness.messages.clone(),
             links: self.links.clone(),
             hops: self.hops.clone(),
             datagrams: self.notifier.other_datagrams(),
@@ -243,6 +253,7 @@ impl Sources {
             Ok(()) = self.hops.changed() => {}
             Ok(()) = self.probes.changed() => {}
             Ok(()) = self.liveness.down.changed() => {}
+            Ok(()) = self.dead_links.changed() => {}
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}

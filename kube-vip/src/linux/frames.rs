@@ -60,6 +60,19 @@ pub(crate) fn who_has(mac: Mac, own: Ipv4Addr, address: Ipv4Addr) -> [u8; MIN_FR
     arp(1, (mac, own), (Mac::default(), address))
 }
 
+/// Asks for a neighbour, by a [`probe`] unless this host has an IPv4 address in its network.
+pub(crate) fn request(mac: Mac, own: Option<IpAddr>, address: IpAddr) -> Vec<u8> {
+    match (own, address) {
+        (Some(IpAddr::V4(own)), IpAddr::V4(address)) => who_has(mac, own, address).to_vec(),
+        _ => probe(mac, address),
+    }
+}
+
+/// Like [`claim`], but ignores ARP requests.
+pub(crate) fn answer(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+    claim(frame).filter(|(address, _)| address.is_ipv6() || frame.get(20..22) == Some(&[0, 2]))
+}
+
 /// A frame to all hosts on the link.
 pub(crate) fn broadcast(source: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();

@@ -44,8 +44,15 @@ pub(crate) fn rounds(seed: u64, mode: Mode, size: Size) -> Vec<Round> {
     let mut remaining = size.services;
     let mut rounds = Vec::new();
 
-    for _ in 0..size.fault_sequences {
-        let faults = generator.faults();
+    for number in 0..size.fault_sequences {
+        let mut faults = generator.faults();
+        if number % 3 == 1 {
+            faults.push(temporary(
+                1000,
+                20_000,
+                Fault { kind: FaultKind::LimitPing, node: Node::N1 },
+            ));
+        }
         let has_burst = faults.iter().any(|step| step.action.kind.is_burst());
         let room = if has_burst { SERVICES_BESIDE_BURST } else { SERVICES_BESIDE_FAULTS };
 
@@ -217,7 +224,7 @@ impl Generator {
     fn fault(&mut self, at: Millis) -> Step<Fault> {
         if self.faults.is_empty() {
             // Bursts are expensive, and silences are the most common fault.
-            let all = FaultKind::value_variants();
+            let all = &FaultKind::value_variants()[..FaultKind::LimitPing as usize];
             let (others, bursts) = all.split_at(FaultKind::BurstTcp4 as usize);
             self.faults = others.to_vec();
             if self.mode.has_bpf() {

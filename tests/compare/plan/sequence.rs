@@ -141,6 +141,8 @@ pub(crate) enum FaultKind {
     BurstTcp6,
     BurstUdp4,
     BurstUdp6,
+    /// All nodes admit one ping a second.
+    LimitPing,
 }
 
 impl FaultKind {

@@ -45,6 +45,11 @@ impl Labs {
             FaultKind::StopAgent | FaultKind::KillAgent | FaultKind::FreezeAgent => {
                 self.interrupt_agent(fault, length)?;
             }
+            FaultKind::LimitPing => {
+                self.ours.lab.limit_pings(Some(1))?;
+                sleep(length);
+                self.ours.lab.limit_pings(None)?;
+            }
             FaultKind::Cordon => {
                 self.patch_node(node, &unschedulable(true))?;
                 sleep(length);

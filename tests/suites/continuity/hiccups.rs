@@ -11,7 +11,11 @@ use lab::{
 
 use super::clients::Clients;
 use super::restarts::{PORT, wildcards};
-use super::{LONG_LEASE, SETTLE_TIME, TIMEOUT, other_node, serve_on_all_nodes, web};
+use super::silence::silence;
+use super::{
+    LONG_LEASE, SETTLE_TIME, SinglePod, TIMEOUT, other_node, serve_on_all_nodes, serve_single_pod,
+    web,
+};
 
 const HICCUP: Duration = Duration::from_millis(1500);
 
@@ -38,7 +42,10 @@ fn the_control_planes_address_outlasts_hiccups() -> Result<()> {
         let client = Client::start(plane.lab.host("c1"))?;
         let clients = Clients::start(&client, &VIPS, PORT)?;
         disturb(plane, &owner)?;
+        plane.lab.limit_pings(Some(1))?;
+        sleep(SETTLE_TIME);
         clients.expect_unbroken().context("the owner's hiccups")?;
+        plane.lab.limit_pings(None)?;
 
         let clients = Clients::start(&client, &VIPS, PORT)?;
         plane.etcd().process().freeze()?;
@@ -82,7 +89,8 @@ pub(super) fn standby_with_stranger(cluster: &mut Services) -> Result<()> {
     let logged = cluster.agent(standby).log().len();
 
     let cut_off = [standby, "c1"];
-    let mut others: Vec<&str> = cluster.lab.hosts().iter().map(lab::Host::name).collect();
+    let hosts = cluster.lab.hosts().to_vec();
+    let mut others: Vec<&str> = hosts.iter().map(lab::Host::name).collect();
     others.retain(|host| !cut_off.contains(host));
 
     // The standby hears the client's requests for the address.
@@ -95,6 +103,49 @@ pub(super) fn standby_with_stranger(cluster: &mut Services) -> Result<()> {
 
     ensure!(!cluster.agent(standby).log()[logged..].contains("taking over"), "a takeover");
     ensure!(cluster.lab.owner_of(web()[0])? == owner, "the address has left {owner}");
+
+    // After a longer cut the standby serves its side, and gives way when it returns.
+    let logged = cluster.agent(&owner).log().len();
+    cluster.lab.partition(&cut_off, &others)?;
+    let takeover = cluster.owner_other_than(web()[0], &owner);
+    cluster.lab.heal()?;
+    takeover?;
+    sleep(HICCUP);
+
+    ensure!(!cluster.agent(&owner).log()[logged..].contains("yielding"), "{owner} was evicted");
+    Ok(())
+}
+
+pub(super) fn limited_pings(cluster: &mut Services) -> Result<()> {
+    let result = outlast_ping_limits(cluster);
+    cluster.lab.limit_pings(None)?;
+    cluster.lab.heal()?;
+    result
+}
+
+fn outlast_ping_limits(cluster: &mut Services) -> Result<()> {
+    let SinglePod { owner, .. } = serve_single_pod(cluster)?;
+    let logged: Vec<usize> = cluster.agents.iter().map(|agent| agent.log().len()).collect();
+
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+    for per_second in [5, 1, 0] {
+        cluster.lab.limit_pings(Some(per_second))?;
+        sleep(SETTLE_TIME);
+    }
+    clients.expect_unbroken()?;
+    for (agent, start) in cluster.agents.iter().zip(logged) {
+        ensure!(
+            !agent.log()[start..].contains("stopped answering"),
+            "a healthy node was declared dead"
+        );
+    }
+
+    // Only the programs can replace ping. Without them, the successor waits for the claims to lapse.
+    silence(&cluster.lab, &owner)?;
+    let successor = cluster.owner_other_than(web()[0], &owner)?;
+    let log = cluster.agent(&successor).log();
+    let decision = log.lines().rfind(|line| line.contains("taking over")).context("no takeover")?;
+    ensure!(!lab::has_bpf() || decision.contains("host has stopped answering"), "{decision}");
     Ok(())
 }
 

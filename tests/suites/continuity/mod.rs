@@ -3,6 +3,7 @@
 mod affinity;
 mod clients;
 mod hiccups;
+mod links;
 mod moves;
 mod removals;
 mod restarts;
@@ -36,6 +37,7 @@ fn connections_to_a_service_outlast_everyday_events() -> Result<()> {
             ("a removed port", removals::mistyped_port),
             ("the only Pod's node is silent", silence::only_pod),
             ("a standby is cut off", hiccups::standby_with_stranger),
+            ("ping is limited", hiccups::limited_pings),
         ],
     )
 }
@@ -66,6 +68,7 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
             ("session affinity", affinity::silent_node_and_absent_agent),
             ("an absent agent", restarts::absent_agent),
             ("a boot beside a silent node", restarts::boot_beside_silent_node),
+            ("a death beside an absent agent", silence::death_beside_absent_agent),
             ("a quick reboot", silence::quick_reboot),
             ("a reboot", silence::reboot_without_api),
         ],
@@ -98,6 +101,7 @@ fn connections_to_a_service_outlast_everyday_events_without_bpf() -> Result<()> 
                 ("a cordon", withdrawal::cordon_with_proxied_port),
                 ("one of several nodes is silent", silence::several_pods),
                 ("the only Pod's node is dead", silence::diagnosis_of_only_pod),
+                ("ping is limited", hiccups::limited_pings),
             ],
         )
     })

@@ -66,7 +66,7 @@ fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
                 |node| format!("{node} does not answer pings; allow ICMP echo between the nodes");
             (Some(OutageRule::Link), node.map(reason))
         }
-        Some(Rule::UnverifiedLink) => {
+        Some(Rule::UnverifiedLink) if report.as_ref().is_some_and(|it| !it.has_dead_link) => {
             let reason = "no other agent's frames arrive on the addresses' link; disable port \
                           isolation between the nodes, and allow broadcasts of EtherType 0x88b5";
             (Some(OutageRule::Majority), Some(reason.to_owned()))

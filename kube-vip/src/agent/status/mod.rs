@@ -105,6 +105,7 @@ fn without_features(state: &State) -> Status {
             .chain(state.drivers.dataplane.eviction_warning())
             .chain(no_service_proxy(state))
             .chain(peers::agentless_warning(state))
+            .chain(state.view.dead_links().problems(&state.view.links))
             .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
             .collect(),
         notices: config

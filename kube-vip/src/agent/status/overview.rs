@@ -88,6 +88,12 @@ pub(in super::super) fn findings(snapshot: &Snapshot) -> Vec<Finding> {
             .iter()
             .map(|it| Topic::Agent.error(it, "the agent retries; its log has details")),
     );
+    for problem in snapshot.view.dead_links().problems(&snapshot.view.links) {
+        let (evidence, fix) = problem.split_once("; ").unwrap_or((&problem, ""));
+        // The status has it as a plain warning.
+        found.retain(|finding| finding.evidence != evidence);
+        found.push(Topic::Link.error(evidence, fix));
+    }
     found.extend(snapshot.connections.problems());
     found.extend(super::blocked_replies(snapshot).take(MAX_ROWS).map(|(_, finding)| finding));
     let unknown_node = snapshot.config.notices.iter().find(|it| it.starts_with(UNKNOWN_NODE));

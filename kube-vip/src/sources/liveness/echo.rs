@@ -17,7 +17,7 @@ use crate::linux::{boot_time, frames};
 const LENGTH: usize = 24;
 
 /// Probes to dead hosts wait for address resolution, and must not block the others.
-const SEND_BUFFER: usize = 4 << 20;
+pub(super) const SEND_BUFFER: usize = 4 << 20;
 
 pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,

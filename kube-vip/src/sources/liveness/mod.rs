@@ -1,8 +1,12 @@
-//! Notices within a third of a second that a host has died.
+//! Notices within half a second that a host has died.
 //!
-//! The probes are ICMP echo requests. The kernel answers them, with or without eBPF and however busy the agent is.
+//! The heartbeat is ping, or a probe of the host's eBPF programs where ping fails. The kernel answers both, however
+//! busy the agent is. A neighbour that answers neither is asked by ARP before it counts as down.
 
 mod echo;
+mod question;
+mod sockets;
+mod solicitor;
 mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,23 +17,25 @@ use futures_util::future::OptionFuture;
 use kube_vip_kubernetes::lease::Liveness;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing::warn;
 
-use self::echo::EchoSocket;
-use self::target::{RETRY_INTERVAL, Target};
+pub(crate) use self::sockets::Sockets;
+use self::target::{Confirmation, RETRY_INTERVAL, Target};
 use crate::plan::Pace;
 
 /// The probe interval while a host answers.
-const INTERVAL: Duration = Duration::from_millis(80);
+const INTERVAL: Duration = Duration::from_millis(200);
 
 /// With many hosts the interval grows, so that at most 500 probes leave per second.
 const TIME_PER_PROBE: Duration = Duration::from_millis(2);
 
 /// Every node probes the background hosts, so they get a longer interval, which follows the [`Pace`].
-const BACKGROUND_INTERVAL: Duration = Duration::from_millis(320);
+const BACKGROUND_INTERVAL: Duration = INTERVAL.saturating_mul(2);
 
 /// The hosts to probe for one user.
 pub(crate) type Hosts = watch::Receiver<BTreeSet<IpAddr>>;
+
+/// When an authenticated message last came from each address.
+pub(crate) type Messages = watch::Sender<BTreeMap<IpAddr, Instant>>;
 
 /// The results, until all receivers are dropped.
 #[derive(Clone)]
@@ -37,6 +43,7 @@ pub(crate) struct Results {
     pub(crate) all: watch::Receiver<BTreeMap<IpAddr, Liveness>>,
     /// The hosts that have stopped answering, and since when. Unlike `all`, it ignores packet loss.
     pub(crate) down: watch::Receiver<BTreeMap<IpAddr, Instant>>,
+    pub(crate) messages: Messages,
 }
 
 /// Probes the hosts that either of two users wants, and less often those of `background`.
@@ -44,12 +51,14 @@ pub(crate) fn follow(
     wanted: [Hosts; 2],
     background: Hosts,
     pace: watch::Receiver<Pace>,
+    sockets: Sockets,
 ) -> Results {
     let (all, down) = (watch::Sender::default(), watch::Sender::default());
-    let results = Results { all: all.subscribe(), down: down.subscribe() };
+    let messages = Messages::default();
+    let results =
+        Results { all: all.subscribe(), down: down.subscribe(), messages: messages.clone() };
     let (targets, schedule) = (BTreeMap::new(), Schedule::default());
-    let prober =
-        Prober { all, down, targets, queue: BTreeSet::new(), schedule, sockets: [None, None] };
+    let prober = Prober { all, down, targets, queue: BTreeSet::new(), schedule, sockets, messages };
     tokio::spawn(prober.run(wanted, background, pace));
     results
 }
@@ -61,8 +70,8 @@ struct Prober {
     /// Each target's [`Target::due`].
     queue: BTreeSet<(Instant, IpAddr)>,
     schedule: Schedule,
-    /// For IPv6 and IPv4, opened on first use.
-    sockets: [Option<EchoSocket>; 2],
+    sockets: Sockets,
+    messages: Messages,
 }
 
 #[derive(Default)]
@@ -96,18 +105,13 @@ impl Prober {
     ) {
         loop {
             let due = self.queue.first().map(|(due, _)| *due);
-            let [v6, v4] = self
-                .sockets
-                .each_ref()
-                .map(|it| OptionFuture::from(it.as_ref().map(EchoSocket::readable)));
             let has_new_hosts = tokio::select! {
                 () = self.down.closed() => return,
                 Ok(()) = first.changed() => true,
                 Ok(()) = second.changed() => true,
                 Ok(()) = background.changed() => true,
                 Ok(()) = pace.changed() => true,
-                Some(()) = v4 => false,
-                Some(()) = v6 => false,
+                () = self.sockets.readable() => false,
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => false,
             };
             if has_new_hosts {
@@ -133,13 +137,11 @@ impl Prober {
         };
         self.probe_soon(hosts.iter().filter(is_sooner).copied().collect());
         for v4 in [false, true] {
-            let socket = &mut self.sockets[usize::from(v4)];
-            if socket.is_none() && hosts.iter().any(|address| address.is_ipv4() == v4) {
-                let log =
-                    |error: &_| warn!(%error, "failed to open an ICMP socket; failover is slower");
-                *socket = EchoSocket::open(v4).inspect_err(log).ok();
+            if hosts.iter().any(|address| address.is_ipv4() == v4) {
+                self.sockets.open_ping(v4);
             }
         }
+        self.messages.send_modify(|messages| messages.retain(|address, _| hosts.contains(address)));
         self.publish();
     }
 
@@ -157,47 +159,73 @@ impl Prober {
 
     /// Reads the replies first, so that a pause of this process makes none of them late.
     fn exchange(&mut self) {
-        let (now, mut has_changed, mut has_lost_owner) = (Instant::now(), false, false);
-        for socket in self.sockets.iter().flatten() {
-            while let Some((from, round_trip)) = socket.receive() {
-                if let Some(target) = self.targets.get_mut(&from) {
-                    has_changed |= target.liveness != Liveness::Up;
-                    self.queue.remove(&(target.due, from));
-                    target.answered(now, round_trip, self.schedule.interval(&from));
-                    self.queue.insert((target.due, from));
-                }
-            }
-        }
-        let silent_interval = TIME_PER_PROBE * self.down.borrow().len() as u32;
-        while let Some((due, address)) = self.queue.first().copied().filter(|it| it.0 <= now) {
-            self.queue.remove(&(due, address));
-            let Some(target) = self.targets.get_mut(&address) else { continue };
-            let before = target.liveness;
-            if target.poll(now)
-                && let Some(socket) = &self.sockets[usize::from(address.is_ipv4())]
-            {
-                socket.send(address);
-            }
-            match target.liveness {
-                Liveness::Down => target.back_off(now + silent_interval),
-                _ => target.back_off(now + self.schedule.interval(&address)),
-            }
-            self.queue.insert((target.due, address));
-            has_changed |= target.liveness != before;
-            has_lost_owner |= (before, target.liveness) == (Liveness::Late, Liveness::Down)
-                && self.schedule.pace.is_owner(&address);
-        }
-        if has_lost_owner {
-            // This host may be the one that is cut off. If its tables show that, it resets no connection on its return.
-            self.probe_soon(self.targets.keys().copied().collect());
-        }
-        if has_changed {
+        let now = Instant::now();
+        let has_answer = self.read_answers(now);
+        let has_verdict = self.send_probes(now);
+        if has_answer || has_verdict {
             self.publish();
         }
     }
 
+    /// Returns whether a result has changed.
+    fn read_answers(&mut self, now: Instant) -> bool {
+        let mut has_changed = false;
+        while let Some((from, channel, round_trip)) = self.sockets.receive() {
+            let Some(target) = self.targets.get_mut(&from) else { continue };
+            let before = target.liveness();
+
+            let interval = self.schedule.interval(&from);
+            self.queue.remove(&(target.due, from));
+            target.answered(now, channel, round_trip, interval);
+            self.queue.insert((target.due, from));
+            has_changed |= target.liveness() != before;
+        }
+
+        for address in self.sockets.take_confirmed(now) {
+            if let Some(target) = self.targets.get_mut(&address) {
+                target.confirm(Confirmation::Answered);
+            }
+        }
+        has_changed
+    }
+
+    /// Returns whether a result has changed.
+    fn send_probes(&mut self, now: Instant) -> bool {
+        let mut has_changed = false;
+        let mut has_lost_owner = false;
+        let silent_interval = TIME_PER_PROBE * self.down.borrow().len() as u32;
+        while let Some((due, address)) = self.queue.first().copied().filter(|it| it.0 <= now) {
+            self.queue.remove(&(due, address));
+            let Some(target) = self.targets.get_mut(&address) else { continue };
+            let before = target.liveness();
+
+            let probes = target.poll(now, self.messages.borrow().get(&address).copied());
+            for channel in probes.channels {
+                self.sockets.send(*channel, address);
+            }
+            if probes.needs_confirmation && self.sockets.solicit(address, now) {
+                target.confirm(Confirmation::Asked);
+            }
+
+            match target.liveness() {
+                Liveness::Down => target.back_off(now + silent_interval),
+                _ => target.back_off(now + self.schedule.interval(&address)),
+            }
+            self.queue.insert((target.due, address));
+            has_changed |= target.liveness() != before;
+            has_lost_owner |= (before, target.liveness()) == (Liveness::Late, Liveness::Down)
+                && self.schedule.pace.is_owner(&address);
+        }
+
+        if has_lost_owner {
+            // This host may be the one that is cut off. If its tables show that, it resets no connection on its return.
+            self.probe_soon(self.targets.keys().copied().collect());
+        }
+        has_changed
+    }
+
     fn publish(&self) {
-        let all = self.targets.iter().map(|(address, target)| (*address, target.liveness));
+        let all = self.targets.iter().map(|(address, target)| (*address, target.liveness()));
         self.all.send_replace(all.clone().filter(|(it, _)| self.schedule.is_fresh(it)).collect());
         self.down.send_if_modified(|down| {
             let since = |address| down.get(&address).copied().unwrap_or_else(Instant::now);

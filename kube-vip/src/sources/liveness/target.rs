@@ -1,4 +1,4 @@
-//! The probe schedule and verdict for one host. Performs no I/O.
+//! The probe schedule and verdict for one address. Performs no I/O.
 
 use std::time::Duration;
 
@@ -9,110 +9,321 @@ use tokio::time::Instant;
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(30);
 
 /// Unanswered probes are counted instead of time, so that a pause of this process accuses no host.
-const LATE_AFTER: u32 = 3;
+const LATE_AFTER: u32 = 2;
+const CONFIRM_AFTER: [u32; 2] = [4, 6];
 const DOWN_AFTER: u32 = 8;
 
 const DOWN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The interval for a host that has never answered, and probably filters probes.
-const UNKNOWN_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval for a host whose silence says nothing.
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A switch may answer ARP for a dead host, which is then down after this many slow probes.
+const SUPPRESSED_AFTER: u32 = 4;
+
+/// How long pings are distrusted once they seem to be limited.
+const DISTRUST_TIME: Duration = Duration::from_secs(30);
+
+/// A kind of probe that the kernel answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Channel {
+    Ping,
+    DataPlane,
+}
+
+/// What to send now.
+#[derive(Debug)]
+pub(super) struct Probes {
+    pub(super) channels: &'static [Channel],
+    /// ARP or neighbour discovery, which no host firewall stops.
+    pub(super) needs_confirmation: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    NeverAnswered,
+    Up,
+    Late,
+    /// It answers nothing but ARP.
+    Doubtful,
+    /// It lives, and its probes are filtered or limited.
+    Filtered {
+        until: Instant,
+    },
+    Down,
+}
+
+/// The outcome of ARP or neighbour discovery since the last answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Confirmation {
+    NotAsked,
+    Asked,
+    Answered,
+}
 
 #[derive(Debug)]
 pub(super) struct Target {
-    pub(super) liveness: Liveness,
     pub(super) due: Instant,
+    state: State,
+    /// The one that answered last. Only it is used until an answer is missing.
+    channel: Channel,
     unanswered: u32,
+    confirmation: Confirmation,
+    /// When the state last became doubtful or down.
+    suspected: Instant,
+    /// When it last returned from a short silence that could not be confirmed.
+    last_return: Option<Instant>,
     /// A decaying maximum of the round-trip time.
     round_trip: Duration,
 }
 
 impl Target {
     pub(super) fn new(now: Instant) -> Self {
-        Self { liveness: Liveness::Unknown, due: now, unanswered: 0, round_trip: Duration::ZERO }
-    }
-
-    /// Returns whether to send a probe now.
-    pub(super) fn poll(&mut self, now: Instant) -> bool {
-        if now < self.due {
-            return false;
+        Self {
+            due: now,
+            state: State::NeverAnswered,
+            channel: Channel::Ping,
+            unanswered: 0,
+            confirmation: Confirmation::NotAsked,
+            suspected: now,
+            last_return: None,
+            round_trip: Duration::ZERO,
         }
-        self.liveness = match (self.liveness, self.unanswered) {
-            (Liveness::Unknown, _) => Liveness::Unknown,
-            (_, DOWN_AFTER..) => Liveness::Down,
-            (_, LATE_AFTER..) => Liveness::Late,
-            _ => Liveness::Up,
-        };
-        self.due = now
-            + match self.liveness {
-                Liveness::Down => DOWN_INTERVAL,
-                Liveness::Unknown if self.unanswered >= LATE_AFTER => UNKNOWN_INTERVAL,
-                _ => RETRY_INTERVAL.max(self.round_trip / 2),
-            };
-        self.unanswered = self.unanswered.saturating_add(1);
-        true
     }
 
-    /// Postpones the next probe of a host that is down or has never answered.
+    pub(super) fn liveness(&self) -> Liveness {
+        match self.state {
+            State::Up => Liveness::Up,
+            State::Late => Liveness::Late,
+            State::Down => Liveness::Down,
+            State::NeverAnswered | State::Doubtful | State::Filtered { .. } => Liveness::Unknown,
+        }
+    }
+
+    /// To be called when a probe is due. `last_message` is when the host's agent was last heard.
+    pub(super) fn poll(&mut self, now: Instant, last_message: Option<Instant>) -> Probes {
+        self.judge(now, last_message);
+        self.due = now + self.timeout();
+
+        let channels: &[Channel] = match (self.state, self.unanswered, self.channel) {
+            (State::Up | State::NeverAnswered, 0, Channel::Ping) => &[Channel::Ping],
+            (State::Up, 0, Channel::DataPlane) => &[Channel::DataPlane],
+            _ => &[Channel::Ping, Channel::DataPlane],
+        };
+        let needs_confirmation = self.state == State::Late
+            && self.confirmation != Confirmation::Answered
+            && CONFIRM_AFTER.contains(&self.unanswered);
+
+        self.unanswered = self.unanswered.saturating_add(1);
+        Probes { channels, needs_confirmation }
+    }
+
+    fn judge(&mut self, now: Instant, last_message: Option<Instant>) {
+        match self.state {
+            State::Up if self.unanswered >= LATE_AFTER => self.state = State::Late,
+            State::Late if self.unanswered >= DOWN_AFTER => {
+                let answers_arp = self.confirmation == Confirmation::Answered;
+                self.state = if answers_arp { State::Doubtful } else { State::Down };
+                self.suspected = now;
+            }
+            // A host that has not answered ping before may merely have lost its programs.
+            State::Doubtful
+                if last_message > Some(self.suspected) || self.channel != Channel::Ping =>
+            {
+                self.state = State::Filtered { until: now + DISTRUST_TIME };
+            }
+            State::Doubtful if self.unanswered >= DOWN_AFTER + SUPPRESSED_AFTER => {
+                self.state = State::Down;
+            }
+            _ => {}
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        match self.state {
+            State::Down => DOWN_INTERVAL,
+            State::Doubtful | State::Filtered { .. } => SLOW_INTERVAL,
+            State::NeverAnswered if self.unanswered > LATE_AFTER => 2 * SLOW_INTERVAL,
+            State::NeverAnswered | State::Up | State::Late => {
+                RETRY_INTERVAL.max(self.round_trip / 2)
+            }
+        }
+    }
+
+    /// Postpones the next probe, unless it is a quick retry.
     pub(super) fn back_off(&mut self, until: Instant) {
-        if self.liveness == Liveness::Down
-            || self.liveness == Liveness::Unknown && self.unanswered > LATE_AFTER
-        {
+        if self.state == State::Down || self.timeout() >= SLOW_INTERVAL {
             self.due = self.due.max(until);
         }
     }
 
+    pub(super) fn confirm(&mut self, outcome: Confirmation) {
+        // An unsolicited frame does not show that the host receives.
+        if outcome == Confirmation::Asked || self.confirmation == Confirmation::Asked {
+            self.confirmation = self.confirmation.max(outcome);
+        }
+    }
+
     /// Notes an answer, and schedules the next probe after `interval`.
-    pub(super) fn answered(&mut self, now: Instant, round_trip: Duration, interval: Duration) {
+    pub(super) fn answered(
+        &mut self,
+        now: Instant,
+        channel: Channel,
+        round_trip: Duration,
+        interval: Duration,
+    ) {
         // Probes that waited for address resolution say nothing about the path.
-        if self.liveness != Liveness::Down {
+        if self.state != State::Down {
             self.round_trip = round_trip.min(DOWN_INTERVAL * 2).max(self.round_trip * 7 / 8);
         }
-        (self.liveness, self.unanswered, self.due) = (Liveness::Up, 0, now + interval);
+
+        // Of two answers, the first chooses the channel.
+        if self.unanswered > 0 || self.state != State::Up {
+            self.channel = channel;
+        }
+        self.state = if channel == Channel::Ping { self.state_after_ping(now) } else { State::Up };
+
+        self.unanswered = 0;
+        self.confirmation = Confirmation::NotAsked;
+        self.due =
+            now + if self.state == State::Up { interval } else { interval.max(SLOW_INTERVAL) };
+    }
+
+    fn state_after_ping(&mut self, now: Instant) -> State {
+        let filtered = State::Filtered { until: now + DISTRUST_TIME };
+        match self.state {
+            State::Filtered { until } if now < until => self.state,
+            State::Doubtful => filtered,
+            // Behind a router, a rate limit shows only as one short silence after another.
+            State::Down
+                if self.confirmation == Confirmation::NotAsked
+                    && now < self.suspected + 2 * SLOW_INTERVAL =>
+            {
+                let previous = self.last_return.replace(now);
+                if previous.is_some_and(|time| now < time + 2 * DISTRUST_TIME) {
+                    filtered
+                } else {
+                    State::Up
+                }
+            }
+            _ => State::Up,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::INTERVAL;
     use super::*;
 
-    const INTERVAL: Duration = Duration::from_millis(80);
+    /// What a host answers after its first ping.
+    #[derive(Clone, Copy, Default)]
+    struct Host {
+        pings_per_second: u32,
+        has_programs: bool,
+        has_agent: bool,
+        answers_arp: bool,
+        is_routed: bool,
+    }
+
+    /// Returns the times in the first minute at which the host was declared down, and its last liveness.
+    fn deaths(host: Host) -> (Vec<Duration>, Liveness) {
+        let start = Instant::now();
+        let mut target = answering(start, Duration::ZERO);
+        let mut last_ping = start;
+        let mut deaths = Vec::new();
+
+        while target.due < start + Duration::from_mins(1) {
+            let now = target.due;
+            let was_down = target.liveness() == Liveness::Down;
+            let probes = target.poll(now, host.has_agent.then_some(now));
+            if !was_down && target.liveness() == Liveness::Down {
+                deaths.push(now - start);
+            }
+
+            if probes.needs_confirmation && !host.is_routed {
+                target.confirm(Confirmation::Asked);
+                if host.answers_arp {
+                    target.confirm(Confirmation::Answered);
+                }
+            }
+            let admits_ping = (now - last_ping) * host.pings_per_second >= Duration::from_secs(1);
+            if probes.channels.contains(&Channel::Ping) && admits_ping {
+                last_ping = now;
+                target.answered(now, Channel::Ping, Duration::ZERO, INTERVAL);
+            }
+            if probes.channels.contains(&Channel::DataPlane) && host.has_programs {
+                target.answered(now, Channel::DataPlane, Duration::ZERO, INTERVAL);
+            }
+        }
+        (deaths, target.liveness())
+    }
 
     fn answering(now: Instant, round_trip: Duration) -> Target {
         let mut target = Target::new(now);
-        target.answered(now, round_trip, INTERVAL);
+        target.answered(now, Channel::Ping, round_trip, INTERVAL);
         target
-    }
-
-    fn time_until_down(round_trip: Duration) -> Duration {
-        let start = Instant::now();
-        let mut target = answering(start, round_trip);
-        loop {
-            let now = target.due;
-            assert!(target.poll(now));
-            if target.liveness == Liveness::Down {
-                return now - start;
-            }
-        }
     }
 
     #[test]
     fn silence_is_noticed_quickly_but_not_within_a_round_trip() {
-        assert_eq!(time_until_down(Duration::from_millis(1)), Duration::from_millis(320));
-        assert!(time_until_down(Duration::from_millis(400)) > Duration::from_millis(800));
+        assert_eq!(deaths(Host::default()).0, [Duration::from_millis(440)]);
+
+        let start = Instant::now();
+        let mut distant = answering(start, Duration::from_millis(400));
+        while distant.due < start + Duration::from_secs(1) {
+            distant.poll(distant.due, None);
+        }
+        assert_eq!(distant.liveness(), Liveness::Late);
+    }
+
+    #[test]
+    fn programs_replace_blocked_or_limited_pings() {
+        for pings_per_second in [0, 1, 5] {
+            let host = Host { pings_per_second, has_programs: true, ..Host::default() };
+            assert_eq!(deaths(host), (Vec::new(), Liveness::Up));
+        }
+    }
+
+    #[test]
+    fn a_neighbour_with_filtered_pings_is_not_down() {
+        let neighbour = Host { answers_arp: true, ..Host::default() };
+        for host in
+            [Host { pings_per_second: 1, ..neighbour }, Host { has_agent: true, ..neighbour }]
+        {
+            assert_eq!(deaths(host), (Vec::new(), Liveness::Unknown));
+        }
+    }
+
+    #[test]
+    fn an_arp_answer_alone_only_delays_the_verdict() {
+        assert_eq!(
+            deaths(Host { answers_arp: true, ..Host::default() }).0,
+            [Duration::from_millis(4440)]
+        );
+    }
+
+    #[test]
+    fn a_distant_host_that_keeps_returning_is_rarely_down() {
+        let (deaths, _) = deaths(Host { pings_per_second: 1, is_routed: true, ..Host::default() });
+        assert_eq!(deaths.len(), 3, "{deaths:?}");
     }
 
     #[test]
     fn a_local_stall_marks_no_host_as_down() {
         let start = Instant::now();
         let mut target = answering(start, Duration::ZERO);
-        assert!(target.poll(start + INTERVAL) && target.poll(start + Duration::from_secs(60)));
-        assert_eq!(target.liveness, Liveness::Up);
+        target.poll(start + INTERVAL, None);
+        target.poll(start + Duration::from_mins(1), None);
+        assert_eq!(target.liveness(), Liveness::Up);
     }
 
     #[test]
     fn a_host_that_never_answered_is_not_down() {
         let mut target = Target::new(Instant::now());
-        (0..100).for_each(|_| assert!(target.poll(target.due)));
-        assert_eq!(target.liveness, Liveness::Unknown);
+        for _ in 0..100 {
+            target.poll(target.due, None);
+        }
+        assert_eq!(target.liveness(), Liveness::Unknown);
     }
 }

@@ -106,12 +106,7 @@ impl LinkChecker {
             }
             return Vec::new();
         }
-        self.closes = now + LINGER;
-        if self.socket.is_none() && !links.is_empty() {
-            let socket = PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new);
-            self.socket =
-                socket.inspect_err(|error| warn!(%error, "failed to listen on the link")).ok();
-        }
+        self.listen(links);
         let is_done = |check: &mut Check| check.round == ROUNDS && check.due <= now;
         let done = self.checks.extract_if(.., is_done).map(|check| check.outcome).collect();
         let mut asks_witnesses = false;
@@ -136,9 +131,29 @@ impl LinkChecker {
         done
     }
 
-    /// Asks for some neighbours: the gateways, the last one heard, then resolved ones at random.
-    async fn ask_witnesses(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) {
-        let Some(socket) = &self.socket else { return };
+    fn listen(&mut self, links: &[Link]) {
+        self.closes = now() + LINGER;
+        if self.socket.is_none() && !links.is_empty() {
+            let socket = PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new);
+            self.socket =
+                socket.inspect_err(|error| warn!(%error, "failed to listen on the link")).ok();
+        }
+    }
+
+    /// Asks for some neighbours without a check. Returns whether any is known; `None` if no answer could be heard.
+    pub(super) async fn search(
+        &mut self,
+        links: &[Link],
+        is_excluded: impl Fn(&IpAddr) -> bool,
+    ) -> Option<bool> {
+        self.listen(links);
+        self.socket.as_ref()?;
+        Some(self.ask_witnesses(links, is_excluded).await)
+    }
+
+    /// Asks for the gateways, the last neighbour heard, then resolved ones at random. Returns whether any is resolved.
+    async fn ask_witnesses(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) -> bool {
+        let Some(socket) = &self.socket else { return false };
         let link = |index| links.iter().find(|link| link.index == index);
 
         let mut known = neighbours::gateways().await.unwrap_or_default();
@@ -155,15 +170,15 @@ impl LinkChecker {
         for neighbour in known.iter().take(WITNESSES) {
             let Some(link) = link(neighbour.interface) else { continue };
             let own = link.addresses.iter().filter(|it| it.contains(&neighbour.address));
-            let frame =
-                match (own.map(ipnet::IpNet::addr).find(|it| !is_vip(it)), neighbour.address) {
-                    (Some(IpAddr::V4(own)), IpAddr::V4(address)) => {
-                        frames::who_has(link.mac, own, address).to_vec()
-                    }
-                    (_, address) => frames::probe(link.mac, address),
-                };
-            let _ = socket.send(link.index, &frame);
+            let own = own.map(ipnet::IpNet::addr).find(|it| !is_vip(it));
+            let _ = socket.send(link.index, &frames::request(link.mac, own, neighbour.address));
         }
+        // A link-local address may be a peer's.
+        let is_link_local =
+            |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        known.iter().any(|it| {
+            self.gateways.contains(&it.address) || it.is_resolved && !is_link_local(it.address)
+        })
     }
 
     /// Waits for an ARP or neighbour discovery frame, and returns its interface and length. Cancel safe.

@@ -5,6 +5,7 @@
 
 mod directory;
 mod link_check;
+mod link_watch;
 mod memory;
 mod roster;
 mod runner;
@@ -25,6 +26,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use self::directory::{Card, Cards, Directory};
+use self::link_watch::LinkWatch;
 use self::memory::Memory;
 use self::runner::Runner;
 #[cfg(feature = "testing")]
@@ -34,9 +36,10 @@ use crate::config::Config;
 use crate::linux::{AsyncPacketSocket, PacketSocket, StateFile, boot_time, run_dir};
 use crate::plan::{MoveCost, MoveCosts};
 use crate::sources::links::Links;
+use crate::sources::liveness::Messages;
 use crate::sources::neighbours::Hops;
 use crate::sources::probes::Datagrams;
-use crate::view::Mac;
+use crate::view::{DeadLinks, Mac};
 
 /// Room for a burst in which all agents of a large cluster reply.
 const QUEUED_FRAMES: usize = 1024;
@@ -60,6 +63,8 @@ pub(crate) struct Connections {
     pub(crate) datagrams: Datagrams,
     pub(crate) monitored: watch::Sender<BTreeSet<IpAddr>>,
     pub(crate) liveness: watch::Receiver<BTreeMap<IpAddr, Liveness>>,
+    pub(crate) messages: Messages,
+    pub(crate) dead_links: watch::Sender<DeadLinks>,
     /// Addresses of this host for which another agent has answered.
     pub(crate) contested: mpsc::Sender<Vec<IpAddr>>,
 }
@@ -90,12 +95,14 @@ struct Shared {
     cards: watch::Sender<Option<Cards>>,
     dropped_claims: mpsc::Sender<(IpAddr, Mac)>,
     costs: watch::Sender<MoveCosts>,
+    dead_links: watch::Receiver<DeadLinks>,
 }
 
 /// The group's state, for the status.
 pub(crate) struct GroupReport {
     pub(crate) rule: Rule,
     pub(crate) kept: usize,
+    pub(crate) has_dead_link: bool,
     /// A node that does not answer pings.
     pub(crate) unprobed: Option<String>,
     /// For how long the requests for all Leases have failed.
@@ -158,6 +165,7 @@ impl GroupTasks {
             cards: watch::Sender::default(),
             dropped_claims: claims,
             costs: watch::Sender::default(),
+            dead_links: connections.dead_links.subscribe(),
         });
         shared.read_nodes(nodes.as_ref());
 
@@ -169,7 +177,10 @@ impl GroupTasks {
             tasks.spawn(roster::maintain(Arc::clone(&shared), server, lease, card));
         }
         let handle = AgentGroup(Arc::clone(&shared));
-        tasks.spawn(Runner { shared, connections, nodes, signer, frames, dropped_claims }.run());
+        let link_watch = LinkWatch::default();
+        let runner =
+            Runner { shared, connections, nodes, signer, link_watch, frames, dropped_claims };
+        tasks.spawn(runner.run());
         Ok(Self { handle, saver: (end, tokio::spawn(saver)), _tasks: tasks })
     }
 
@@ -317,6 +328,7 @@ impl AgentGroup {
         self.0.group.with(|group| GroupReport {
             rule: group.rule(now()),
             kept: group.kept(),
+            has_dead_link: !self.0.dead_links.borrow().own.is_empty(),
             unprobed: group.unprobed(now()),
             without_api: group.api_failed().map(|since| now().saturating_sub(since)),
         })

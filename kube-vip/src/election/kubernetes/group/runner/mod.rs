@@ -1,5 +1,7 @@
 //! The task that does a group's I/O: messages, link checks and liveness.
 
+mod peers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use tokio::time::sleep;
 
 use super::directory::{Card, Rejection};
 use super::link_check::{LinkChecker, Outcome, Samples, Witness};
+use super::link_watch::LinkWatch;
 use super::wire::{ETHERTYPE, Signer};
 use super::{Connections, QUEUED_FRAMES, Shared, now};
 use crate::config::{Config, Owner, Vip};
@@ -37,6 +40,7 @@ pub(super) struct Runner {
     pub(super) connections: Connections,
     pub(super) nodes: Option<watch::Receiver<Option<Nodes>>>,
     pub(super) signer: Signer,
+    pub(super) link_watch: LinkWatch,
     pub(super) frames: AsyncPacketSocket,
     /// Claims that the eBPF programs have dropped before a packet socket could see them.
     pub(super) dropped_claims: mpsc::Receiver<(IpAddr, Mac)>,
@@ -53,7 +57,7 @@ impl Runner {
         let mut monitor_due = Some(Duration::ZERO);
         loop {
             let wake = self.shared.group.with(|group| group.wake()).min(checker.wake());
-            let wake = wake.min(monitor_due.unwrap_or(Duration::MAX));
+            let wake = wake.min(monitor_due.unwrap_or(Duration::MAX)).min(self.link_watch.wake());
             let nodes = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
             tokio::select! {
                 Ok((interface, length)) = self.frames.receive(&mut frame) => {
@@ -83,8 +87,10 @@ impl Runner {
                 self.catch_up().await;
             }
             self.check(&mut checker, now, requests).await;
+            self.search_links(&mut checker).await;
             if monitor_due.take_if(|due| *due <= now).is_some() {
                 self.monitor();
+                self.judge_links();
                 self.report_conflicts();
             } else {
                 monitor_due.get_or_insert(now + MONITOR_INTERVAL);
@@ -117,12 +123,15 @@ impl Runner {
         }
     }
 
-    fn handle_link_frame(&self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
+    fn handle_link_frame(&mut self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
         if !self.shared.interfaces.borrow().contains(&interface) {
             return;
         }
 
         let witness = checker.handle_frame(interface, frame, &self.connections.links.borrow());
+        if witness.is_some() {
+            self.link_watch.hear_neighbour(interface);
+        }
         match witness {
             Some(Witness::Gateway) => self.shared.group.with(|group| group.hear_gateway(now())),
             Some(Witness::Other) => self.shared.group.with(|group| group.hear_link(now())),
@@ -130,20 +139,23 @@ impl Runner {
         }
     }
 
-    async fn receive_frame(&self, interface: u32, frame: &[u8]) {
+    async fn receive_frame(&mut self, interface: u32, frame: &[u8]) {
         if let Some((source, payload)) = frames::split(frame) {
             self.receive(payload, Some((interface, source))).await;
         }
     }
 
-    async fn receive(&self, bytes: &[u8], link: Option<(u32, Mac)>) {
+    async fn receive(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
         let (now, (interface, source)) = (now(), link.unzip());
         let result =
             self.shared.directory().authenticate(now, bytes, source).map(|(node, message)| {
                 self.shared.group.with(|group| group.receive(now, node, interface, &message));
+                node.to_owned()
             });
-        if result == Err(Rejection::Forged) {
-            sleep(FORGERY_PAUSE).await;
+        match result {
+            Ok(node) => self.hear_peer(&node, interface),
+            Err(Rejection::Forged) => sleep(FORGERY_PAUSE).await,
+            Err(Rejection::Irrelevant) => {}
         }
     }
 
@@ -268,32 +280,6 @@ impl Runner {
             || !config.features.agentless_nodes.is_empty()
             || here.contains(&Some(mac))
             || config.vips.macvlan(address).is_some_and(|it| it.mac == mac.0)
-    }
-
-    fn monitor(&self) {
-        let hosts: BTreeSet<IpAddr> = {
-            let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
-            let nodes = self.shared.group.with(|group| group.monitored());
-            nodes
-                .iter()
-                .filter_map(|node| address(&directory.agents.get(node)?.card, &config))
-                .collect()
-        };
-        if *self.connections.monitored.borrow() != hosts {
-            self.connections.monitored.send_replace(hosts);
-            self.read_liveness();
-        }
-    }
-
-    fn read_liveness(&self) {
-        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
-        let results = self.connections.liveness.borrow();
-        self.shared.group.with(|group| {
-            for (node, agent) in &directory.agents {
-                let liveness = address(&agent.card, &config).and_then(|it| results.get(&it));
-                group.set_liveness(node, liveness.copied().unwrap_or_default());
-            }
-        });
     }
 
     fn report_conflicts(&self) {

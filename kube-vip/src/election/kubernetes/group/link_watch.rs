@@ -1,0 +1,295 @@
+//! Finds the ports that have failed with their carrier up, on nodes that still live on another link. No I/O.
+//!
+//! A peer that is silent on one link only shows that one of the two ports has failed. It is this host's if no other
+//! peer and no neighbour is heard there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::Liveness;
+
+use crate::view::DeadLinks;
+
+/// Slightly less than the interval of the agents' heartbeats.
+const ROUND: Duration = Duration::from_millis(900);
+
+/// A peer or neighbour is lost after this many rounds without it.
+const MISSED_ROUNDS: u32 = 3;
+
+/// The first two requests to the neighbours have this long for their answers.
+const FIRST_ROUND: Duration = Duration::from_millis(60);
+
+/// All peers are judged whenever a message arrives.
+const MAX_PEERS: usize = 256;
+
+/// The results of a peer's probes, by interface.
+pub(super) type Probes = BTreeMap<u32, Liveness>;
+
+#[derive(Default)]
+pub(super) struct LinkWatch {
+    peers: BTreeMap<String, Peer>,
+    /// The links on which all peers are lost.
+    searches: BTreeMap<u32, Search>,
+    verdict: DeadLinks,
+}
+
+#[derive(Default)]
+struct Peer {
+    last_message: Duration,
+    ports: BTreeMap<u32, Port>,
+}
+
+/// A peer's connection to one link.
+#[derive(Default)]
+struct Port {
+    /// The heartbeats that have since come by other links only, and when the last one was counted.
+    missed: u32,
+    counted: Duration,
+    /// Its probes here were answered since those on another link last failed. A returning host answers on its links
+    /// at different times.
+    trusts_probes: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Present,
+    Overdue,
+    Lost,
+    /// It is not known to live on another link either.
+    Absent,
+}
+
+/// The search for any other host on a link.
+#[derive(Default)]
+struct Search {
+    due: Duration,
+    unanswered: u32,
+    has_neighbours: bool,
+    has_heard: bool,
+}
+
+impl LinkWatch {
+    pub(super) fn hear_peer(&mut self, now: Duration, node: &str, link: u32) {
+        if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(node) {
+            return;
+        }
+
+        let peer = self.peers.entry(node.to_owned()).or_default();
+        peer.last_message = now;
+        for port in peer.ports.values_mut().filter(|port| port.counted + ROUND <= now) {
+            port.missed = port.missed.saturating_add(1);
+            port.counted = now;
+        }
+        peer.ports.insert(link, Port { counted: now, ..Port::default() });
+    }
+
+    pub(super) fn hear_neighbour(&mut self, link: u32) {
+        if let Some(search) = self.searches.get_mut(&link) {
+            search.has_heard = true;
+            search.unanswered = 0;
+        }
+    }
+
+    /// The links whose neighbours must be asked now. Each result goes to [`Self::asked`].
+    pub(super) fn due_searches(&self, now: Duration) -> Vec<u32> {
+        self.searches
+            .iter()
+            .filter(|(_, search)| search.due <= now)
+            .map(|(link, _)| *link)
+            .collect()
+    }
+
+    pub(super) fn asked(&mut self, now: Duration, link: u32, has_neighbours: bool) {
+        let Some(search) = self.searches.get_mut(&link) else { return };
+        search.has_neighbours |= has_neighbours;
+        search.unanswered = search.unanswered.saturating_add(1);
+
+        let is_urgent = !search.has_heard && search.unanswered < MISSED_ROUNDS;
+        search.due = now + if is_urgent { FIRST_ROUND } else { ROUND };
+    }
+
+    pub(super) fn wake(&self) -> Duration {
+        self.searches.values().map(|search| search.due).min().unwrap_or(Duration::MAX)
+    }
+
+    /// Judges the `links` that have addresses to serve. `probes` returns `None` for a node that has left.
+    pub(super) fn judge(
+        &mut self,
+        now: Duration,
+        links: &BTreeSet<u32>,
+        probes: impl Fn(&str) -> Option<Probes>,
+    ) -> &DeadLinks {
+        let mut by_link = BTreeMap::<u32, BTreeMap<String, Presence>>::new();
+        self.peers.retain(|node, peer| {
+            let Some(probes) = probes(node) else { return false };
+            let is_heard = now < peer.last_message + ROUND * (MISSED_ROUNDS + 1);
+            peer.ports.retain(|link, _| links.contains(link));
+            for (link, port) in &mut peer.ports {
+                let presence = port.presence(*link, &probes, is_heard);
+                by_link.entry(*link).or_default().insert(node.clone(), presence);
+            }
+            true
+        });
+
+        self.searches.retain(|link, _| by_link.contains_key(link));
+        let previous = std::mem::take(&mut self.verdict);
+        for (link, peers) in by_link {
+            self.judge_link(link, &peers, &previous);
+        }
+        &self.verdict
+    }
+
+    fn judge_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>, previous: &DeadLinks) {
+        let count = |wanted| peers.values().filter(|presence| **presence == wanted).count();
+        let mut receives = count(Presence::Present) > 0;
+
+        if receives || count(Presence::Lost) == 0 {
+            self.searches.remove(&link);
+        } else if count(Presence::Overdue) == 0 || self.searches.contains_key(&link) {
+            let search = self.searches.entry(link).or_default();
+            // Without a third host, nothing tells which of two ports has failed.
+            if search.unanswered >= MISSED_ROUNDS
+                && (search.has_neighbours || count(Presence::Lost) > 1)
+            {
+                self.verdict.own.insert(link);
+                return;
+            }
+            receives = search.has_heard || search.unanswered >= MISSED_ROUNDS;
+        }
+
+        for (node, presence) in peers {
+            if *presence == Presence::Lost && (receives || previous.has_peer(node, link)) {
+                self.verdict.peers.entry(node.clone()).or_default().insert(link);
+            }
+        }
+    }
+}
+
+impl Port {
+    fn presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
+        let here = probes.get(&link).copied().unwrap_or_default();
+        let elsewhere =
+            |wanted| probes.iter().any(|(other, result)| *other != link && *result == wanted);
+        let is_up_elsewhere = elsewhere(Liveness::Up);
+
+        if here == Liveness::Up {
+            self.trusts_probes = true;
+            self.missed = 0;
+            return Presence::Present;
+        }
+        if !is_up_elsewhere && (elsewhere(Liveness::Down) || !is_heard) {
+            self.trusts_probes = false;
+            return Presence::Absent;
+        }
+
+        // The verdict must outlast the probes, which end when the peer releases its Leases.
+        if here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
+            self.missed = MISSED_ROUNDS;
+        }
+        if self.missed >= MISSED_ROUNDS {
+            Presence::Lost
+        } else if here != Liveness::Unknown || self.missed > 1 {
+            Presence::Overdue
+        } else if is_heard {
+            Presence::Present
+        } else {
+            Presence::Absent
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Liveness::{Down, Unknown, Up};
+
+    use super::*;
+
+    const FIRST: u32 = 1;
+    const SECOND: u32 = 2;
+
+    struct Host {
+        watch: LinkWatch,
+        now: Duration,
+        has_neighbours: bool,
+        hears_neighbours: bool,
+    }
+
+    impl Host {
+        fn beside(peers: usize) -> Self {
+            let mut host = Self {
+                watch: LinkWatch::default(),
+                now: Duration::ZERO,
+                has_neighbours: true,
+                hears_neighbours: false,
+            };
+            assert_eq!(host.run(1000, &vec![[Up, Up]; peers]), DeadLinks::default());
+            host
+        }
+
+        /// Each peer has a result for both links. Its heartbeats cross those on which it is up.
+        fn run(&mut self, milliseconds: u64, peers: &[[Liveness; 2]]) -> DeadLinks {
+            let probes = |node: &str| -> Option<Probes> {
+                Some([FIRST, SECOND].into_iter().zip(peers[node.parse::<usize>().ok()?]).collect())
+            };
+            for _ in 0..milliseconds / 20 {
+                for node in (0..peers.len()).map(|number| number.to_string()) {
+                    for (link, result) in probes(&node).unwrap() {
+                        if result == Up && self.now.subsec_nanos() == 0 {
+                            self.watch.hear_peer(self.now, &node, link);
+                        }
+                    }
+                }
+                for link in self.watch.due_searches(self.now) {
+                    self.watch.asked(self.now, link, self.has_neighbours);
+                    if self.hears_neighbours {
+                        self.watch.hear_neighbour(link);
+                    }
+                }
+                self.watch.judge(self.now, &[SECOND].into(), probes);
+                self.now += Duration::from_millis(20);
+            }
+            self.watch.verdict.clone()
+        }
+    }
+
+    #[test]
+    fn one_silent_peer_has_lost_its_own_port() {
+        let verdict = Host::beside(2).run(20, &[[Up, Down], [Up, Up]]);
+        assert!(
+            verdict.has_peer("0", SECOND) && verdict.peers.len() == 1 && verdict.own.is_empty()
+        );
+    }
+
+    #[test]
+    fn a_host_that_hears_nobody_blames_no_peer() {
+        let mut host = Host::beside(2);
+        assert_eq!(host.run(100, &[[Up, Down]; 2]), DeadLinks::default());
+
+        let verdict = host.run(100, &[[Up, Down]; 2]);
+        assert!(verdict.own.contains(&SECOND) && verdict.peers.is_empty());
+        assert_eq!(host.run(20, &[[Up, Up]; 2]), DeadLinks::default());
+    }
+
+    #[test]
+    fn heartbeats_decide_on_a_link_without_addresses() {
+        let mut host = Host::beside(2);
+        assert_eq!(host.run(2000, &[[Up, Unknown]; 2]), DeadLinks::default());
+        assert!(host.run(200, &[[Up, Unknown]; 2]).own.contains(&SECOND));
+    }
+
+    #[test]
+    fn a_port_is_kept_while_neighbours_answer_or_none_can_be_asked() {
+        let mut isolated = Host { hears_neighbours: true, ..Host::beside(2) };
+        assert!(isolated.run(10_000, &[[Up, Down]; 2]).own.is_empty());
+
+        let mut one_of_two = Host { has_neighbours: false, ..Host::beside(1) };
+        assert!(one_of_two.run(10_000, &[[Up, Down]]).own.is_empty());
+    }
+
+    #[test]
+    fn the_death_and_return_of_a_host_accuse_no_port() {
+        let mut host = Host::beside(2);
+        assert_eq!(host.run(10_000, &[[Down, Down], [Up, Up]]), DeadLinks::default());
+        assert_eq!(host.run(1000, &[[Up, Down], [Up, Up]]), DeadLinks::default());
+    }
+}

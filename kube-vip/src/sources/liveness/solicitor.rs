@@ -1,0 +1,63 @@
+//! Asks a silent neighbour by unicast ARP or neighbour discovery.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::debug;
+
+use crate::linux::{AsyncPacketSocket, PacketSocket, frames};
+use crate::view::{Link, Mac};
+
+/// Switches with ARP inspection shut a port at about 15 frames a second.
+const MAX_FRAMES: usize = 5;
+const WINDOW: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Solicitor {
+    /// Open only during a suspicion, because its filter runs on every frame of the host.
+    socket: Option<AsyncPacketSocket>,
+    /// When the frames of the last second were sent.
+    sent: VecDeque<Instant>,
+}
+
+impl Solicitor {
+    /// Returns whether the request has left.
+    pub(super) fn ask(&mut self, link: &Link, address: IpAddr, mac: Mac, now: Instant) -> bool {
+        if self.sent.len() >= MAX_FRAMES {
+            return false;
+        }
+        self.sent.push_back(now);
+
+        if self.socket.is_none() {
+            let socket = PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new);
+            self.socket =
+                socket.inspect_err(|error| debug!(%error, "failed to listen for ARP")).ok();
+        }
+
+        let own = link.addresses.iter().find(|network| network.contains(&address));
+        let mut frame = frames::request(link.mac, own.map(ipnet::IpNet::addr), address);
+        frame[..mac.0.len()].copy_from_slice(&mac.0);
+        self.socket.as_ref().is_some_and(|socket| socket.send(link.index, &frame).is_ok())
+    }
+
+    /// The address and MAC address of the next neighbour that was heard.
+    pub(super) fn receive(&self) -> Option<(IpAddr, Mac)> {
+        let mut frame = [0; 128];
+        loop {
+            let (_, length) = self.socket.as_ref()?.try_receive(&mut frame).ok()?;
+            if let Some(answer) = frames::answer(&frame[..length]) {
+                return Some(answer);
+            }
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.sent.retain(|time| now < *time + WINDOW);
+        if let Some(socket) = self.socket.take_if(|_| self.sent.is_empty()) {
+            // Closing a packet socket waits for an RCU grace period.
+            tokio::task::spawn_blocking(|| drop(socket));
+        }
+    }
+}
