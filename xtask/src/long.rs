@@ -23,6 +23,7 @@ mod tests {
                 format!("tests/suites/{module}.rs"),
                 format!("tests/suites/{module}/mod.rs"),
                 format!("tests/{module}.rs"),
+                format!("tests/compare/{module}.rs"),
             ];
             let source =
                 files.iter().find_map(|it| fs::read_to_string(paths::root().join(it)).ok());
