@@ -77,15 +77,21 @@ fn the_peer_receives_a_burst_and_then_nothing() {
         tokio::time::pause();
         let mut announcer = LinkAnnouncer::new(PacketSocket::open().unwrap(), |_| true);
         announcer.announce(&desired, INTERVAL);
-        // The first round, the rest of the burst, and two periodic rounds.
-        for (milliseconds, rounds) in [(10, 1), (2_100, 6), (1_000, 2)] {
+        // The first round, and the rest of the burst.
+        for (milliseconds, rounds) in [(10, 1), (2_100, 6)] {
             tokio::time::sleep(Duration::from_millis(milliseconds)).await;
             assert_eq!(receive(&mut socket, round.len() * rounds), round.repeat(rounds));
         }
+
+        // In periodic rounds, the two forms of ARP take turns.
+        let [request, reply, advertisement] = round;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(receive(&mut socket, 4), [reply, advertisement, request, advertisement]);
+
         announcer.announce(&kube_vip_base::CowSet::new(), INTERVAL);
         tokio::time::sleep(INTERVAL * 10).await;
         assert_eq!(receive(&mut socket, 0), []);
-        assert_eq!(announcer.sent(), [(vips[0], 18), (vips[1], 9)].into());
+        assert_eq!(announcer.sent(), [(vips[0], 16), (vips[1], 9)].into());
     });
 }
 
