@@ -78,7 +78,23 @@ fn interruptions<'a>(record: &Record, flows: &'a [Flow]) -> Vec<Interruption<'a>
     }
 
     found.retain(|it| !backend_has_left(record, it, it.span) && !waits_for_link(record, it));
+    found.retain(|it| !is_late_datagram(record, it));
     found
+}
+
+/// A stream is timed at its Pods. Old datagrams wait for a silent node's ARP answer, and arrive amid the new ones.
+fn is_late_datagram(record: &Record, interruption: &Interruption<'_>) -> bool {
+    let Interruption { flow, reply, span, symptom, .. } = *interruption;
+    if flow.traffic != Traffic::OneWayUdp || symptom != Symptom::UdpMoved {
+        return false;
+    }
+
+    let next_datagram = span.from + flow.traffic.period() * 3 / 2;
+    let [.., late, resumed] = stays(flow, next_datagram)[..] else { return false };
+    let node = record.pod(late.pod).map(|pod| pod.slot.node);
+    late.since == span.to
+        && resumed.pod == reply.pod
+        && record.link_outages(span).any(|outage| Some(outage.fault.node) == node)
 }
 
 /// TCP ends with its Pod. UDP ends when the endpoint leaves the Service or stops serving.
