@@ -15,7 +15,7 @@ const FAST_FAILOVER: Millis = 400;
 const SLOW_FAILOVER: Millis = 3000;
 
 /// kube-proxy writes its rules at most this often, so the margin counts from then.
-const PROXY_SYNC: Millis = 1000;
+pub(super) const PROXY_SYNC: Millis = 1000;
 
 /// The lab's `vip_leaseduration`.
 const LEASE_DURATION: Millis = 8000;

@@ -1,6 +1,6 @@
 //! New connections succeed where the reference's have succeeded for the margin.
 
-use super::bounds::eligible_nodes;
+use super::bounds::{PROXY_SYNC, eligible_nodes};
 use super::{Class, Difference, Finding, MARGIN, Symptom, describe};
 use crate::plan::Mode;
 use crate::plan::sequence::{Node, Protocol};
@@ -58,6 +58,15 @@ fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Option<Class> 
     }
 
     if !is_servable(record, flow, record.with_agent_lag(span)) || record.has_unnoticed_pod(span) {
+        return Some(Class::Listed(Difference::AbsentAgent));
+    }
+
+    // kube-proxy learns an address from the status, which may have waited for that agent.
+    let before_sync = span.widen(PROXY_SYNC, 0);
+    if record.may_use_kube_proxy(target, span)
+        && record.agent_is_away(before_sync)
+        && !is_servable(record, flow, record.with_agent_lag(before_sync))
+    {
         return Some(Class::Listed(Difference::AbsentAgent));
     }
     if target.client.place.node().is_some_and(|node| record.has_missed_return(node, span)) {
