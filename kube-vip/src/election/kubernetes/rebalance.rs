@@ -17,7 +17,7 @@ use crate::sources::peer_annotation;
 /// A Lease must be surplus for this long before it is released, so that all nodes agree on its successor.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
-/// Rebalancing pauses for this long if no other node took a released Lease.
+/// A released Lease that no other node took is kept for this long.
 pub(super) const REBALANCE_BACKOFF: Duration = Duration::from_secs(300);
 
 pub(super) struct Rebalancer {
@@ -26,12 +26,17 @@ pub(super) struct Rebalancer {
     excess: BTreeMap<LeaseName, Instant>,
     /// Released Leases that have no new holder yet.
     given: BTreeSet<LeaseName>,
-    keeps_until: Option<Instant>,
+    keeps_until: BTreeMap<LeaseName, Instant>,
 }
 
 impl Rebalancer {
     pub(super) fn new(services: ServiceElection) -> Self {
-        Self { services, excess: BTreeMap::new(), given: BTreeSet::new(), keeps_until: None }
+        Self {
+            services,
+            excess: BTreeMap::new(),
+            given: BTreeSet::new(),
+            keeps_until: BTreeMap::new(),
+        }
     }
 
     pub(super) fn leases(&self) -> &Shards {
@@ -105,14 +110,15 @@ impl Rebalancer {
             self.given.insert(lease.clone());
         }
         if holder.is_some() && self.given.remove(lease) && is_ours {
-            self.keeps_until = Some(now + REBALANCE_BACKOFF);
+            self.keeps_until.retain(|_, until| now < *until);
+            self.keeps_until.insert(lease.clone(), now + REBALANCE_BACKOFF);
         }
         if part != Participation::Leaves {
             self.excess.remove(lease);
             return part;
         }
         let since = *self.excess.entry(lease.clone()).or_insert(now);
-        let keeps = self.keeps_until.is_some_and(|until| now < until);
+        let keeps = self.keeps_until.get(lease).is_some_and(|until| now < *until);
         if keeps || now < since + delay {
             return Participation::Takes;
         }
@@ -179,22 +185,36 @@ mod tests {
 
     use super::*;
 
-    /// The last decision of n1, which wants to release a Lease and sees these holders in turn.
-    fn decision(holders: &[Option<&str>]) -> Participation {
-        let lease = LeaseName { namespace: "kube-system".into(), name: "lock".into() };
-        let mut rebalancer = Rebalancer::new(ServiceElection {
-            leases: Shards { first: lease.clone(), number: 1 },
+    fn lease(name: &str) -> LeaseName {
+        LeaseName { namespace: "kube-system".into(), name: name.into() }
+    }
+
+    fn rebalancer() -> Rebalancer {
+        Rebalancer::new(ServiceElection {
+            leases: Shards { first: lease("lock"), number: 1 },
             node: "n1".into(),
             nodes: watch::channel(None).1,
-        });
+        })
+    }
+
+    /// The last decision of n1, which wants to release a Lease and sees these holders in turn.
+    fn decide(rebalancer: &mut Rebalancer, name: &str, holders: &[Option<&str>]) -> Participation {
         holders.iter().fold(Takes, |_, holder| {
             let wanted = if *holder == Some("n1") { Leaves } else { Waits };
-            rebalancer.settled(&lease, *holder, wanted, Duration::ZERO, Instant::now())
+            rebalancer.settled(&lease(name), *holder, wanted, Duration::ZERO, Instant::now())
         })
     }
 
     #[test]
+    fn one_returning_lease_does_not_hold_up_the_others() {
+        let mut rebalancer = rebalancer();
+        assert_eq!(decide(&mut rebalancer, "web", &[Some("n1"), None, Some("n1")]), Takes);
+        assert_eq!(decide(&mut rebalancer, "lock", &[Some("n1")]), Leaves);
+    }
+
+    #[test]
     fn rebalancing_pauses_only_if_a_released_lease_comes_back() {
+        let decision = |holders: &[Option<&str>]| decide(&mut rebalancer(), "lock", holders);
         assert_eq!(decision(&[Some("n1"), Some("n1")]), Leaves);
         assert_eq!(decision(&[Some("n1"), None, Some("n2"), Some("n1")]), Leaves);
         assert_eq!(decision(&[Some("n1"), None, None, Some("n1")]), Takes);
