@@ -45,3 +45,8 @@ fn a_fixed_port_reaches_kube_proxy_after_its_service_was_absent() -> Result<()> 
                     7.9 set announce-only=true; 12 scale 2";
     replay(Mode::Election, sequence)
 }
+
+#[test]
+fn a_silent_owner_keeps_its_sessions_while_another_node_gets_a_pod() -> Result<()> {
+    replay(Mode::Tc, "routed/v4; 0 start n1/a blue; 10 start n2/host blue; 7.5+7 silence n1")
+}

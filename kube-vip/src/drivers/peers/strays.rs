@@ -33,6 +33,9 @@ const UDP_SCAN_DELAY_FACTOR: u32 = 50;
 /// Every host of a routed VIP has an owner's part. This many are told of each UDP session in advance.
 const MAX_ENTRY_HOSTS: usize = 16;
 
+/// Any peer can get a slot while this host is silent. So few are all told; more would fill each other's tables.
+const FEW_PEERS: usize = 4;
+
 /// How long the task sleeps if no scan is due.
 const IDLE: Duration = Duration::from_secs(3600);
 
@@ -156,7 +159,7 @@ impl<'a> Finder<'a> {
         hosts.extend(self.standby(flow));
         // The owner keeps the packets of empty slots, and those for NAT or the service proxy.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
-        if is_routed {
+        if is_routed || self.snapshot.nodes.len() <= FEW_PEERS {
             hosts.extend(self.snapshot.nodes.keys().take(MAX_ENTRY_HOSTS).map(Symbol::from));
         }
         hosts.sort_unstable();
