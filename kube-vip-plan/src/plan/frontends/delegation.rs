@@ -24,13 +24,14 @@ pub(super) fn apply(
     frontend.delegated = match balancer.forwarding {
         Forwarding::Bypass => Some("kube-vip only announces the address".into()),
         _ if topology.view.has_service_proxy => {
-            reason(topology, balancer, frontend).map(Into::into)
+            let reason = reason(topology, balancer, frontend);
+            if reason.is_some() && bypass_dead_pods(topology, balancer, frontend) {
+                return;
+            }
+            reason.map(Into::into)
         }
         _ => None,
     };
-    if frontend.delegated.is_some() && bypass_dead_pods(topology, balancer, frontend) {
-        frontend.delegated = None;
-    }
     if frontend.delegated.is_some() {
         frontend.backends.values_mut().for_each(|backend| backend.weight = 0);
         let proxy = Backend::new(
@@ -53,7 +54,6 @@ fn bypass_dead_pods(
     let is_cut_off = view.silent_hosts().len() == view.config.remote_peers.len();
     if is_cut_off
         || view.silent_hosts().is_empty()
-        || balancer.forwarding == Forwarding::Bypass
         || balancer.affinity != Affinity::None
         || nat::preserves_client_ip(balancer)
     {
