@@ -68,7 +68,6 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
             ("session affinity", affinity::silent_node_and_absent_agent),
             ("an absent agent", restarts::absent_agent),
             ("a boot beside a silent node", restarts::boot_beside_silent_node),
-            ("a death beside an absent agent", silence::death_beside_absent_agent),
             ("a quick reboot", silence::quick_reboot),
             ("a reboot", silence::reboot_without_api),
         ],

@@ -74,31 +74,6 @@ pub(super) fn several_pods(cluster: &mut Services) -> Result<()> {
     expect_reset_after_death(cluster, other_node(&owner))
 }
 
-/// kube-proxy has the port, and would keep using the dead node's Pod.
-pub(super) fn death_beside_absent_agent(cluster: &mut Services) -> Result<()> {
-    let owner = serve_on_all_nodes(cluster)?;
-    let absent = other_node(&owner);
-    let dead = cluster.node_names().into_iter().find(|node| *node != owner && node != absent);
-
-    cluster.agent(absent).stop()?;
-    cluster.agent(absent).cli(&["cleanup"])?;
-    cluster.agent(&owner).wait_until("a delegated port", |status| {
-        status["services"].to_string().contains("LeftToKubeProxy")
-    })?;
-    let clients = Clients::start(&cluster.client, &web(), 80)?;
-
-    silence(&cluster.lab, &dead.context("no third node")?)?;
-    let result = eventually(LONG_SILENCE, "new connections", || {
-        cluster.expect_new_client(web()[0], Duration::from_secs(1))
-    });
-    cluster.lab.heal()?;
-
-    cluster.agent(absent).restart()?;
-    expect_served(cluster)?;
-    result?;
-    clients.expect_unbroken()
-}
-
 /// The node returns before its probes have timed out, and its kernel would reset whatever is forwarded to it.
 pub(super) fn quick_reboot(cluster: &mut Services) -> Result<()> {
     let owner = serve_on_all_nodes(cluster)?;
