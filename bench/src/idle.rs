@@ -10,6 +10,7 @@ use lab::{
     Agent, Capture, Lab, MetalLb, Services, Speakers, Topology, eventually, kube_proxy, managing,
 };
 
+use crate::metallb::create_pool;
 use crate::outage::TIMINGS;
 use crate::report::Row;
 use crate::{progress, services};
@@ -100,14 +101,7 @@ fn cost(program: Program<'_>) -> Result<Cost> {
 
 fn start(cluster: &mut Services, program: Program<'_>) -> Result<Option<MetalLb>> {
     if let Program::MetalLb(directory) = program {
-        MetalLb::install_crds(cluster, Some(directory))?;
-        MetalLb::apply(
-            &cluster.admin,
-            "IPAddressPool",
-            "main",
-            "addresses: [10.77.0.110-10.77.0.139]",
-        )?;
-        MetalLb::apply(&cluster.admin, "L2Advertisement", "main", "")?;
+        create_pool(cluster, directory)?;
         return MetalLb::start(cluster, &Speakers::Real(directory.to_owned())).map(Some);
     }
 

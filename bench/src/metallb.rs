@@ -38,6 +38,14 @@ pub(crate) fn measure(directory: Option<&Path>, quick: bool) -> Result<Vec<Row>>
     Ok(rows)
 }
 
+/// Installs MetalLB's CRDs, and a pool that is announced by ARP.
+pub(crate) fn create_pool(cluster: &Services, directory: &Path) -> Result<()> {
+    let addresses = "addresses: [10.77.0.110-10.77.0.139]";
+    MetalLb::install_crds(cluster, Some(directory))?;
+    MetalLb::apply(&cluster.admin, "IPAddressPool", "main", addresses)?;
+    MetalLb::apply(&cluster.admin, "L2Advertisement", "main", "")
+}
+
 struct Subject {
     metallb: Option<MetalLb>,
     speakers: Speakers,
@@ -50,14 +58,7 @@ impl Subject {
         let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?;
         lab.pod_network()?;
         let mut cluster = Services::without_agents(lab)?;
-        MetalLb::install_crds(&cluster, Some(directory))?;
-        MetalLb::apply(
-            &cluster.admin,
-            "IPAddressPool",
-            "main",
-            "addresses: [10.77.0.110-10.77.0.139]",
-        )?;
-        MetalLb::apply(&cluster.admin, "L2Advertisement", "main", "")?;
+        create_pool(&cluster, directory)?;
         let _proxies =
             cluster.lab.nodes().map(|it| kube_proxy(&cluster.server, it)).collect::<Result<_>>()?;
         for node in cluster.node_names() {
