@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use crate::config::{Forwarding, LoadBalancer, Peer};
+use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
 use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
 use crate::view::{Hop, Probe, Silence, View};
@@ -24,7 +24,11 @@ pub(super) fn apply(
     frontend.delegated = match balancer.forwarding {
         Forwarding::Bypass => Some("kube-vip only announces the address".into()),
         _ if topology.view.has_service_proxy => {
-            reason(topology, balancer, frontend).map(Into::into)
+            let reason = reason(topology, balancer, frontend);
+            if reason.is_some() && bypass_dead_pods(topology, balancer, frontend) {
+                return;
+            }
+            reason.map(Into::into)
         }
         _ => None,
     };
@@ -37,6 +41,50 @@ pub(super) fn apply(
         );
         frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
     }
+}
+
+/// Keeps a port from a proxy that would send connections to a dead node. Returns whether that applies.
+fn bypass_dead_pods(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    frontend: &mut Frontend,
+) -> bool {
+    // With policy Local the proxy uses no other node, and with session affinity only it knows each client's Pod.
+    let view = topology.view;
+    let is_cut_off = view.silent_hosts().len() == view.config.remote_peers.len();
+    if is_cut_off
+        || view.silent_hosts().is_empty()
+        || balancer.affinity != Affinity::None
+        || nat::preserves_client_ip(balancer)
+    {
+        return false;
+    }
+
+    let is_dead = |backend: &Backend| {
+        let host = backend.node.as_deref().and_then(|node| view.silent_hosts().get(node));
+        host.is_some_and(|host| matches!(host.silence, Silence::Prolonged | Silence::Dead))
+    };
+    let mut backends = frontend.served_by().into_owned();
+    let ready = || backends.values().filter(|backend| backend.weight > 0);
+    if !ready().any(is_dead) || !ready().any(Backend::is_usable) {
+        return false;
+    }
+
+    // NAT is the last resort; see `reason`.
+    if ready().any(has_path) {
+        for backend in
+            backends.values_mut().filter(|backend| matches!(backend.way, ForwardingPath::Nat(_)))
+        {
+            backend.weight = 0;
+        }
+    }
+    frontend.backends = backends;
+    frontend.pods = None;
+    true
+}
+
+fn has_path(backend: &Backend) -> bool {
+    !matches!(backend.way, ForwardingPath::Nat(_) | ForwardingPath::None(_))
 }
 
 /// See [`DataPlane::stopped`](crate::plan::DataPlane::stopped). A silent peer is not included, because its connections
@@ -68,9 +116,6 @@ fn has_lost_programs(view: &View, peer: &Peer) -> bool {
 fn reason(topology: &Topology<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
     let backends = frontend.served_by();
     let ready = backends.iter().filter(|(at, it)| it.weight > 0 && !topology.is_virtual(&at.ip()));
-    let has_path = |backend: &Backend| {
-        !matches!(backend.way, ForwardingPath::Nat(_) | ForwardingPath::None(_))
-    };
     let mut unreachable =
         ready.clone().filter(|(at, it)| !has_path(it) && !is_on_silent_peer(topology, at.ip(), it));
     let (address, backend) = match ready.clone().any(|(_, it)| has_path(it)) {
