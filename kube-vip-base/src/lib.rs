@@ -3,6 +3,8 @@
 #![forbid(unsafe_code)]
 
 pub mod btf;
+#[doc(hidden)]
+pub mod cadence;
 mod cow_map;
 mod cow_set;
 mod reuse;

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use kube_vip_base::cadence;
+
 use super::LeaseName;
 
 /// How often a holder repeats its claims.
-pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
+pub(super) const HEARTBEAT: Duration = cadence::ROUND;
 
 /// A claim lapses after three lost heartbeats.
-pub(super) const CLAIM_LIFETIME: Duration = Duration::from_millis(3500);
+pub(super) const CLAIM_LIFETIME: Duration = cadence::LAPSE;
 
 /// `leaseTransitions` has 31 bits.
 const EPOCH_MASK: u32 = i32::MAX.unsigned_abs();

@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use kube_vip_base::cadence::{BEAT, LATE_ROUND};
+
 use self::members::DELEGATES;
 pub(super) use self::members::Members;
 pub use self::members::{Liveness, Rule};
@@ -27,11 +29,11 @@ const REPEAT_INTERVAL: Duration = Duration::from_millis(25);
 const SIGNS_OF_LIFE: u8 = 12;
 
 /// The message interval of a host that keeps a Lease while agents are missing. It bounds the overlap after a partition.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
+const SEARCH_INTERVAL: Duration = BEAT;
 
 /// The group is polled with every heartbeat, so a longer gap is a pause of the process. Reading the messages that have
 /// queued up takes less than the second time.
-const PAUSE: Duration = Duration::from_millis(1250);
+const PAUSE: Duration = LATE_ROUND;
 const BACKLOG_TIME: Duration = Duration::from_millis(100);
 
 /// How long a Lease is remembered that this host has no election for.

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kube_vip_base::cadence::DETECTION_TIME;
+
 use super::contest::Contest;
 use super::{Members, Rule};
 use crate::lease::claim::{
@@ -13,7 +15,7 @@ use crate::lease::claim::{
 pub(super) const REPEATS: u8 = 3;
 
 /// Probes take longer than this to fail, so a holder that was heard since has outlived them.
-const SUSPICION_DELAY: Duration = Duration::from_millis(250);
+const SUSPICION_DELAY: Duration = DETECTION_TIME;
 
 /// Which node answered on the link for an address. Other hosts do not count, or any of them could evict an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

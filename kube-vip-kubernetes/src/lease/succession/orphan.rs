@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use kube_vip_base::cadence::{LATE_ROUND, rounds};
+
 use super::Step;
-use crate::lease::claim::HEARTBEAT;
 use crate::lease::group::Responder;
 
 /// A running agent is heard within this time after its host has returned.
-const AGENT_TIMEOUT: Duration = HEARTBEAT.saturating_add(Duration::from_millis(250));
+const AGENT_TIMEOUT: Duration = LATE_ROUND;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = rounds(0.5);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OrphanWatch {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use kube_vip_base::cadence::LISTENING_TIME;
+
 use super::orphan::OrphanWatch;
 use super::unwitnessed::Unwitnessed;
 use super::{Attempt, Step, Succession};
@@ -17,7 +19,7 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(100);
 const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A loser that keeps claiming for this long cannot hear the winner, which then stops instead.
-const CONCEDE_AFTER: Duration = Duration::from_millis(1500);
+const CONCEDE_AFTER: Duration = LISTENING_TIME;
 
 /// An uninterrupted claim of this host.
 #[derive(Clone, Debug, Default)]

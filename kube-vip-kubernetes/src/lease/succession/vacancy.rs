@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use kube_vip_base::cadence::{BEAT, DETECTION_TIME, LISTENING_TIME, ROUND, rounds};
+
 use super::unwitnessed::Unwitnessed;
 use super::{Step, Succession};
 use crate::lease::candidate::Permission;
@@ -16,17 +18,11 @@ const TURN: Duration = Duration::from_millis(40);
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The pause after a failed attempt. A veto may be due to a witness that notices the failure a moment later.
-const RETRY_AFTER_VETO: Duration = Duration::from_millis(200);
-const RETRY_AFTER_CHECK: Duration = Duration::from_secs(1);
+const RETRY_AFTER_VETO: Duration = BEAT;
+const RETRY_AFTER_CHECK: Duration = ROUND;
 
 /// A check without a result after this long is abandoned. An older result proves nothing.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A starting agent has heard every holder after this long.
-const LISTENING_PERIOD: Duration = HEARTBEAT.saturating_add(Duration::from_millis(500));
-
-/// A host has been silent for at least this long when it counts as down.
-const DETECTION_TIME: Duration = Duration::from_millis(240);
+const CHECK_TIMEOUT: Duration = rounds(2.0);
 
 /// The progress towards a takeover.
 #[derive(Clone, Copy, Debug, Default)]
@@ -138,7 +134,7 @@ impl Succession {
             || step.seat.vetoed.is_some_and(|at| step.now.boot < at + CLAIM_LIFETIME);
         // After an earlier release, an agent may have taken the Lease unrecorded, and been killed with its fence open.
         let has_seen_owner = step.seat.rival.is_some() || step.seat.ended.is_some();
-        let wait = if has_seen_owner { LISTENING_PERIOD } else { self.candidate.timing.lease };
+        let wait = if has_seen_owner { LISTENING_TIME } else { self.candidate.timing.lease };
         let is_released = observed.record.holder.is_empty() && step.has_reached(first_read + wait);
         step.members.is_empty() || !may_be_kept && (is_new || is_released)
     }
@@ -202,7 +198,7 @@ impl Succession {
                 (None, Some((at, false))) if seat.links.is_empty() && !members.is_empty() => {
                     Some(at + HEARTBEAT + lease)
                 }
-                (None, restored) => Some(restored?.0 + LISTENING_PERIOD),
+                (None, restored) => Some(restored?.0 + LISTENING_TIME),
             },
         }
     }
@@ -336,7 +332,7 @@ impl Succession {
                 // No successor can have replaced a record that is still fresh.
                 let age = step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();
                 let is_old = Duration::from_micros(age) >= lease;
-                (links.is_empty() && is_old).then_some(self.first_read? + LISTENING_PERIOD)
+                (links.is_empty() && is_old).then_some(self.first_read? + LISTENING_TIME)
             }
         }
     }
