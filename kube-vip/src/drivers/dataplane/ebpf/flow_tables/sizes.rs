@@ -88,10 +88,10 @@ fn multiple(root: &Path) -> u32 {
     1 << (available / MEMORY_PER_MULTIPLE).clamp(1, MAX_MULTIPLE).ilog2()
 }
 
+static CPUS: LazyLock<u32> = LazyLock::new(|| online_cpus().map_or(64, |cpus| cpus.len() as u32));
+
 /// The entries that a table takes before the kernel may begin to evict; see [`initial`].
 pub(super) fn usable(entries: u32) -> u32 {
-    static CPUS: LazyLock<u32> =
-        LazyLock::new(|| online_cpus().map_or(64, |cpus| cpus.len() as u32));
     let reserve = 128 * (*CPUS + 1) + entries / 32;
     entries - reserve.min(entries / 2)
 }
@@ -99,7 +99,7 @@ pub(super) fn usable(entries: u32) -> u32 {
 /// Each CPU reserves up to 128 free entries (Linux `kernel/bpf/bpf_lru_list.c`, `LOCAL_FREE_TARGET`), so a table that
 /// is small for the machine would evict long before it is full.
 fn initial(group: Group) -> u32 {
-    let cpus = online_cpus().map_or(64, |cpus| cpus.len() as u32).next_power_of_two().max(4);
+    let cpus = CPUS.next_power_of_two().max(4);
     match group {
         Group::Strays4 | Group::Strays6 | Group::Rates | Group::Fragments => 256 * cpus,
         _ => 1024 * cpus,

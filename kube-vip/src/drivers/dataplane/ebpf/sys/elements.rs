@@ -146,7 +146,10 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
     what: &'static str,
     mut each: impl FnMut(&[K], &[V]),
 ) -> Result<(), SysError> {
-    let (mut keys, mut values) = (vec![K::default(); BATCH_SIZE], vec![V::default(); BATCH_SIZE]);
+    // Most tables are nearly empty, and some are read every second.
+    let mut keys = vec![K::default(); BATCH_SIZE / 32];
+    let mut values = vec![V::default(); keys.len()];
+
     // The cursor is an array index or a hash bucket.
     let (mut from, mut next) = (0u32, 0u32);
     let mut first = true;
@@ -156,7 +159,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
             out_batch: std::ptr::from_mut(&mut next) as u64,
             keys: keys.as_mut_ptr() as u64,
             values: values.as_mut_ptr() as u64,
-            count: BATCH_SIZE as u32,
+            count: keys.len() as u32,
             map_fd: fd_number(map),
             elem_flags: 0,
             flags: 0,
@@ -167,12 +170,16 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
             Err(end) if end.raw_os_error() == Some(libc::ENOENT) => true,
             Err(source) => return Err(SysError { call: "BPF_MAP_LOOKUP_BATCH", what, source }),
         };
-        let count = (attr.count as usize).min(BATCH_SIZE);
+        let count = (attr.count as usize).min(keys.len());
         each(&keys[..count], &values[..count]);
         if last {
             return Ok(());
         }
-        (from, first) = (next, false);
+
+        from = next;
+        first = false;
+        keys.resize(BATCH_SIZE, K::default());
+        values.resize(BATCH_SIZE, V::default());
     }
 }
 
