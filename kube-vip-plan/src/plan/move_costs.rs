@@ -1,6 +1,6 @@
 //! Finds the Leases that cannot move to another node without ending connections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 
 use super::DataPlane;
 use super::frontends::by_nftables;
-use crate::config::Owner;
+use crate::config::{Owner, TransportAddr};
 use crate::view::View;
 
 /// Connections that exist only on the owner.
@@ -34,7 +34,12 @@ impl fmt::Display for MoveCost {
     }
 }
 
-pub fn move_costs(view: &View, dataplane: &DataPlane) -> MoveCosts {
+/// `local` lists the balanced ports that have connections through the service proxy all the same.
+pub fn move_costs(
+    view: &View,
+    dataplane: &DataPlane,
+    local: &BTreeSet<TransportAddr>,
+) -> MoveCosts {
     let vips = &view.config.vips;
     let mut costs = BTreeMap::new();
 
@@ -45,7 +50,7 @@ pub fn move_costs(view: &View, dataplane: &DataPlane) -> MoveCosts {
         }
     }
 
-    for (address, name) in proxied_ports(view, dataplane) {
+    for (address, name) in proxied_ports(view, dataplane, local) {
         if let Some(vip) = vips.get(address).filter(|vip| vip.owner != Owner::Everyone) {
             costs.entry(vip.lease()).or_insert_with(|| MoveCost::ProxiedPort(Arc::clone(name)));
         }
@@ -54,7 +59,11 @@ pub fn move_costs(view: &View, dataplane: &DataPlane) -> MoveCosts {
 }
 
 /// The address and name of each port that the service proxy serves.
-fn proxied_ports<'a>(view: &'a View, dataplane: &'a DataPlane) -> Vec<(&'a IpAddr, &'a Arc<str>)> {
+fn proxied_ports<'a>(
+    view: &'a View,
+    dataplane: &'a DataPlane,
+    local: &BTreeSet<TransportAddr>,
+) -> Vec<(&'a IpAddr, &'a Arc<str>)> {
     if !view.has_service_proxy {
         return Vec::new();
     }
@@ -62,6 +71,9 @@ fn proxied_ports<'a>(view: &'a View, dataplane: &'a DataPlane) -> Vec<(&'a IpAdd
         return view.ports.iter().map(|((address, ..), port)| (address, &port.name)).collect();
     }
 
-    let delegated = dataplane.frontends.iter().filter(|(_, frontend)| frontend.delegated.is_some());
+    let delegated = dataplane
+        .frontends
+        .iter()
+        .filter(|(port, frontend)| frontend.delegated.is_some() || local.contains(port));
     delegated.map(|((address, ..), frontend)| (address, &frontend.name)).collect()
 }

@@ -4,11 +4,12 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::drivers::dataplane::Sessions;
 use crate::drivers::peers::Peers;
+use crate::linux::beat;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -19,7 +20,7 @@ const IDLE_FACTOR: u32 = 20;
 pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Peers>>) {
     let mut took = Duration::ZERO;
     loop {
-        sleep(SCAN_INTERVAL.max(took * IDLE_FACTOR)).await;
+        beat::sleep(SCAN_INTERVAL.max(took * IDLE_FACTOR)).await;
         if sessions.are_unused() {
             continue;
         }

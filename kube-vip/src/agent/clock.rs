@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::error;
 
 use crate::drivers::dataplane::ClockWriter;
+use crate::linux::beat;
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -25,6 +26,6 @@ pub(super) async fn advance(
             Ok(false) => {}
             Err(error) => error!(%error, "failed to write the CLOCK map"),
         }
-        sleep(TICK).await;
+        beat::sleep(TICK).await;
     }
 }

@@ -14,6 +14,7 @@ use crate::drivers::announce::Announcer;
 use crate::drivers::announce::bgp::{BgpAnnouncer, SessionReport};
 use crate::drivers::announce::link::LinkAnnouncer;
 use crate::drivers::announce::table::TableAnnouncer;
+use crate::drivers::conntrack::Conntrack;
 use crate::drivers::dataplane::{self, MapSnapshot};
 use crate::drivers::peers::Peers;
 use crate::drivers::proxy::Proxies;
@@ -25,6 +26,7 @@ use crate::plan::Desired;
 
 pub(super) struct Drivers {
     pub(super) addresses: Addresses,
+    pub(super) conntrack: Conntrack,
     pub(super) proxies: Proxies,
     pub(super) dataplane: dataplane::Driver,
     /// Flow replication to other agents; `None` without failover.
@@ -64,8 +66,9 @@ impl Drivers {
     /// The kernel answers for an address, so addresses go first, before their fence and rules. They are added and
     /// renewed last, in the reverse order.
     fn all(&mut self) -> Vec<&mut dyn Driver> {
-        let Self { addresses, proxies, dataplane, peers, announcers, features } = self;
-        let mut all: Vec<&mut dyn Driver> = vec![addresses, proxies, dataplane, peers, announcers];
+        let Self { addresses, conntrack, proxies, dataplane, peers, announcers, features } = self;
+        let mut all: Vec<&mut dyn Driver> =
+            vec![addresses, conntrack, proxies, dataplane, peers, announcers];
         all.extend(features.iter_mut().map(|feature| &mut **feature as &mut dyn Driver));
         all
     }

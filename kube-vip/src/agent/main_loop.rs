@@ -18,7 +18,7 @@ use super::state::Agent;
 use crate::config::ConfigError;
 use crate::drivers::dataplane::Driver;
 use crate::election::LoopIteration;
-use crate::linux::memory;
+use crate::linux::{beat, memory};
 use crate::plan;
 use crate::sources::Change;
 use crate::sources::ebpf_events;
@@ -72,8 +72,8 @@ impl Agent {
         signals: &mut Signals,
         keep_on_exit: bool,
     ) -> ShutdownMode {
-        let [mut tick, mut resync] = [TICK, RESYNC].map(interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = beat::interval(TICK);
+        let mut resync = interval(RESYNC);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut due = None;
         let connections = self.state.lock().await.connections.clone();
@@ -87,7 +87,7 @@ impl Agent {
                 }
                 _ = tick.tick() => {
                     self.tick().await;
-                    if !self.update_peer_liveness().await {
+                    if !self.peers.tick(&*self.state.lock().await, &self.sources) {
                         continue;
                     }
                 }
@@ -158,7 +158,8 @@ impl Agent {
         if self.has_planned
             && let Some(cluster) = &state.cluster
         {
-            let costs = plan::move_costs(&state.view, &state.desired.dataplane);
+            let local = self.local_connections.ports(&state.desired.dataplane);
+            let costs = plan::move_costs(&state.view, &state.desired.dataplane, &local);
             self.election.set_move_costs(costs, cluster.options.failover_delay);
         }
         let ports = state.view.ports.clone();
@@ -179,17 +180,6 @@ impl Agent {
         }
     }
 
-    /// Returns whether a peer has become stale or dead, or has recovered.
-    async fn update_peer_liveness(&mut self) -> bool {
-        let state = Arc::clone(&self.state).lock_owned().await;
-        let hops = self.sources.hops.borrow().clone();
-        let has_changed = self.find_dead_hosts(&state, &hops);
-        let probes = self.sources.probes.borrow();
-        self.stale_peers
-            .forget_confirmed(&state.view, &self.sources.endpoint_digests.peers.borrow());
-        self.stale_peers.update(&state.view, &probes, Instant::now().into_std()) || has_changed
-    }
-
     /// Time until the next timer-driven reconciliation.
     async fn changes_in(&self) -> Option<Duration> {
         let state = self.state.lock().await;
@@ -202,7 +192,7 @@ impl Agent {
             state.drivers.dataplane.attachments().filter_map(|(_, it)| it.reset_remaining()).min();
         let routes = self.convergence.changes_in(state.has_routes() || state.awaits_server());
         let handover = self.handover.changes_in(Instant::now());
-        let silence = self.silences.changes_in(Instant::now());
+        let silence = self.peers.changes_in(Instant::now());
         let inheritance = self.inheritance.changes_in();
         [
             self.election.summary().changes_in,
@@ -212,7 +202,6 @@ impl Agent {
             routes,
             handover,
             silence,
-            self.unheard_peers.changes_in(Instant::now()),
             inheritance,
             state.drivers.dataplane.changes_in(),
         ]

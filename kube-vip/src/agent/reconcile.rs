@@ -10,15 +10,14 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::conflict_detection::ConflictDetector;
-use super::dead_hosts::DeadHosts;
 use super::handover::Handover;
-use super::silences::Observations;
+use super::peers;
 use super::state::{Agent, Phase, State};
 use super::status::is_large_change;
 use crate::drivers::peers::Peers;
 use crate::drivers::{Outcome, Transition};
 use crate::election::{Eligibility, Placement, Priority};
-use crate::plan::{self, Desired, HeldAddress, Pace, PreviousPlan};
+use crate::plan::{self, Desired, HeldAddress, PreviousPlan};
 use crate::sources::neighbours::Hops;
 use crate::view::{IpForwarding, Probe, View, VipRole, VipRoles};
 
@@ -46,18 +45,15 @@ impl Agent {
         self.sources.mark_seen();
         // One copy, or the plan could lose a next hop whose silence is not timed.
         let hops = self.sources.hops.borrow().clone();
-        self.find_dead_hosts(state, &hops);
+        self.peers.find_silent_hosts(state, &self.sources, &hops);
         let elected = self.elect(state);
 
         let mut view = self.view(state, elected, hops, forwards);
-        view.set_dead_links(self.sources.dead_links.borrow_and_update().clone());
-        self.silences.add_to(&mut view);
-        self.stale_peers.add_to(&mut view);
+        self.peers.add_to(&mut view, &mut self.sources);
         self.keep_inherited_addresses(state, &mut view);
         view.converged = self.converge(state, &view, is_partial);
-        view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now())
-            || self.silences.include_all_peers(&view.config);
-        self.judge_unheard_peers(state, &mut view);
+        view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now());
+        self.peers.judge_unheard(&mut view, state, &self.sources);
         self.share_health(state, &view);
         let desired = self.plan(state, &view);
         if is_large_change(&state.desired.dataplane, &desired.dataplane) {
@@ -99,9 +95,7 @@ impl Agent {
         }
 
         if state.cluster.is_some() {
-            self.sources.set_pace(Pace::of(&view));
-            let suspects = DeadHosts::parse_hints(self.sources.owner_readiness.borrow().reported());
-            self.sources.monitor(DeadHosts::targets(&view), plan::is_entry(&view), &suspects);
+            peers::monitor(&view, &self.sources);
         }
         self.sources.probe(&view.config, plan::targets(&view, &desired.dataplane));
         state.drivers.peers.iter().for_each(|peers| peers.set_pace(&self.sources.pace()));
@@ -153,40 +147,6 @@ impl Agent {
             .then(|| self.parameters.enable_forwarding(plan::forwarded(&state.config), &uplinks))
     }
 
-    /// Returns whether the set of dead hosts, or the state of one, has changed.
-    pub(super) fn find_dead_hosts(&mut self, state: &State, hops: &Hops) -> bool {
-        let (down, probes) = (self.sources.liveness.down.borrow(), self.sources.probes.borrow());
-        let group = state.cluster.as_ref().and_then(|it| it.group.as_ref());
-        let is_unconfirmed = |node: &str| group.is_some_and(|it| it.is_absent_in_outage(node));
-        let (peers, pace) = (&state.config.remote_peers, self.sources.pace());
-        let now = Instant::now();
-        let has_changed = self.dead_hosts.update(peers, &down, &probes, is_unconfirmed, &pace, now);
-
-        let observations = Observations {
-            config: &state.config,
-            previous: &state.view,
-            hops,
-            probes: &probes,
-            down: &down,
-            dead_hosts: &self.dead_hosts,
-            is_kubernetes: state.cluster.is_some(),
-            probe_factor: pace.usual_factor(),
-        };
-        let have_silences_changed = self.silences.update(&observations, now);
-        self.sources.probe_returned(self.silences.returned());
-        has_changed || have_silences_changed
-    }
-
-    fn judge_unheard_peers(&mut self, state: &State, view: &mut View) {
-        let Some(cluster) = &state.cluster else { return };
-        let lacks_agent =
-            |node: &str| cluster.group.as_ref().is_some_and(|group| group.has_lost(node));
-
-        // A copy, because the group's task reads these while it holds the group's locks.
-        let pings = self.sources.liveness.all.borrow().clone();
-        self.unheard_peers.update(view, &pings, lacks_agent, Instant::now());
-    }
-
     fn keep_inherited_addresses(&mut self, state: &State, view: &mut View) {
         let now = Instant::now();
         self.inheritance.add_granted(&state.view, now);
@@ -224,7 +184,7 @@ impl Agent {
         &self,
         state: &State,
         elected: Elected,
-        mut hops: Hops,
+        hops: Hops,
         forwards: Option<IpForwarding>,
     ) -> View {
         let Elected { roles, unready } = elected;
@@ -233,12 +193,11 @@ impl Agent {
             true => Arc::new(state.config.of_ipv4()),
             false => Arc::clone(&state.config),
         };
-        let mut probes = match self.phase {
+        let probes = match self.phase {
             // Do not rebuild tables for peer changes during shutdown.
             Phase::Leaving => state.view.probes.clone(),
             Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
         };
-        self.dead_hosts.mark(&mut probes, &mut hops);
         let ports = self.next_ports.as_ref().unwrap_or(&state.view.ports).clone();
         let links = self.sources.links.borrow().clone();
         let mut view = View {
@@ -263,6 +222,8 @@ impl Agent {
             forwards,
             ..View::beginning(config, ports, links)
         };
+        self.peers.mark_dead_hosts(&mut view);
+
         for feature in &state.drivers.features {
             feature.observe(&mut view, &|lease| {
                 self.phase == Phase::Serving && self.election.holds(lease)
@@ -295,19 +256,19 @@ impl Agent {
             let owns = view.standings.values().any(|it| matches!(it, VipRole::Owner { .. }));
             let mut excluded = owns.then(|| plan::unready(&view.config, &view.health));
             if let Some(excluded) = excluded.as_mut().filter(|_| !self.sources.pace().is_small()) {
-                excluded.extend(self.dead_hosts.hints());
+                excluded.extend(self.peers.hints());
             }
             peers.report_excluded(excluded);
         }
     }
 
-    /// Tells the peers which endpoints the data plane would serve without this agent.
+    /// Notes an applied plan, and tells the peers which endpoints the data plane would serve without this agent.
     pub(super) fn confirm_endpoints(&mut self, state: &State) {
-        self.stale_peers.record_changes(&state.view.ports, Instant::now().into_std());
+        self.local_connections.record(&state.desired.dataplane);
 
         let is_applied = state.failures.is_empty() && !lacks_ipv6(state);
-        let digest = self.stale_peers.digest(&state.config.local_peer.id);
-        self.sources.endpoint_digests.set_own(digest.filter(|_| is_applied));
+        let digest = self.peers.record_endpoints(state);
+        self.sources.detector.digests.set_own(digest.filter(|_| is_applied));
     }
 
     /// Lowers this host's election priority while it is degraded, unhealthy or catching up.

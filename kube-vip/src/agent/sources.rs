@@ -1,13 +1,14 @@
 //! Starts and connects the observers of links, next hops, peers and backend health.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::lease::Liveness;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::{Config, Peer, ServicePorts};
 use crate::drivers::peers::OwnerReadiness;
@@ -20,7 +21,7 @@ use crate::sources::health::{Checks, Healths};
 use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
 use crate::sources::probes::{self, Notifier};
-use crate::sources::{liveness, service_proxy};
+use crate::sources::service_proxy;
 use crate::view::{DeadLinks, Hop, Probe, Probes, Targets, View};
 
 /// Time allowed for the kernel to resolve reachable peers.
@@ -39,19 +40,13 @@ pub(super) struct Sources {
     destinations: watch::Sender<BTreeSet<IpAddr>>,
     pub(super) probes: watch::Receiver<Probes>,
     targets: watch::Sender<Targets>,
-    returned: watch::Sender<probes::Returned>,
+    pub(super) detector: probes::Inputs,
     pub(super) notifier: Notifier,
-    pub(super) endpoint_digests: probes::EndpointDigests,
     /// The peer port, if the election listens there even without peers to probe.
     election_port: Option<u16>,
-    pace: watch::Sender<Pace>,
-    pub(super) liveness: liveness::Results,
+    pub(super) liveness: watch::Receiver<BTreeMap<IpAddr, Liveness>>,
+    pub(super) down: watch::Receiver<BTreeMap<IpAddr, Instant>>,
     pub(super) dead_links: watch::Receiver<DeadLinks>,
-    /// The hosts whose liveness the tables need, and those that the election needs.
-    forwarded_to: watch::Sender<BTreeSet<IpAddr>>,
-    monitored: watch::Sender<BTreeSet<IpAddr>>,
-    /// The hosts in the tables of a node that only the owner and local clients send to.
-    background: watch::Sender<BTreeSet<IpAddr>>,
     pub(super) health: watch::Receiver<Healths>,
     checks: Checks,
     saved_verdicts: SavedVerdicts,
@@ -72,22 +67,22 @@ impl Sources {
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = Checks::default();
-        let (targets, flux_probe) = (watch::Sender::default(), watch::Sender::default());
-        let background = watch::Sender::default();
-        let pace = watch::Sender::new(Pace::default());
-        let returned = watch::Sender::default();
-        let endpoint_digests = probes::EndpointDigests::default();
-        let (probes, notifier) = probes::follow_at(
-            targets.subscribe(),
-            pace.subscribe(),
-            returned.subscribe(),
-            endpoint_digests.clone(),
-        );
+        let flux_probe = watch::Sender::default();
         let balanced = watch::Sender::default();
-        let (forwarded_to, monitored) = (watch::Sender::default(), watch::Sender::default());
+
+        let targets = watch::Sender::default();
+        let detector = probes::Inputs::new(targets.subscribe());
+        let results = probes::Results::default();
+        let liveness = results.liveness.subscribe();
+        let down = results.down.subscribe();
+
         let links = links::follow().await?;
-        let hops = neighbours::follow_at(destinations.subscribe(), pace.subscribe()).await?;
-        let sockets = liveness::Sockets::new(links.clone(), hops.clone(), targets.subscribe());
+        let peers =
+            neighbours::Peers { pace: detector.pace.subscribe(), liveness: liveness.clone() };
+        let hops = neighbours::follow_at(destinations.subscribe(), peers).await?;
+        let (probes, notifier) =
+            probes::start(detector.clone(), results, links.clone(), hops.clone());
+
         Ok(Self {
             links,
             hops,
@@ -95,20 +90,11 @@ impl Sources {
             destinations,
             probes,
             targets,
-            returned,
+            detector,
             notifier,
-            endpoint_digests,
             election_port: None,
-            liveness: liveness::follow(
-                [forwarded_to.subscribe(), monitored.subscribe()],
-                background.subscribe(),
-                pace.subscribe(),
-                sockets,
-            ),
-            pace,
-            background,
-            forwarded_to,
-            monitored,
+            liveness,
+            down,
             health: checks.subscribe(),
             saved_verdicts: SavedVerdicts::of(&config.instance),
             checks,
@@ -147,7 +133,7 @@ impl Sources {
 
     /// Probes hosts at once that are back from a silence.
     pub(super) fn probe_returned(&self, returned: probes::Returned) {
-        update(&self.returned, returned);
+        update(&self.detector.returned, returned);
     }
 
     /// Starts probing the peers, and waits a moment for the results. Until a peer has one, the plan forwards to it, and
@@ -165,11 +151,11 @@ impl Sources {
     }
 
     pub(super) fn pace(&self) -> watch::Ref<'_, Pace> {
-        self.pace.borrow()
+        self.detector.pace.borrow()
     }
 
     pub(super) fn set_pace(&self, pace: Pace) {
-        update(&self.pace, pace);
+        update(&self.detector.pace, pace);
     }
 
     /// Sets the hosts whose failure must change the tables: at once if clients reach this host directly, or if they are
@@ -180,8 +166,13 @@ impl Sources {
         is_entry: bool,
         suspects: &BTreeSet<IpAddr>,
     ) {
-        update(&self.forwarded_to, if is_entry { hosts.clone() } else { &hosts & suspects });
-        update(&self.background, hosts);
+        let urgent = if is_entry { hosts.clone() } else { &hosts & suspects };
+        self.detector.heartbeats.send_if_modified(|wanted| {
+            let has_changed = wanted.for_tables != urgent || wanted.background != hosts;
+            wanted.for_tables = urgent;
+            wanted.background = hosts;
+            has_changed
+        });
     }
 
     /// The observations that a Lease election needs to outlast the API server.
@@ -195,12 +186,12 @@ impl Sources {
         self.dead_links = dead_links.subscribe();
         Connections {
             dead_links,
-            messages: self.liveness.messages.clone(),
+            messages: self.detector.messages.clone(),
             links: self.links.clone(),
             hops: self.hops.clone(),
             datagrams: self.notifier.other_datagrams(),
-            monitored: self.monitored.clone(),
-            liveness: self.liveness.all.clone(),
+            heartbeats: self.detector.heartbeats.clone(),
+            liveness: self.liveness.clone(),
             contested,
         }
     }
@@ -252,7 +243,7 @@ impl Sources {
             Ok(()) = self.links.changed() => {}
             Ok(()) = self.hops.changed() => {}
             Ok(()) = self.probes.changed() => {}
-            Ok(()) = self.liveness.down.changed() => {}
+            Ok(()) = self.down.changed() => {}
             Ok(()) = self.dead_links.changed() => {}
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}

@@ -15,27 +15,26 @@ use tracing::warn;
 
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
-use super::dead_hosts::DeadHosts;
 use super::diagnose;
 use super::drivers::{self, Drivers};
 use super::handover::Handover;
 use super::inheritance::Inheritance;
 use super::kubernetes::{Cluster, saved};
+use super::local_connections::LocalConnections;
 use super::main_loop::{Events, Tasks};
+use super::peers::PeerVerdicts;
 use super::preload::{Preload, likely_hook};
 use super::pruning::prune;
 use super::rollback::{Rollback, RunDir};
 use super::signals::Signals;
-use super::silences::Silences;
 use super::sources::Sources;
-use super::stale_peers::StalePeers;
 use super::state::{Agent, Phase, State};
 use super::status::SavedSnapshot;
-use super::unheard_peers::UnheardPeers;
 use super::{affinity, clock, nat_next_hops, requests};
 use crate::config::{self, Config};
 use crate::connections::Monitor;
 use crate::drivers::addresses::Addresses;
+use crate::drivers::conntrack::Conntrack;
 use crate::drivers::dataplane::ebpf::attach::egress_attach_error;
 use crate::drivers::dataplane::ebpf::hidden_pins;
 use crate::drivers::dataplane::{Driver, Ipv6Upgrade, Sysctls};
@@ -49,7 +48,7 @@ use crate::election::vrrp::Groups;
 use crate::election::{self, Election, LoopIteration, STALL_TIMEOUT};
 use crate::features::{self, Startup};
 use crate::linux::{capabilities, descriptors, memory, run_dir};
-use crate::plan::HeldAddress;
+use crate::plan::{HeldAddress, Pace};
 use crate::settings::LinkDownPolicy;
 use crate::sources::Source;
 use crate::sources::links::{self, Links};
@@ -154,6 +153,10 @@ pub(super) async fn run(
     }
     let view = View::beginning(Arc::clone(&config), ports, links);
     if is_inherited {
+        // The first plan must not return to a node that the previous agent knew to be dead.
+        if cluster.is_some() && Pace::of(&view).is_small() {
+            super::peers::monitor(&view, &sources);
+        }
         sources.start_probes(&view).await;
     }
     let features = features::start(Startup {
@@ -189,6 +192,7 @@ pub(super) async fn run(
     );
     let drivers = Drivers {
         addresses,
+        conntrack: Conntrack::default(),
         proxies: Proxies::default(),
         dataplane: dataplane.commit(),
         announcers,
@@ -217,10 +221,8 @@ pub(super) async fn run(
         election,
         conflict_detector,
         convergence: Convergence::default(),
-        stale_peers: StalePeers::default(),
-        dead_hosts: DeadHosts::default(),
-        silences: Silences::default(),
-        unheard_peers: UnheardPeers::default(),
+        local_connections: LocalConnections::default(),
+        peers: PeerVerdicts::default(),
         inheritance,
         connection_events: ConnectionEvents::default(),
         handover: Handover::default(),

@@ -10,16 +10,14 @@ use tokio::time::Instant;
 
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
-use super::dead_hosts::DeadHosts;
 use super::drivers::Drivers;
 use super::handover::Handover;
 use super::inheritance::Inheritance;
 use super::kubernetes::Cluster;
-use super::silences::Silences;
+use super::local_connections::LocalConnections;
+use super::peers::PeerVerdicts;
 use super::sources::Sources;
-use super::stale_peers::StalePeers;
 use super::status::SavedSnapshot;
-use super::unheard_peers::UnheardPeers;
 use crate::config::{Config, ServicePorts};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
@@ -41,10 +39,8 @@ pub(super) struct Agent {
     pub(super) election: Box<dyn Election>,
     pub(super) conflict_detector: Option<ConflictDetector>,
     pub(super) convergence: Convergence,
-    pub(super) stale_peers: StalePeers,
-    pub(super) dead_hosts: DeadHosts,
-    pub(super) silences: Silences,
-    pub(super) unheard_peers: UnheardPeers,
+    pub(super) local_connections: LocalConnections,
+    pub(super) peers: PeerVerdicts,
     pub(super) inheritance: Inheritance,
     pub(super) connection_events: ConnectionEvents,
     pub(super) handover: Handover,

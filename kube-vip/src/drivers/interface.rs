@@ -78,6 +78,8 @@ pub(crate) struct Outcome {
     pub(crate) qdiscs: Vec<u32>,
     /// The maps, if they have changed.
     pub(super) snapshot: Option<MapSnapshot>,
+    /// The addresses that were assigned or renewed, until conntrack has been flushed for them.
+    pub(super) added: Vec<HeldAddress>,
     /// Some addresses are to be added after the switch.
     pub(super) postponed: bool,
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub mod announce;
+pub(crate) mod conntrack;
 pub(crate) mod dataplane;
 mod interface;
 pub(crate) mod peers;

@@ -1,7 +1,5 @@
 //! What each of these drivers does in the steps of a transition.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_base::CowSet;
@@ -14,7 +12,6 @@ use super::peers::Peers;
 use super::proxy::Proxies;
 use super::{Driver, Outcome, Step, Transition, done};
 use crate::config::Holding;
-use crate::linux::netfilter;
 use crate::plan::{self, Desired, HeldAddress, OpenFlows};
 
 /// If more addresses than this are new, only the urgent ones are added before the switch.
@@ -55,8 +52,7 @@ impl Driver for Addresses {
                 None if is_audit => Addresses::build(self, &to.addresses).await,
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
-            record_added(report, transition, outcome);
-            forget_missed_handshakes(transition);
+            record_added(report, outcome);
             // The switch lifts the fence of a removed VIP, and the kernel would answer for its address.
             let report = match transition.may_have_leftovers() {
                 true => self.retain(|held| !transition.unfences(held)).await,
@@ -74,7 +70,7 @@ impl Driver for Addresses {
         Box::pin(async move {
             let wanted = &transition.to.addresses;
             if outcome.postponed {
-                record_added(Addresses::build(self, wanted).await, transition, outcome);
+                record_added(Addresses::build(self, wanted).await, outcome);
             }
             let report = match transition.is_audit {
                 true => Addresses::retire(self, wanted).await,
@@ -87,7 +83,7 @@ impl Driver for Addresses {
     /// Extends the lifetimes of addresses that would expire.
     fn tick<'a>(&'a mut self, desired: &'a Desired) -> Step<'a> {
         Box::pin(async {
-            if self.are_limited() {
+            if self.are_limited() && !desired.addresses.is_empty() {
                 for error in Addresses::build(self, &desired.addresses).await.errors {
                     warn!("{:#}", anyhow::Error::from(error));
                 }
@@ -123,54 +119,10 @@ impl Transition<'_> {
     }
 }
 
-/// Flushes conntrack entries of newly added VIPs if configured, and records the report in `outcome`.
-fn record_added(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
-    let is_flushed = |vip: &IpAddr| transition.config.vips.get(vip).is_some_and(|vip| vip.flushed);
-    let mut flushed = Vec::new();
-    for held in report.added.iter().filter(|held| is_flushed(&held.address)) {
-        // The report includes addresses whose lifetime was only extended, as after a restart.
-        let link = transition.view.links.get(held.interface.as_str());
-        if link.is_none_or(|link| link.addresses.iter().all(|net| net.addr() != held.address)) {
-            flushed.push(held.address);
-        }
-    }
-
-    netfilter::delete_connections(&flushed, |it| {
-        let mut services = transition.config.egress.services.values();
-        let egress =
-            services.find(|egress| egress.vips.iter().any(|vip| it.addresses.contains(vip)));
-        egress.is_none_or(|egress| egress.flushes(it.protocol, it.addresses[0], it.target))
-    });
+fn record_added(report: Report, outcome: &mut Outcome) {
+    outcome.added.extend(report.added);
     outcome.foreign = report.foreign;
     outcome.fail(report.errors);
-}
-
-/// Deletes the conntrack entries that would keep a newly delegated port's connections from the service proxy. They
-/// stem from packets that arrived while the port did not exist.
-fn forget_missed_handshakes(transition: &Transition<'_>) {
-    let (before, after) = (&transition.from.dataplane, &transition.to.dataplane);
-    let mut ports = BTreeSet::new();
-    for change in before.frontends.changes(&after.frontends) {
-        let (vip, port, _) = *change.key;
-        if change.old.is_some_and(|old| old.delegated.is_none())
-            && change.new.is_some_and(|new| new.delegated.is_some())
-            && after.vips.get(&vip).is_some_and(|vip| vip.held)
-        {
-            ports.insert(SocketAddr::new(vip, port));
-        }
-    }
-    if ports.is_empty() {
-        return;
-    }
-
-    let result = tokio::task::block_in_place(|| {
-        netfilter::Filter::open()?.delete_connections(|it| {
-            !it.is_replied && it.server == it.target && ports.contains(&it.target)
-        })
-    });
-    if let Err(error) = result {
-        warn!(%error, "failed to delete stale conntrack entries; a client that reuses its port may be refused once");
-    }
 }
 
 impl Driver for Proxies {

@@ -1,5 +1,6 @@
 //! Linux facilities shared by sources and drivers. This module depends on neither.
 
+pub(crate) mod beat;
 mod boot_time;
 pub(crate) mod capabilities;
 pub(crate) mod command;

@@ -12,7 +12,6 @@ pub mod firewall;
 pub mod health;
 pub mod kubernetes;
 pub mod links;
-pub(crate) mod liveness;
 pub mod neighbours;
 pub(crate) mod peer_annotation;
 pub(crate) mod preflight;

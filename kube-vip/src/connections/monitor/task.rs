@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{OptionFuture, join_all};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use super::{MAX_REQUESTS, Request, Shared};
@@ -21,6 +21,7 @@ use crate::connections::{
 };
 use crate::drivers::dataplane::HandshakeCounters;
 use crate::drivers::peers::Bulletin;
+use crate::linux::beat;
 use crate::sources::links::Links;
 
 /// A report is repeated while it has content, and expires when its agent stops.
@@ -61,6 +62,8 @@ pub(super) struct Task {
     /// The last results of [`Self::check_forwarding`].
     fault: Option<Fault>,
     forwards: bool,
+    /// The last step had nothing to do.
+    was_quiet: bool,
 }
 
 impl Task {
@@ -85,23 +88,27 @@ impl Task {
             request_times: BTreeMap::new(),
             fault: None,
             forwards: false,
+            was_quiet: false,
         }
     }
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
-        let mut tick = interval(INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next_tick = Instant::now();
         let (mut ticks, mut due) = (0, None);
         loop {
             let bulletin = OptionFuture::from(self.bulletin.as_mut().map(Bulletin::receive));
             tokio::select! {
-                _ = tick.tick() => {
+                () = sleep_until(beat::nearest(next_tick)) => {
+                    // Ticks that a pause has missed are skipped.
+                    next_tick = next_tick.max(Instant::now() - INTERVAL / 2) + INTERVAL;
                     ticks = (ticks + 1) % AUDIT_INTERVALS;
                     self.read_counters(ticks == 0);
                     if ticks % 2 == 0 {
                         self.check_forwarding();
                     }
-                    self.step();
+                    if !self.is_quiet() || !self.was_quiet {
+                        self.step();
+                    }
                     continue;
                 }
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => {
@@ -221,7 +228,17 @@ impl Task {
         }
     }
 
+    /// Whether there is nothing to probe or report.
+    fn is_quiet(&self) -> bool {
+        self.schedule.entries().next().is_none()
+            && self.reports.is_empty()
+            && self.own_requests.is_empty()
+            && self.fault.is_none()
+            && !self.forwards
+    }
+
     fn step(&mut self) {
+        self.was_quiet = self.is_quiet();
         let (inputs, now) = (self.inputs(), Instant::now());
         self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
         let (requested, finished) = self.serve_requests(&inputs, now);

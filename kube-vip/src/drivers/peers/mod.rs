@@ -55,6 +55,7 @@ use self::quarantine::Quarantine;
 pub use self::readiness::OwnerReadiness;
 use self::udp_sessions::UdpSessions;
 use crate::drivers::dataplane::{MapSnapshot, Records, ReplicationMaps, Sessions};
+use crate::linux::beat;
 use crate::plan::Pace;
 
 /// Poll interval of the peer list.
@@ -339,6 +340,6 @@ async fn manage_senders(shared: Arc<Shared>) {
             });
         }
         let pause = shared.pace.borrow().pause();
-        sleep(POLL_INTERVAL + 8 * pause).await;
+        beat::sleep(POLL_INTERVAL + 8 * pause).await;
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::Shared;
 use super::outbox::Outbox;
 use crate::drivers::dataplane::{Key, poll};
+use crate::linux::beat;
 
 /// Batching window, which coalesces several changes of one connection.
 pub(super) const BATCH_WINDOW: Duration = Duration::from_millis(10);
@@ -56,7 +57,7 @@ pub(super) async fn count(shared: Arc<Shared>) {
     let Some(records) = &shared.records else { return };
     let mut known = records.untold();
     loop {
-        sleep(OVERFLOW_CHECK_INTERVAL).await;
+        beat::sleep(OVERFLOW_CHECK_INTERVAL).await;
         let now = records.untold();
         if std::mem::replace(&mut known, now) != now {
             shared.for_each_outbox(Outbox::sweep);

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Shared;
 use crate::config::{Protocol, TransportAddr};
 use crate::drivers::dataplane::{Flow, MapSnapshot, Recorded, Records, SysError};
+use crate::linux::beat;
 
 /// Minimum delay between scans, since tables may change many times a second.
 const MIN_SCAN_DELAY: Duration = Duration::from_millis(200);
@@ -33,8 +34,10 @@ const UDP_SCAN_DELAY_FACTOR: u32 = 50;
 /// Every host of a routed VIP has an owner's part. This many are told of each UDP session in advance.
 const MAX_ENTRY_HOSTS: usize = 16;
 
-/// Any peer can get a slot while this host is silent. So few are all told; more would fill each other's tables.
-const FEW_PEERS: usize = 4;
+/// Any peer can get a slot while this host is silent, so all are told of its UDP sessions within these limits. More
+/// reports would fill the peers' tables, and more peers would keep too many connections open.
+const MAX_REPORTS_TO_ALL: usize = 131_072;
+const MAX_PEERS_TO_TELL: usize = 64;
 
 /// How long the task sleeps if no scan is due.
 const IDLE: Duration = Duration::from_secs(3600);
@@ -59,7 +62,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             spawn_blocking(move || timed_scan(&scanner, is_full)).await.unwrap_or_default();
 
         let interval = if has_udp { UDP_SCAN_INTERVAL } else { IDLE };
-        udp_scan_at = began + interval.max(duration * UDP_SCAN_DELAY_FACTOR);
+        udp_scan_at = beat::floor(began + interval.max(duration * UDP_SCAN_DELAY_FACTOR));
         if is_full {
             sleep(MIN_SCAN_DELAY.max(duration * SCAN_DELAY_FACTOR)).await;
         }
@@ -102,9 +105,12 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
 
     let now = Records::now();
     let tracked = shared.udp_sessions().update(&udp_flows, now);
+    let peers = shared.outboxes().len();
+    let tells_all = peers <= MAX_PEERS_TO_TELL && peers * tracked.len() <= MAX_REPORTS_TO_ALL;
+
     let mut sessions = HashMap::<Symbol, Vec<Recorded>>::new();
     for session in tracked {
-        for host in finder.possible_hosts(&session.flow) {
+        for host in finder.possible_hosts(&session.flow, tells_all) {
             sessions.entry(host).or_default().push(session);
         }
     }
@@ -152,14 +158,16 @@ impl<'a> Finder<'a> {
     }
 
     /// The peers that receive a flow's packets now, or would without this host.
-    fn possible_hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
+    fn possible_hosts(&mut self, flow: &Flow, tells_all: bool) -> Vec<Symbol> {
         let Some((_, is_routed)) = self.slot(flow) else { return Vec::new() };
 
         let mut hosts = self.hosts(flow);
         hosts.extend(self.standby(flow));
         // The owner keeps the packets of empty slots, and those for NAT or the service proxy.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
-        if is_routed || self.snapshot.nodes.len() <= FEW_PEERS {
+        if tells_all {
+            hosts.extend(self.snapshot.nodes.keys().map(Symbol::from));
+        } else if is_routed {
             hosts.extend(self.snapshot.nodes.keys().take(MAX_ENTRY_HOSTS).map(Symbol::from));
         }
         hosts.sort_unstable();

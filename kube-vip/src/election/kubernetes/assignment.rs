@@ -1,7 +1,6 @@
 //! Decides which Service Leases this host acquires, waits for or releases.
 
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kube_vip_kubernetes::Participation;
 use kube_vip_kubernetes::lease::LeaseName;
@@ -26,12 +25,10 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
-    /// `with_local_clients` finds the Leases whose addresses are the source of a socket on this host.
     pub(super) fn participations(
         &mut self,
         store: &ElectionStore,
         holder: impl Fn(&LeaseName) -> Option<String>,
-        with_local_clients: impl FnOnce() -> BTreeSet<Key>,
     ) -> BTreeMap<LeaseName, Participation> {
         let mut parts: BTreeMap<_, _> = match &mut self.rebalancer {
             Some(rebalancer) => {
@@ -40,15 +37,13 @@ impl Assignment {
             None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
         };
 
-        let with_local_clients = LazyCell::new(with_local_clients);
         for (lease, part) in &mut parts {
             if *part != Participation::Leaves || !self.is_move_optional(lease) {
                 continue;
             }
 
             // Such a move is not worth the connections that it would end.
-            let key = store.key(lease.clone());
-            if self.has_cost(&key) || with_local_clients.contains(&key) {
+            if self.has_cost(&store.key(lease.clone())) {
                 *part = Participation::Takes;
             }
         }

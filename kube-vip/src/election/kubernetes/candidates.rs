@@ -30,7 +30,6 @@ use crate::drivers::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::{self, LocalServer};
 use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
-use crate::linux::socket_table;
 use crate::plan::{self, MoveCosts};
 use crate::settings::LinkDownPolicy;
 use crate::sources::links::Links;
@@ -262,11 +261,9 @@ impl Candidates {
 
     fn assign_leases(&mut self) {
         let store = &self.candidacy.by;
-        let parts = self.assignment.participations(
-            store,
-            |lease| self.candidates.get(&store.key(lease.clone()))?.holder(),
-            || self.groups.leases_of(&socket_table::addresses_with_udp_clients()),
-        );
+        let parts = self.assignment.participations(store, |lease| {
+            self.candidates.get(&store.key(lease.clone()))?.holder()
+        });
         self.set_participations(parts);
     }
 
@@ -408,10 +405,12 @@ impl Election for Candidates {
         }
         let now = Instant::now();
         let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
+        let elapsed = self.group().map(AgentGroup::dead_port_detection_time).unwrap_or_default();
+        let delay = self.failover_delay.saturating_sub(elapsed);
+
         for (lease, candidate) in &mut self.candidates {
             let has_connections = candidate.owns() && self.assignment.has_cost(lease);
-            candidate.carrier.min_timeout =
-                if has_connections { self.failover_delay } else { Duration::ZERO };
+            candidate.carrier.min_timeout = if has_connections { delay } else { Duration::ZERO };
 
             let link = links.get(&lease.as_ref()).copied();
             let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));

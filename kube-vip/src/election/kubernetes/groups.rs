@@ -1,6 +1,6 @@
 //! Groups VIPs by Lease and updates their election states incrementally.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use kube_vip_base::{CowMap, CowSet};
@@ -33,12 +33,6 @@ impl Groups {
         }
         self.by_lease.retain(|_, group| !group.is_empty());
         self.vips = vips.clone();
-    }
-
-    /// The Leases of those addresses that are elected VIPs.
-    pub(super) fn leases_of(&self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<Key> {
-        let vips = addresses.iter().filter_map(|address| elected(&self.vips, address));
-        vips.map(|vip| vip.lease().cloned()).collect()
     }
 }
 

@@ -18,6 +18,10 @@ const REPLY: u16 = 2;
 /// `CTA_STATUS`, and its bit `IPS_SEEN_REPLY`.
 const STATUS: u16 = 3;
 const SEEN_REPLY: u8 = 1 << 1;
+/// `CTA_PROTOINFO`, which nests `CTA_PROTOINFO_TCP` and `CTA_PROTOINFO_TCP_STATE`.
+const TCP_STATE: [u16; 3] = [4, 1, 1];
+/// `TCP_CONNTRACK_LAST_ACK` to `TCP_CONNTRACK_CLOSE` in `nf_conntrack_tcp.h`.
+const CLOSED_STATES: [u8; 3] = [6, 7, 8];
 /// The maximum size of one datagram of a dump.
 const MAX_DATAGRAM: usize = 32 << 10;
 
@@ -38,6 +42,8 @@ pub(crate) struct Connection {
     pub(crate) source_port: u16,
     /// A reply has been seen.
     pub(crate) is_replied: bool,
+    /// Both ends have closed this TCP connection, or one has reset it.
+    pub(crate) is_closed: bool,
     /// The encoded original tuple, which identifies the entry.
     name: Vec<u8>,
 }
@@ -95,6 +101,9 @@ impl Connection {
         let addresses = [client, target, server, answered].map(|end| end.ip());
         let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
         let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
+        let state = TCP_STATE.into_iter().try_fold(message, attributes::find);
+        let is_closed = matches!(state, Some([state]) if CLOSED_STATES.contains(state));
+
         Some(Self {
             protocol,
             target,
@@ -103,6 +112,7 @@ impl Connection {
             client_port: client.port(),
             source_port: answered.port(),
             is_replied,
+            is_closed,
             name: name.to_owned(),
         })
     }

@@ -11,10 +11,10 @@ use kube_vip_base::CowMap;
 use nix::time::ClockId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use crate::config::{Protocol, TransportAddr};
+use crate::linux::beat;
 use crate::linux::netfilter::{Action, Bounds, Destinations, Filter, NetfilterError};
 use crate::plan::{ForwardingPath, Frontend};
 
@@ -68,7 +68,7 @@ pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnin
                     debug!(%error, "failed to list the host's filter rules");
                 }
             }
-            sleep(INTERVAL.max(cost * PAUSE_FACTOR)).await;
+            beat::sleep(INTERVAL.max(cost * PAUSE_FACTOR)).await;
         }
     });
     receiver

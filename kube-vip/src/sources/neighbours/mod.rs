@@ -11,17 +11,20 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use kube_vip_base::cadence::rounds;
+use kube_vip_kubernetes::lease::Liveness;
 use rtnetlink::MulticastGroup;
 #[cfg(feature = "testing")]
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::watch;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, Interval, sleep, sleep_until};
 use tracing::{debug, warn};
 
 use self::query::Query;
 pub(crate) use self::query::{default_router, gateways, list};
 use self::table::{Effect, Neighbour, Route, Table, Target};
 use super::throttle;
+use crate::linux::beat;
 use crate::linux::netlink::{EVENT_BUFFER, Event, Events, NetlinkError};
 use crate::plan::Pace;
 use crate::view::Hop;
@@ -41,7 +44,9 @@ const GROUPS: [MulticastGroup; 8] = [
 
 /// Probe interval for known neighbours. It keeps entries reachable (they last at least half of `base_reachable_time`,
 /// 15 s), and detects a dead neighbour after three solicitations (`ucast_solicit`, 1 s apart).
-const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
+const CONFIRM_INTERVAL: Duration = rounds(2.0);
+/// A neighbour that answers heartbeats is probed this many times less often, just to keep its entries reachable.
+const HEARTBEAT_FACTOR: u32 = 5;
 /// Retry interval for unresolved neighbours; equal to the kernel's `retrans_time`.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unresolved neighbours retried per round; the others follow in later rounds.
@@ -58,6 +63,21 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// The next hop of each wanted address.
 pub type Hops = BTreeMap<IpAddr, Hop>;
+
+/// What the failure detector knows, which saves probes.
+pub(crate) struct Peers {
+    pub(crate) pace: watch::Receiver<Pace>,
+    pub(crate) liveness: watch::Receiver<BTreeMap<IpAddr, Liveness>>,
+}
+
+impl Peers {
+    fn none() -> Self {
+        Self {
+            pace: watch::Sender::default().subscribe(),
+            liveness: watch::Sender::default().subscribe(),
+        }
+    }
+}
 
 /// Parses a route or neighbour message and returns the result in `Debug` format.
 #[cfg(feature = "testing")]
@@ -76,20 +96,20 @@ pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
 pub async fn follow(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
-    follow_at(wanted, watch::Sender::default().subscribe()).await
+    follow_at(wanted, Peers::none()).await
 }
 
 /// Like [`follow`], but confirms next hops at a cluster's pace.
 pub(crate) async fn follow_at(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
-    pace: watch::Receiver<Pace>,
+    peers: Peers,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
-    follow_with(wanted, pace, EVENT_BUFFER, CONFIRM_INTERVAL).await
+    follow_with(wanted, peers, EVENT_BUFFER, CONFIRM_INTERVAL).await
 }
 
 async fn follow_with(
     mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
-    pace: watch::Receiver<Pace>,
+    peers: Peers,
     buffer: usize,
     confirm: Duration,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
@@ -98,7 +118,8 @@ async fn follow_with(
     let mut table = Table::default();
     table.set_targets(&wanted.borrow_and_update());
     let (hops, receiver) = watch::channel(Hops::new());
-    let mut tracker = Tracker { table, hops, pace, buffer, refresh_at: Instant::now(), next: None };
+    let mut tracker =
+        Tracker { table, hops, peers, buffer, refresh_at: Instant::now(), next: None };
     refresh(&mut tracker.table).await?;
     tracker.publish();
     tokio::spawn(tracker.run(events, wanted, delayed_interval(confirm)));
@@ -108,7 +129,7 @@ async fn follow_with(
 struct Tracker {
     table: Table,
     hops: watch::Sender<Hops>,
-    pace: watch::Receiver<Pace>,
+    peers: Peers,
     /// Size of the event buffer.
     buffer: usize,
     /// The earliest time of the next lookup.
@@ -129,7 +150,7 @@ impl Tracker {
         let mut behind = delayed_interval(PMTU_POLL_INTERVAL);
         let (mut confirmations, mut polls) = (0, 0);
         loop {
-            let pace = self.pace.borrow().clone();
+            let pace = self.peers.pace.borrow().clone();
             tokio::select! {
                 () = self.hops.closed() => return,
                 Ok(()) = wanted.changed() => {
@@ -142,10 +163,14 @@ impl Tracker {
                 },
                 () = sleep_until(self.refresh_at), if self.table.is_dirty() => self.refresh().await,
                 _ = resolve.tick(), if self.table.has_unresolved() => self.resolve().await,
-                _ = confirm.tick() => self.confirm(next_round(&pace, &mut confirmations)).await,
+                _ = confirm.tick() => {
+                    confirmations += 1;
+                    self.confirm(&pace, confirmations).await;
+                }
                 _ = everything.tick() => self.table.mark_all_dirty(),
                 _ = behind.tick() => {
-                    self.table.dirty_routed(next_round(&pace, &mut polls));
+                    polls += 1;
+                    self.table.dirty_routed(|target| is_due(target, polls, pace.factor(&target.address)));
                     continue;
                 }
             }
@@ -235,18 +260,47 @@ impl Tracker {
     }
 
     /// Has the kernel probe the neighbours that are known.
-    async fn confirm(&mut self, is_due: impl Fn(Target) -> bool) {
+    async fn confirm(&mut self, pace: &Pace, round: u64) {
+        let mut deferred = self.table.deferred();
+        deferred.retain(|target| is_due(*target, round, pace.factor(&target.address)));
+
+        let answering = self.answering();
+        let mut known = self.table.confirmable();
+        known.retain(|(target, _)| {
+            let least = if answering.contains(&target.address) { HEARTBEAT_FACTOR } else { 1 };
+            is_due(*target, round, pace.factor(&target.address).max(least))
+        });
+        if deferred.is_empty() && known.is_empty() {
+            return;
+        }
+
         let Ok(query) = Query::open() else { return };
-        for target in self.table.deferred().into_iter().filter(|it| is_due(*it)) {
+        for target in deferred {
             resolve(&query, &self.table, target).await;
         }
-        for (target, interface) in self.table.confirmable().into_iter().filter(|it| is_due(it.0)) {
+        for (target, interface) in known {
             // The entry went away or failed meanwhile.
             if let Err(error) = query.probe(interface, target.address).await {
                 debug!(%error, "failed to probe a neighbour; looking it up again");
                 self.table.mark_dirty(target);
             }
         }
+    }
+
+    /// All addresses of the neighbours that answer heartbeats at any address on the same link.
+    fn answering(&self) -> BTreeSet<IpAddr> {
+        let mut neighbours = BTreeMap::<_, Vec<IpAddr>>::new();
+        for (address, hop) in self.hops.borrow().iter() {
+            if let Hop::Neighbour { mac, interface } = *hop {
+                neighbours.entry((interface, mac)).or_default().push(*address);
+            }
+        }
+
+        let liveness = self.peers.liveness.borrow();
+        neighbours.retain(|_, addresses| {
+            addresses.iter().any(|address| liveness.get(address) == Some(&Liveness::Up))
+        });
+        neighbours.into_values().flatten().collect()
     }
 
     fn publish(&self) {
@@ -286,14 +340,10 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
     Ok(())
 }
 
-/// Starts the next round, and selects the targets that are checked in it. Routers always are.
-fn next_round<'a>(pace: &'a Pace, round: &mut u64) -> impl Fn(Target) -> bool + use<'a> {
-    *round += 1;
-    let round = *round;
-    move |Target { address, router_on }| {
-        let offset = BuildHasherDefault::<DefaultHasher>::new().hash_one(address) >> 32;
-        router_on.is_some() || (round + offset).is_multiple_of(pace.factor(&address).into())
-    }
+/// Whether a target that is checked every `factor` rounds has its turn. Routers always have.
+fn is_due(target: Target, round: u64, factor: u32) -> bool {
+    let offset = BuildHasherDefault::<DefaultHasher>::new().hash_one(target.address) >> 32;
+    target.router_on.is_some() || (round + offset).is_multiple_of(factor.into())
 }
 
 /// Triggers ARP or NDP resolution of a neighbour.
@@ -307,8 +357,8 @@ async fn resolve(query: &Query, table: &Table, target: Target) {
 }
 
 fn delayed_interval(period: Duration) -> Interval {
-    let mut interval = interval_at(Instant::now() + period, period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut interval = beat::interval(period);
+    interval.reset_at(beat::nearest(Instant::now() + period));
     interval
 }
 

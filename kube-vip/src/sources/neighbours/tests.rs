@@ -36,7 +36,7 @@ fn neighbour() -> Hop {
 async fn start(addresses: &[&str]) -> (watch::Sender<BTreeSet<IpAddr>>, watch::Receiver<Hops>) {
     let wanted = addresses.iter().map(|text| address(text)).collect();
     let (sender, receiver) = watch::channel(wanted);
-    (sender, follow_with(receiver, usual_pace(), EVENT_BUFFER, PROBE_INTERVAL).await.unwrap())
+    (sender, follow_with(receiver, Peers::none(), EVENT_BUFFER, PROBE_INTERVAL).await.unwrap())
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn lost_events_are_repaired() {
     in_namespace(|| async {
         let _peer = hosts();
         let (_wanted, receiver) = watch::channel([address("203.0.113.7")].into());
-        let mut hops = follow_with(receiver, usual_pace(), 1, PROBE_INTERVAL).await.unwrap();
+        let mut hops = follow_with(receiver, Peers::none(), 1, PROBE_INTERVAL).await.unwrap();
         // Blocks the runtime, so that the event buffer overflows.
         for n in 0..50 {
             ip(&format!("addr add 198.51.100.{}/32 dev up0", n + 1));
@@ -251,18 +251,15 @@ fn many_absent_peers_are_resolved_in_turn() {
     });
 }
 
-fn usual_pace() -> watch::Receiver<Pace> {
-    watch::Sender::default().subscribe()
-}
-
 #[test]
 fn a_large_cluster_confirms_each_neighbour_once_per_cycle_and_owners_always() {
     let address = |host: u8| IpAddr::from([10, 0, 0, host]);
-    let (pace, mut round) = (Pace::new(60, false, [address(0)].into()), 0);
+    let pace = Pace::new(60, false, [address(0)].into());
     let mut counts = [0; 60];
-    for _ in 0..6 {
-        let is_due = next_round(&pace, &mut round);
-        let due: Vec<u8> = (0..60).filter(|host| is_due(address(*host).into())).collect();
+    for round in 0..6 {
+        let due: Vec<u8> = (0..60)
+            .filter(|host| is_due(address(*host).into(), round, pace.factor(&address(*host))))
+            .collect();
         assert!(due.len() < 25, "{due:?}");
         due.into_iter().for_each(|host| counts[usize::from(host)] += 1);
     }

@@ -72,9 +72,7 @@ impl Inbox {
             while let Poll::Ready(result) = socket.poll_recv_from(context, &mut buffer) {
                 match result.map(|from| read(from.ip(), buffer.filled())) {
                     Ok(Some(received)) => return Poll::Ready(received),
-                    Ok(None) => {
-                        _ = state.others.as_ref().map(|it| it.try_send(buffer.filled().to_vec()));
-                    }
+                    Ok(None) => state.pass_on(buffer.filled().to_vec()),
                     // An ICMP error shows up as an unanswered probe.
                     Err(error) => debug!(%error, "failed to receive on the peer probe socket"),
                 }
@@ -83,6 +81,15 @@ impl Inbox {
         }
         state.prober = Some(context.waker().clone());
         Poll::Pending
+    }
+
+    /// Takes all probe messages that have reached this host, whether or not the runtime has noticed them.
+    pub(super) fn take_messages(&self) -> VecDeque<Received> {
+        let mut state = self.lock();
+        for datagram in state.drain_sockets() {
+            state.pass_on(datagram);
+        }
+        std::mem::take(&mut state.messages)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -98,25 +105,46 @@ impl Datagrams {
 
     /// Takes all that have reached this host, whether or not the prober or the runtime has noticed them.
     pub(crate) fn take_backlog(&mut self) -> Vec<Vec<u8>> {
-        let State { sockets, messages, prober, .. } = &mut *self.inbox.lock();
+        let mut state = self.inbox.lock();
         let mut datagrams: Vec<_> = std::iter::from_fn(|| self.queue.try_recv().ok()).collect();
+        datagrams.extend(state.drain_sockets());
+
+        if !state.messages.is_empty()
+            && let Some(prober) = state.prober.take()
+        {
+            prober.wake();
+        }
+        datagrams
+    }
+}
+
+impl State {
+    /// Queues the probe messages, and returns the other datagrams.
+    fn drain_sockets(&mut self) -> Vec<Vec<u8>> {
+        let mut datagrams = Vec::new();
         let mut buffer = [0; MAX_DATAGRAM];
-        for socket in sockets.iter().filter_map(Weak::upgrade) {
+        for socket in self.sockets.iter().filter_map(Weak::upgrade) {
             for _ in 0..QUEUE_LEN {
                 let (length, from) = match recvfrom(socket.as_raw_fd(), &mut buffer) {
                     Ok((length, from)) => (length.min(MAX_DATAGRAM), from.as_ref().and_then(ip)),
                     Err(Errno::EAGAIN) => break,
                     Err(_) => continue,
                 };
+
                 match from.and_then(|from| read(from, &buffer[..length])) {
-                    Some(_) if messages.len() >= QUEUE_LEN => {}
-                    Some(received) => messages.push_back(received),
+                    Some(_) if self.messages.len() >= QUEUE_LEN => {}
+                    Some(received) => self.messages.push_back(received),
                     None => datagrams.push(buffer[..length].to_vec()),
                 }
             }
         }
-        prober.take_if(|_| !messages.is_empty()).into_iter().for_each(Waker::wake);
         datagrams
+    }
+
+    fn pass_on(&self, datagram: Vec<u8>) {
+        if let Some(others) = &self.others {
+            let _ = others.try_send(datagram);
+        }
     }
 }
 

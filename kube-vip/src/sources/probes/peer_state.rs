@@ -4,36 +4,34 @@ use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
+use kube_vip_base::cadence::{LAPSE, ROUND, rounds};
 use kube_vip_common::probe::Message;
 use tokio::time::Instant;
 
 use super::verifier::Verifier;
+use crate::linux::beat;
 use crate::view::{Paths, Probe, ProbeReply, Served};
 
-/// The mean interval between probes.
-const PERIOD: Duration = Duration::from_secs(1);
 /// The probe interval for a new peer, so that a starting cluster converges quickly.
-const FAST_INTERVAL: Duration = Duration::from_millis(100);
+const FAST_INTERVAL: Duration = rounds(0.1);
 /// How long a new peer is probed at the fast interval.
-const FAST_DURATION: Duration = Duration::from_secs(3);
+const FAST_DURATION: Duration = rounds(3.0);
 /// Grace period before a new or restarted peer can be declared silent.
-pub(super) const INITIAL_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const INITIAL_TIMEOUT: Duration = rounds(0.5);
 /// The same for a peer that is probed less often, and so never at the fast interval.
-const SLOW_INITIAL_TIMEOUT: Duration = Duration::from_millis(2500);
-/// A peer is declared silent after this long without a reply, which is three missed probes.
-pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
+const SLOW_INITIAL_TIMEOUT: Duration = rounds(2.5);
 /// Probing pauses this long after a `Goodbye`, while the peer detaches its programs.
-pub(super) const GOODBYE_DELAY: Duration = Duration::from_secs(2);
+pub(super) const GOODBYE_DELAY: Duration = rounds(2.0);
 /// Consecutive losses of full-size probes, while small ones succeed, that indicate a path MTU black hole (RFC 8899
 /// §5.1.2, `MAX_PROBES`).
 const MAX_FULL_SIZE_LOSSES: u32 = 3;
 /// How long a peer's notices stay valid; longer than a data plane without an agent counts as a peer. They must
 /// expire, because an older version that sends none may replace the agent.
-const NOTICE_LIFETIME: Duration = Duration::from_secs(40);
+const NOTICE_LIFETIME: Duration = rounds(40.0);
 /// Maximum number of outstanding probes. Replies to older ones are ignored.
 const MAX_OUTSTANDING: usize = 8;
 /// Challenges rotate at this interval, and stay valid for one more.
-const CHALLENGE_INTERVAL: Duration = Duration::from_secs(2);
+const CHALLENGE_INTERVAL: Duration = rounds(2.0);
 
 /// The probe state of one peer address.
 pub(super) struct PeerState {
@@ -139,7 +137,10 @@ impl PeerState {
         let silence = now - self.expected_since;
         let silent = match self.state {
             State::Pending => self.factor == 1 || silence >= SLOW_INITIAL_TIMEOUT,
-            State::Answered => silence >= SILENCE_TIMEOUT,
+            // After a pause of this process, the peer has not been asked.
+            State::Answered => {
+                silence >= LAPSE && self.answer.is_none_or(|last| last.at < self.sent)
+            }
             State::Silent | State::Left => false,
         };
         if silent && now >= self.grace_until {
@@ -171,11 +172,20 @@ impl PeerState {
         probes
     }
 
-    /// Records a probe reply.
-    pub(super) fn answered(&mut self, now: Instant, message: &Message) {
+    /// Moves the routine probes onto the beat.
+    pub(super) fn align(&mut self, now: Instant) {
+        for due in [&mut self.due, &mut self.verifier.due] {
+            if *due > now + ROUND / 2 {
+                *due = beat::nearest(*due);
+            }
+        }
+    }
+
+    /// Records a probe reply. Returns whether it was expected.
+    pub(super) fn answered(&mut self, now: Instant, message: &Message) -> bool {
         let asked = self.waiting.iter().position(|probe| probe.nonce == message.nonce);
         // Ignore unknown and expired nonces.
-        let Some(probe) = asked.and_then(|index| self.waiting.remove(index)) else { return };
+        let Some(probe) = asked.and_then(|index| self.waiting.remove(index)) else { return false };
         if probe.wide {
             self.wide_lost = 0;
         }
@@ -195,11 +205,12 @@ impl PeerState {
         // An earlier deadline is a request for another probe.
         if self.factor > 1 && self.due > now + FAST_INTERVAL {
             self.due = self.sent + self.period() * self.factor;
-            self.expected_since = self.due - PERIOD;
+            self.expected_since = self.due - ROUND;
         }
         self.answer = Some(answer);
         self.state = State::Answered;
         self.greeted = false;
+        true
     }
 
     /// Handles `Hello`: probes immediately and restarts the grace period. `Hello` is unauthenticated, so it counts
@@ -239,7 +250,7 @@ impl PeerState {
         if is_new {
             self.probe_now(now);
         } else if self.state == State::Silent && self.factor > 1 {
-            self.probe_now(self.sent + PERIOD);
+            self.probe_now(self.sent + ROUND);
         }
         self.served = served.map(|served| (now, served));
         false
@@ -345,10 +356,10 @@ impl PeerState {
         }
     }
 
-    /// [`PERIOD`] with jitter.
+    /// [`ROUND`] with jitter.
     fn period(&mut self) -> Duration {
-        PERIOD - PERIOD / 10
-            + Duration::from_millis(self.next_random() % (PERIOD.as_millis() as u64 / 5))
+        ROUND - ROUND / 10
+            + Duration::from_millis(self.next_random() % (ROUND.as_millis() as u64 / 5))
     }
 
     /// An unpredictable number, for nonces and jitter.

@@ -6,12 +6,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_common::probe::Message;
-use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 use tracing::{debug, warn};
 
 use super::inbox::{Inbox, LENGTH, Received};
 use super::payload::Payload;
+
+/// Probes to dead hosts wait for address resolution, and must leave room for the others.
+pub(super) const SEND_BUFFER: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Sockets {
@@ -54,27 +58,27 @@ impl Sockets {
     }
 
     /// Sends a message, padded to an IP packet of `size` bytes if given.
-    pub(super) async fn send(&self, to: SocketAddr, message: &Message, size: Option<u16>) {
+    pub(super) fn send(&self, to: SocketAddr, message: &Message, size: Option<u16>) {
         let mut bytes = message.words().concat();
         if let Some(size) = size {
             // The headers of IP and UDP.
             let headers = if to.is_ipv4() { 20 + 8 } else { 40 + 8 };
             bytes.resize(usize::from(size).saturating_sub(headers).max(LENGTH), 0);
         }
-        self.send_bytes(to, &bytes).await;
+        self.send_bytes(to, &bytes);
     }
 
-    pub(super) async fn send_notice(&self, to: SocketAddr, notice: &Message, payload: Payload) {
+    pub(super) fn send_notice(&self, to: SocketAddr, notice: &Message, payload: Payload) {
         let mut bytes = notice.words().concat();
         bytes.extend(payload.encode());
-        self.send_bytes(to, &bytes).await;
+        self.send_bytes(to, &bytes);
     }
 
-    async fn send_bytes(&self, to: SocketAddr, bytes: &[u8]) {
+    fn send_bytes(&self, to: SocketAddr, bytes: &[u8]) {
         let family = |(from, _): &&(SocketAddr, _)| from.is_ipv4() == to.is_ipv4();
         let Some((_, socket)) = self.open.iter().find(family) else { return };
         // A send error shows up as an unanswered probe.
-        if let Err(error) = socket.send_to(bytes, to).await {
+        if let Err(error) = SockRef::from(socket).send_to(bytes, &to.into()) {
             debug!(%to, %error, "failed to send a peer probe");
         }
     }
@@ -92,5 +96,6 @@ fn open(address: SocketAddr) -> io::Result<UdpSocket> {
     }
     socket.bind(&SockAddr::from(address))?;
     socket.set_nonblocking(true)?;
+    let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
     UdpSocket::from_std(socket.into())
 }

@@ -1,8 +1,12 @@
 //! Tests of the peer state machine with simulated time, and of two probers on loopback.
 
-use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, PeerState, SILENCE_TIMEOUT};
+use std::time::Duration;
+
+use kube_vip_base::cadence::LAPSE;
+
+use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, PeerState};
 use super::*;
-use crate::view::{Probe, ProbeReply, Served};
+use crate::view::{Probe, ProbeReply, Served, Target};
 
 fn answer_to(nonce: u64) -> Message {
     Message {
@@ -21,7 +25,9 @@ fn answered() -> (PeerState, Instant) {
     let mut state = PeerState::new(now);
     for _ in 0..5 {
         let probes = state.poll_probes(now, false);
-        probes.iter().for_each(|(nonce, _)| state.answered(now, &answer_to(*nonce)));
+        for (nonce, _) in probes {
+            state.answered(now, &answer_to(nonce));
+        }
         now = state.due();
     }
     (state, now)
@@ -132,7 +138,7 @@ fn a_peer_is_silent_after_three_unanswered_probes() {
     let (mut state, mut now) = answered();
     let last = state.poll_probes(now, false)[0].0;
     state.answered(now, &answer_to(last));
-    let end = now + SILENCE_TIMEOUT;
+    let end = now + LAPSE;
     while now < end {
         assert!(matches!(state.probe(), Probe::Answered(_)));
         now = state.due();
@@ -166,7 +172,7 @@ fn a_departed_peer_is_unused_until_it_answers_again() {
 #[test]
 fn a_peer_that_returns_in_time_stays_up() {
     let (mut state, now) = answered();
-    let back = now + SILENCE_TIMEOUT;
+    let back = now + LAPSE;
     state.handle_hello(back);
     assert_eq!(state.due(), back);
     let nonce = state.poll_probes(back, false)[0].0;
@@ -174,7 +180,7 @@ fn a_peer_that_returns_in_time_stays_up() {
     state.answered(back, &answer_to(nonce));
     assert!(matches!(state.probe(), Probe::Answered(ProbeReply { at, .. }) if at == back));
     // A `Hello` without a probe reply does not keep the peer alive.
-    let later = back + SILENCE_TIMEOUT;
+    let later = back + LAPSE;
     state.handle_hello(later);
     state.poll_probes(later, false);
     state.poll_probes(later + INITIAL_TIMEOUT + Duration::from_secs(1), false);
@@ -285,7 +291,7 @@ fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
 fn forged_hellos_do_not_keep_a_dead_host_alive() {
     let (mut state, start) = answered();
     let mut now = start;
-    while now < start + SILENCE_TIMEOUT + INITIAL_TIMEOUT + Duration::from_secs(2) {
+    while now < start + LAPSE + INITIAL_TIMEOUT + Duration::from_secs(2) {
         state.handle_hello(now);
         now += Duration::from_millis(100);
         state.poll_probes(now, false);
@@ -348,4 +354,14 @@ async fn silence_is_detected_and_notices_are_received() {
     notifier.goodbye().await;
     let left = tokio::time::timeout(long, known.wait_for(until(Probe::Left)));
     left.await.expect("soon").expect("the prober is running");
+}
+
+#[test]
+fn a_pause_of_this_agent_makes_no_peer_silent() {
+    let (mut state, now) = answered();
+    state.poll_probes(now + 3 * LAPSE, false);
+    assert!(matches!(state.probe(), Probe::Answered(_)));
+
+    state.poll_probes(state.due(), false);
+    assert_eq!(state.probe(), Probe::Silent);
 }

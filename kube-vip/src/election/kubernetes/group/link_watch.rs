@@ -6,18 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kube_vip_base::cadence;
 use kube_vip_kubernetes::lease::Liveness;
 
 use crate::view::DeadLinks;
 
 /// Slightly less than the interval of the agents' heartbeats.
-const ROUND: Duration = Duration::from_millis(900);
+const ROUND: Duration = cadence::rounds(0.9);
 
 /// A peer or neighbour is lost after this many rounds without it.
 const MISSED_ROUNDS: u32 = 3;
 
 /// The first two requests to the neighbours have this long for their answers.
-const FIRST_ROUND: Duration = Duration::from_millis(60);
+const FIRST_ROUND: Duration = cadence::RETRY.saturating_mul(2);
+
+/// The mean time until [`MISSED_ROUNDS`] messages are missed.
+const SLOW_DETECTION_TIME: Duration = cadence::rounds(MISSED_ROUNDS as f64 - 0.5);
 
 /// All peers are judged whenever a message arrives.
 const MAX_PEERS: usize = 256;
@@ -106,6 +110,14 @@ impl LinkWatch {
 
         let is_urgent = !search.has_heard && search.unanswered < MISSED_ROUNDS;
         search.due = now + if is_urgent { FIRST_ROUND } else { ROUND };
+    }
+
+    /// For how long this host's dead ports had been silent when they were noticed.
+    pub(super) fn detection_time(&self) -> Duration {
+        let mut ports = self.peers.values().flat_map(|peer| &peer.ports);
+        let has_probes =
+            ports.any(|(link, port)| port.trusts_probes && self.verdict.own.contains(link));
+        if has_probes || self.verdict.own.is_empty() { Duration::ZERO } else { SLOW_DETECTION_TIME }
     }
 
     pub(super) fn wake(&self) -> Duration {

@@ -7,12 +7,12 @@ use std::time::Duration;
 use kube_vip_kubernetes::lease::{Group, LeaseId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
 use super::directory::{Card, Directory};
 use super::{Shared, now};
-use crate::linux::{StateFile, run_dir};
+use crate::linux::{StateFile, beat, run_dir};
 
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -80,7 +80,8 @@ pub(super) async fn save(
 
     let (mut saved, mut has_failed) = (Memory::default(), false);
     loop {
-        let is_last = timeout(SAVE_INTERVAL, &mut end).await.is_ok();
+        let is_last =
+            timeout_at(beat::floor(Instant::now() + SAVE_INTERVAL), &mut end).await.is_ok();
         let memory = {
             let directory = shared.directory();
             shared.group.with(|group| Memory::of(&seed, &directory, group))

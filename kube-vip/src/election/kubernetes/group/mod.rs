@@ -36,9 +36,8 @@ use crate::config::Config;
 use crate::linux::{AsyncPacketSocket, PacketSocket, StateFile, boot_time, run_dir};
 use crate::plan::{MoveCost, MoveCosts};
 use crate::sources::links::Links;
-use crate::sources::liveness::Messages;
 use crate::sources::neighbours::Hops;
-use crate::sources::probes::Datagrams;
+use crate::sources::probes::{Datagrams, Messages, WantedHeartbeats};
 use crate::view::{DeadLinks, Mac};
 
 /// Room for a burst in which all agents of a large cluster reply.
@@ -61,7 +60,7 @@ pub(crate) struct Connections {
     pub(crate) links: watch::Receiver<Links>,
     pub(crate) hops: watch::Receiver<Hops>,
     pub(crate) datagrams: Datagrams,
-    pub(crate) monitored: watch::Sender<BTreeSet<IpAddr>>,
+    pub(crate) heartbeats: watch::Sender<WantedHeartbeats>,
     pub(crate) liveness: watch::Receiver<BTreeMap<IpAddr, Liveness>>,
     pub(crate) messages: Messages,
     pub(crate) dead_links: watch::Sender<DeadLinks>,
@@ -96,6 +95,7 @@ struct Shared {
     dropped_claims: mpsc::Sender<(IpAddr, Mac)>,
     costs: watch::Sender<MoveCosts>,
     dead_links: watch::Receiver<DeadLinks>,
+    detection_time: watch::Sender<Duration>,
 }
 
 /// The group's state, for the status.
@@ -165,6 +165,7 @@ impl GroupTasks {
             cards: watch::Sender::default(),
             dropped_claims: claims,
             costs: watch::Sender::default(),
+            detection_time: watch::Sender::default(),
             dead_links: connections.dead_links.subscribe(),
         });
         shared.read_nodes(nodes.as_ref());
@@ -287,6 +288,11 @@ impl AgentGroup {
     /// Whether a MAC address is that of an agent.
     pub(crate) fn is_agent(&self, mac: Mac) -> bool {
         self.0.directory().agents.values().any(|agent| agent.macs.contains(&mac))
+    }
+
+    /// See [`LinkWatch::detection_time`].
+    pub(super) fn dead_port_detection_time(&self) -> Duration {
+        *self.0.detection_time.borrow()
     }
 
     /// Whether any other agent is heard.

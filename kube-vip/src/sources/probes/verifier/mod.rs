@@ -8,17 +8,18 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use kube_vip_base::cadence::{ROUND, rounds};
 use tokio::time::Instant;
 
 use super::hysteresis::{Hysteresis, MAX_LOSSES};
 use crate::view::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 
 /// The mean time between rounds while no path is suspect.
-const INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = rounds(2.0);
 /// Bounds the [pace](crate::plan::Pace) of a path that is not known to work.
 const MAX_RETRY_FACTOR: u32 = 20;
 /// How long to wait for the reply to the control probe.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = ROUND;
 /// The wait for other answers after the control's: probes may take different receive queues.
 const REORDERING: Duration = Duration::from_millis(100);
 /// Losses that block a path which has never worked.
@@ -28,7 +29,7 @@ const TUNNEL_LOSSES: u32 = 2 * MAX_LOSSES;
 /// So does a further link, because the peer's agent has to attach its programs there first.
 const NEW_LINK_LOSSES: u32 = 4 * MAX_LOSSES;
 /// A restarted peer sends no report until it has results again, a downgraded one never.
-const REPORT_LIFETIME: Duration = Duration::from_secs(10);
+const REPORT_LIFETIME: Duration = rounds(10.0);
 
 /// The kind of traffic that a path probe imitates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +52,7 @@ pub(super) struct PathProbe {
 
 pub(super) struct Verifier {
     target: Option<PathTarget>,
-    due: Instant,
+    pub(super) due: Instant,
     /// Multiplies [`INTERVAL`].
     factor: u32,
     round: Vec<PathProbe>,

@@ -25,8 +25,8 @@ impl Runner {
             }
         }
 
-        if *self.connections.monitored.borrow() != hosts {
-            self.connections.monitored.send_replace(hosts);
+        if self.connections.heartbeats.borrow().for_election != hosts {
+            self.connections.heartbeats.send_modify(|wanted| wanted.for_election = hosts);
             self.read_liveness();
         }
     }
@@ -102,7 +102,9 @@ impl Runner {
 
         if *verdict != *self.connections.dead_links.borrow() {
             self.log(verdict);
-            self.connections.dead_links.send_replace(verdict.clone());
+            let verdict = verdict.clone();
+            self.shared.detection_time.send_replace(watch.detection_time());
+            self.connections.dead_links.send_replace(verdict);
         }
         self.link_watch = watch;
     }

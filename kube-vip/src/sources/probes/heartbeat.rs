@@ -1,28 +1,25 @@
-//! The probe schedule and verdict for one address. Performs no I/O.
+//! The heartbeats of one address, and their verdict. Performs no I/O.
+//!
+//! A heartbeat is a ping, or a probe of the host's eBPF programs where ping fails. A neighbour that answers neither
+//! is asked by ARP before it counts as down.
 
 use std::time::Duration;
 
+use kube_vip_base::cadence::{BEAT, DETECTION_TIME, MISSED_BEATS, RETRY, ROUND, rounds};
 use kube_vip_kubernetes::lease::Liveness;
 use tokio::time::Instant;
 
-/// The interval between probes once one is unanswered, on a link with a short round trip.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(30);
+use crate::linux::beat;
 
 /// Unanswered probes are counted instead of time, so that a pause of this process accuses no host.
 const LATE_AFTER: u32 = 2;
 const CONFIRM_AFTER: [u32; 2] = [4, 6];
-const DOWN_AFTER: u32 = 8;
 
-const DOWN_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The interval for a host whose silence says nothing.
-const SLOW_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A switch may answer ARP for a dead host, which is then down after this many slow probes.
+/// A switch may answer ARP for a dead host, which is then down after this many rounds.
 const SUPPRESSED_AFTER: u32 = 4;
 
 /// How long pings are distrusted once they seem to be limited.
-const DISTRUST_TIME: Duration = Duration::from_secs(30);
+const DISTRUST_TIME: Duration = rounds(30.0);
 
 /// A kind of probe that the kernel answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +39,8 @@ pub(super) struct Probes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     NeverAnswered,
+    /// It has never answered, and ignores ARP too. That is enough to avoid it, but not to succeed it.
+    Missing,
     Up,
     Late,
     /// It answers nothing but ARP.
@@ -61,9 +60,26 @@ pub(super) enum Confirmation {
     Answered,
 }
 
+/// How often a host is asked while it answers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rate {
+    pub(super) interval: Duration,
+    /// The verdict is recent enough for an election, in which it can veto a takeover.
+    pub(super) is_fresh: bool,
+    /// Heartbeats leave on the [`beat`]. In a large cluster they would be a burst.
+    pub(super) is_aligned: bool,
+}
+
+impl Rate {
+    pub(super) fn is_much_faster(self, before: Self) -> bool {
+        !before.is_fresh && self.interval < before.interval / 2
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct Heartbeat {
     pub(super) due: Instant,
+    pub(super) rate: Rate,
     state: State,
     /// The one that answered last. Only it is used until an answer is missing.
     channel: Channel,
@@ -77,15 +93,16 @@ pub(super) struct Target {
     round_trip: Duration,
 }
 
-impl Target {
-    pub(super) fn new(now: Instant) -> Self {
+impl Heartbeat {
+    pub(super) fn new(due: Instant, rate: Rate) -> Self {
         Self {
-            due: now,
+            due,
+            rate,
             state: State::NeverAnswered,
             channel: Channel::Ping,
             unanswered: 0,
             confirmation: Confirmation::NotAsked,
-            suspected: now,
+            suspected: due,
             last_return: None,
             round_trip: Duration::ZERO,
         }
@@ -96,8 +113,23 @@ impl Target {
             State::Up => Liveness::Up,
             State::Late => Liveness::Late,
             State::Down => Liveness::Down,
-            State::NeverAnswered | State::Doubtful | State::Filtered { .. } => Liveness::Unknown,
+            State::NeverAnswered | State::Missing | State::Doubtful | State::Filtered { .. } => {
+                Liveness::Unknown
+            }
         }
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        matches!(self.state, State::Down | State::Missing)
+    }
+
+    /// Whether the host is up, and has answered its last heartbeat.
+    pub(super) fn is_answered(&self) -> bool {
+        self.state == State::Up && self.unanswered == 0
+    }
+
+    pub(super) fn send_by(&mut self, time: Instant) {
+        self.due = self.due.min(time);
     }
 
     /// To be called when a probe is due. `last_message` is when the host's agent was last heard.
@@ -110,9 +142,11 @@ impl Target {
             (State::Up, 0, Channel::DataPlane) => &[Channel::DataPlane],
             _ => &[Channel::Ping, Channel::DataPlane],
         };
-        let needs_confirmation = self.state == State::Late
-            && self.confirmation != Confirmation::Answered
-            && CONFIRM_AFTER.contains(&self.unanswered);
+        let needs_confirmation = match self.state {
+            _ if self.confirmation == Confirmation::Answered => false,
+            State::Late | State::NeverAnswered => CONFIRM_AFTER.contains(&self.unanswered),
+            state => state == State::Missing,
+        };
 
         self.unanswered = self.unanswered.saturating_add(1);
         Probes { channels, needs_confirmation }
@@ -120,8 +154,16 @@ impl Target {
 
     fn judge(&mut self, now: Instant, last_message: Option<Instant>) {
         match self.state {
+            State::NeverAnswered
+                if self.unanswered >= MISSED_BEATS && self.confirmation == Confirmation::Asked =>
+            {
+                self.state = State::Missing;
+            }
+            State::Missing if self.confirmation == Confirmation::Answered => {
+                self.state = State::NeverAnswered
+            }
             State::Up if self.unanswered >= LATE_AFTER => self.state = State::Late,
-            State::Late if self.unanswered >= DOWN_AFTER => {
+            State::Late if self.unanswered >= MISSED_BEATS => {
                 let answers_arp = self.confirmation == Confirmation::Answered;
                 self.state = if answers_arp { State::Doubtful } else { State::Down };
                 self.suspected = now;
@@ -132,7 +174,7 @@ impl Target {
             {
                 self.state = State::Filtered { until: now + DISTRUST_TIME };
             }
-            State::Doubtful if self.unanswered >= DOWN_AFTER + SUPPRESSED_AFTER => {
+            State::Doubtful if self.unanswered >= MISSED_BEATS + SUPPRESSED_AFTER => {
                 self.state = State::Down;
             }
             _ => {}
@@ -141,18 +183,16 @@ impl Target {
 
     fn timeout(&self) -> Duration {
         match self.state {
-            State::Down => DOWN_INTERVAL,
-            State::Doubtful | State::Filtered { .. } => SLOW_INTERVAL,
-            State::NeverAnswered if self.unanswered > LATE_AFTER => 2 * SLOW_INTERVAL,
-            State::NeverAnswered | State::Up | State::Late => {
-                RETRY_INTERVAL.max(self.round_trip / 2)
-            }
+            State::Down => BEAT,
+            State::Missing | State::Doubtful | State::Filtered { .. } => ROUND,
+            State::NeverAnswered if self.unanswered >= MISSED_BEATS => 2 * ROUND,
+            State::NeverAnswered | State::Up | State::Late => RETRY.max(self.round_trip / 2),
         }
     }
 
     /// Postpones the next probe, unless it is a quick retry.
     pub(super) fn back_off(&mut self, until: Instant) {
-        if self.state == State::Down || self.timeout() >= SLOW_INTERVAL {
+        if self.state == State::Down || self.timeout() >= ROUND {
             self.due = self.due.max(until);
         }
     }
@@ -164,17 +204,11 @@ impl Target {
         }
     }
 
-    /// Notes an answer, and schedules the next probe after `interval`.
-    pub(super) fn answered(
-        &mut self,
-        now: Instant,
-        channel: Channel,
-        round_trip: Duration,
-        interval: Duration,
-    ) {
+    /// Notes an answer, and schedules the next heartbeat.
+    pub(super) fn answered(&mut self, now: Instant, channel: Channel, round_trip: Duration) {
         // Probes that waited for address resolution say nothing about the path.
-        if self.state != State::Down {
-            self.round_trip = round_trip.min(DOWN_INTERVAL * 2).max(self.round_trip * 7 / 8);
+        if !self.is_silent() {
+            self.round_trip = round_trip.min(2 * DETECTION_TIME).max(self.round_trip * 7 / 8);
         }
 
         // Of two answers, the first chooses the channel.
@@ -182,11 +216,25 @@ impl Target {
             self.channel = channel;
         }
         self.state = if channel == Channel::Ping { self.state_after_ping(now) } else { State::Up };
+        self.schedule_next(now);
+    }
 
+    /// Counts the answer to another probe as a heartbeat, unless the host is under suspicion.
+    pub(super) fn hear_other_answer(&mut self, now: Instant) {
+        if self.state == State::Up {
+            self.schedule_next(now);
+        }
+    }
+
+    fn schedule_next(&mut self, now: Instant) {
         self.unanswered = 0;
         self.confirmation = Confirmation::NotAsked;
-        self.due =
-            now + if self.state == State::Up { interval } else { interval.max(SLOW_INTERVAL) };
+
+        let Rate { interval, is_aligned, .. } = self.rate;
+        self.due = now + if self.state == State::Up { interval } else { interval.max(ROUND) };
+        if is_aligned {
+            self.due = beat::floor(self.due);
+        }
     }
 
     fn state_after_ping(&mut self, now: Instant) -> State {
@@ -197,7 +245,7 @@ impl Target {
             // Behind a router, a rate limit shows only as one short silence after another.
             State::Down
                 if self.confirmation == Confirmation::NotAsked
-                    && now < self.suspected + 2 * SLOW_INTERVAL =>
+                    && now < self.suspected + 2 * ROUND =>
             {
                 let previous = self.last_return.replace(now);
                 if previous.is_some_and(|time| now < time + 2 * DISTRUST_TIME) {
@@ -213,8 +261,9 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use super::super::INTERVAL;
     use super::*;
+
+    const RATE: Rate = Rate { interval: BEAT, is_fresh: true, is_aligned: false };
 
     /// What a host answers after its first ping.
     #[derive(Clone, Copy, Default)]
@@ -229,40 +278,40 @@ mod tests {
     /// Returns the times in the first minute at which the host was declared down, and its last liveness.
     fn deaths(host: Host) -> (Vec<Duration>, Liveness) {
         let start = Instant::now();
-        let mut target = answering(start, Duration::ZERO);
+        let mut heartbeat = answering(start, Duration::ZERO);
         let mut last_ping = start;
         let mut deaths = Vec::new();
 
-        while target.due < start + Duration::from_mins(1) {
-            let now = target.due;
-            let was_down = target.liveness() == Liveness::Down;
-            let probes = target.poll(now, host.has_agent.then_some(now));
-            if !was_down && target.liveness() == Liveness::Down {
+        while heartbeat.due < start + Duration::from_mins(1) {
+            let now = heartbeat.due;
+            let was_down = heartbeat.liveness() == Liveness::Down;
+            let probes = heartbeat.poll(now, host.has_agent.then_some(now));
+            if !was_down && heartbeat.liveness() == Liveness::Down {
                 deaths.push(now - start);
             }
 
             if probes.needs_confirmation && !host.is_routed {
-                target.confirm(Confirmation::Asked);
+                heartbeat.confirm(Confirmation::Asked);
                 if host.answers_arp {
-                    target.confirm(Confirmation::Answered);
+                    heartbeat.confirm(Confirmation::Answered);
                 }
             }
             let admits_ping = (now - last_ping) * host.pings_per_second >= Duration::from_secs(1);
             if probes.channels.contains(&Channel::Ping) && admits_ping {
                 last_ping = now;
-                target.answered(now, Channel::Ping, Duration::ZERO, INTERVAL);
+                heartbeat.answered(now, Channel::Ping, Duration::ZERO);
             }
             if probes.channels.contains(&Channel::DataPlane) && host.has_programs {
-                target.answered(now, Channel::DataPlane, Duration::ZERO, INTERVAL);
+                heartbeat.answered(now, Channel::DataPlane, Duration::ZERO);
             }
         }
-        (deaths, target.liveness())
+        (deaths, heartbeat.liveness())
     }
 
-    fn answering(now: Instant, round_trip: Duration) -> Target {
-        let mut target = Target::new(now);
-        target.answered(now, Channel::Ping, round_trip, INTERVAL);
-        target
+    fn answering(now: Instant, round_trip: Duration) -> Heartbeat {
+        let mut heartbeat = Heartbeat::new(now, RATE);
+        heartbeat.answered(now, Channel::Ping, round_trip);
+        heartbeat
     }
 
     #[test]
@@ -312,18 +361,36 @@ mod tests {
     #[test]
     fn a_local_stall_marks_no_host_as_down() {
         let start = Instant::now();
-        let mut target = answering(start, Duration::ZERO);
-        target.poll(start + INTERVAL, None);
-        target.poll(start + Duration::from_mins(1), None);
-        assert_eq!(target.liveness(), Liveness::Up);
+        let mut heartbeat = answering(start, Duration::ZERO);
+        heartbeat.poll(start + BEAT, None);
+        heartbeat.poll(start + Duration::from_mins(1), None);
+        assert_eq!(heartbeat.liveness(), Liveness::Up);
+    }
+
+    #[test]
+    fn a_new_neighbour_is_silent_for_as_long_as_it_ignores_arp() {
+        let start = Instant::now();
+        let mut heartbeat = Heartbeat::new(start, RATE);
+        while heartbeat.due <= start + DETECTION_TIME {
+            if heartbeat.poll(heartbeat.due, None).needs_confirmation {
+                heartbeat.confirm(Confirmation::Asked);
+            }
+        }
+        assert!(heartbeat.is_silent());
+        assert_eq!(heartbeat.liveness(), Liveness::Unknown);
+
+        assert!(heartbeat.poll(heartbeat.due, None).needs_confirmation);
+        heartbeat.confirm(Confirmation::Answered);
+        heartbeat.poll(heartbeat.due, None);
+        assert!(!heartbeat.is_silent());
     }
 
     #[test]
     fn a_host_that_never_answered_is_not_down() {
-        let mut target = Target::new(Instant::now());
+        let mut heartbeat = Heartbeat::new(Instant::now(), RATE);
         for _ in 0..100 {
-            target.poll(target.due, None);
+            heartbeat.poll(heartbeat.due, None);
         }
-        assert_eq!(target.liveness(), Liveness::Unknown);
+        assert_eq!(heartbeat.liveness(), Liveness::Unknown);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
 
+use kube_vip_base::cadence::RESET_AFTER;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -11,9 +11,6 @@ use crate::config::Peer;
 use crate::plan::{self, Pace};
 use crate::sources::neighbours::Hops;
 use crate::view::{Hop, Probe, Probes, View};
-
-/// By then the slower sources agree, unless the host has merely begun to filter the probes.
-const MAX_AGE: Duration = Duration::from_secs(15);
 
 /// Marks a dead node's address among the backends that an owner reports as excluded. Older agents ignore it.
 const HINT_PREFIX: &str = "down://";
@@ -53,7 +50,8 @@ impl DeadHosts {
             let since = peer.addresses.iter().find_map(|address| down.get(address));
             since.is_some_and(|since| {
                 let mut answers = peer.addresses.iter().filter_map(|address| probes.get(address));
-                now < *since + MAX_AGE * pace.usual_factor()
+                // By then the slower sources agree, unless the host has merely begun to filter the probes.
+                now < *since + RESET_AFTER * pace.usual_factor()
                     && !answers.any(|probe| matches!(probe, Probe::Answered(it) if it.at > *since))
             })
         };

@@ -10,14 +10,12 @@ use nix::sys::socket::{SockaddrStorage, recvfrom, setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
+use super::sockets::SEND_BUFFER;
 use crate::linux::poll::poll;
 use crate::linux::{boot_time, frames};
 
 /// Type, code, checksum, identifier and sequence number, then the token and the time of sending.
 const LENGTH: usize = 24;
-
-/// Probes to dead hosts wait for address resolution, and must not block the others.
-pub(super) const SEND_BUFFER: usize = 4 << 20;
 
 pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use kube_vip_base::cadence::{RESET_AFTER, rounds};
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -13,20 +14,18 @@ use crate::sources::neighbours::Hops;
 use crate::sources::probes::Returned;
 use crate::view::{Hop, Probe, Probes, Silence, SilentHost, SilentHosts, View};
 
-pub(super) const RESET_AFTER: Duration = Duration::from_secs(15);
-
 /// Kubelets must reconnect before their Nodes count as unready.
 const RESET_API_SERVER_AFTER: Duration = Duration::from_secs(3);
 
 /// A live data plane answers a probe within this time. Until then the host keeps the slots that no other can take,
 /// which also stalls the connections that pass it on their way to a draining backend.
-const LAST_BACKEND_TIME: Duration = Duration::from_secs(2);
+const LAST_BACKEND_TIME: Duration = rounds(2.0);
 
 /// The least time that the kernel needs to give up on a neighbour.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time for two probes, one of which a data plane must answer once its host is back.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(2500);
+const PROBE_TIMEOUT: Duration = rounds(2.5);
 
 #[derive(Default)]
 pub(super) struct Silences(BTreeMap<String, Timer>);

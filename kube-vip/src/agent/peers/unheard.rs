@@ -4,15 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use kube_vip_base::cadence::{LISTENING_TIME, RESET_AFTER};
 use kube_vip_kubernetes::lease::Liveness;
 use tokio::time::Instant;
 
-use super::silences::RESET_AFTER;
 use crate::config::Peer;
 use crate::view::{Probe, View};
-
-/// A new agent has heard every running kernel and agent after this long.
-const LISTENING_TIME: Duration = Duration::from_millis(1500);
 
 type Pings = BTreeMap<IpAddr, Liveness>;
 

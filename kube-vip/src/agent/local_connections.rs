@@ -1,0 +1,117 @@
+//! Finds the balanced ports that have connections in this host's kernel all the same. A move would end those.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use kube_vip_base::CowMap;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
+use tracing::debug;
+
+use crate::config::{Protocol, TransportAddr};
+use crate::linux::netfilter::Filter;
+use crate::linux::socket_table;
+use crate::plan::{DataPlane, Frontend};
+
+/// The pause after a scan of conntrack, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 200;
+
+type Ports = BTreeSet<TransportAddr>;
+
+#[derive(Default)]
+pub(super) struct LocalConnections {
+    frontends: CowMap<TransportAddr, Arc<Frontend>>,
+    /// The ports that have returned from the service proxy, which may still have connections to them.
+    proxied: Ports,
+    scan: Option<JoinHandle<(Ports, Duration)>>,
+    next_scan: Option<Instant>,
+}
+
+impl LocalConnections {
+    /// To be called for every plan, because a port may be delegated only briefly.
+    pub(super) fn record(&mut self, dataplane: &DataPlane) {
+        let before = std::mem::replace(&mut self.frontends, dataplane.frontends.clone());
+        for change in before.changes(&dataplane.frontends) {
+            let was_delegated = change.old.is_some_and(|old| old.delegated.is_some());
+            if was_delegated && change.new.is_some_and(|new| new.delegated.is_none()) {
+                self.proxied.insert(*change.key);
+                self.scan = None;
+                self.next_scan = None;
+            }
+        }
+    }
+
+    pub(super) fn ports(&mut self, dataplane: &DataPlane) -> Ports {
+        self.proxied
+            .retain(|port| is_held(dataplane, &port.0) && dataplane.frontends.contains_key(port));
+        self.poll_scan();
+        &self.proxied | &ports_with_udp_clients(dataplane)
+    }
+
+    fn poll_scan(&mut self) {
+        let finished = self.scan.take_if(|scan| scan.is_finished());
+        if let Some(scan) = finished
+            && let Some(Ok((used, duration))) = scan.now_or_never()
+        {
+            self.proxied.retain(|port| used.contains(port));
+            self.next_scan = Some(Instant::now() + duration * PAUSE_FACTOR);
+        }
+
+        let is_due = self.next_scan.is_none_or(|time| time <= Instant::now());
+        if is_due && self.scan.is_none() && !self.proxied.is_empty() {
+            let ports = self.proxied.clone();
+            self.scan = Some(spawn_blocking(move || {
+                let start = Instant::now();
+                (ports_in_conntrack(&ports), start.elapsed())
+            }));
+        }
+    }
+}
+
+fn is_held(dataplane: &DataPlane, address: &IpAddr) -> bool {
+    dataplane.vips.get(address).is_some_and(|vip| vip.held)
+}
+
+/// A UDP socket on the owner has the VIP as its source address.
+fn ports_with_udp_clients(dataplane: &DataPlane) -> Ports {
+    let mut ports = Ports::new();
+    for port @ (address, _, protocol) in dataplane.frontends.keys() {
+        if *protocol == Protocol::Udp && is_held(dataplane, address) {
+            ports.insert(*port);
+        }
+    }
+
+    if !ports.is_empty() {
+        let addresses = socket_table::addresses_with_udp_clients();
+        ports.retain(|(address, ..)| addresses.contains(address));
+    }
+    ports
+}
+
+/// Those of `ports` that have an open connection through the service proxy.
+fn ports_in_conntrack(ports: &Ports) -> Ports {
+    let mut used = Ports::new();
+    let result = Filter::open().and_then(|filter| {
+        filter.connections(|connection| {
+            let target = connection.target;
+            if connection.is_closed || connection.server == target {
+                return;
+            }
+
+            let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+            if let Some(protocol) =
+                protocols.into_iter().find(|known| *known as u8 == connection.protocol)
+            {
+                used.extend(ports.get(&(target.ip(), target.port(), protocol)));
+            }
+        })
+    });
+
+    if let Err(error) = result {
+        debug!(%error, "failed to list conntrack entries");
+    }
+    used
+}

@@ -1,0 +1,150 @@
+//! Deletes the conntrack entries that would keep clients from the service proxy, and applies `flush-conntrack`.
+//!
+//! NAT is decided on a flow's first packet. If that arrives before the proxy's rules, the flow stays untranslated for
+//! as long as its client keeps sending.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::{Driver, Outcome, Step, Transition, done};
+use crate::config::{Protocol, ServicePorts, TransportAddr};
+use crate::linux::netfilter::{self, Filter};
+use crate::plan::Desired;
+
+/// The proxy's rules follow the Service's status, so a new UDP port is swept this many seconds later.
+const SWEEP_SECONDS: [u32; 6] = [1, 2, 3, 4, 6, 10];
+
+/// A host that regains an address within this time is no new owner, and still has its connections.
+const RETURN_TIME: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(crate) struct Conntrack {
+    ports: ServicePorts,
+    /// The UDP ports that have recently come to this host's proxy, each with its age in seconds.
+    new_ports: BTreeMap<SocketAddr, u32>,
+    sweep: Option<JoinHandle<()>>,
+    /// When this host gave up each address.
+    released: BTreeMap<IpAddr, Instant>,
+}
+
+impl Driver for Conntrack {
+    fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        self.flush(transition, outcome);
+        self.find_new_udp_ports(transition);
+
+        let delegated = newly_delegated_ports(transition);
+        if !delegated.is_empty() {
+            block_in_place(|| delete_untranslated(&delegated));
+        }
+
+        for held in transition.from.addresses.difference(&transition.to.addresses) {
+            self.released.insert(held.address, Instant::now());
+        }
+    }
+
+    fn retire<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        self.flush(transition, outcome);
+        done()
+    }
+
+    fn tick(&mut self, _: &Desired) -> Step<'_> {
+        self.released.retain(|_, time| time.elapsed() < RETURN_TIME);
+        if self.sweep.as_ref().is_some_and(|sweep| !sweep.is_finished()) {
+            return done();
+        }
+
+        for age in self.new_ports.values_mut() {
+            *age += 1;
+        }
+        if self.new_ports.values().any(|age| SWEEP_SECONDS.contains(age)) {
+            let ports = self.new_ports.keys().copied().collect();
+            self.sweep = Some(spawn_blocking(move || delete_untranslated(&ports)));
+        }
+        self.new_ports.retain(|_, age| SWEEP_SECONDS.iter().any(|second| second > age));
+        done()
+    }
+}
+
+impl Conntrack {
+    fn flush(&self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        let mut flushed = Vec::new();
+        for held in std::mem::take(&mut outcome.added) {
+            let is_requested =
+                transition.config.vips.get(&held.address).is_some_and(|vip| vip.flushed);
+            if !is_requested || self.released.contains_key(&held.address) {
+                continue;
+            }
+
+            // The list includes addresses whose lifetime was only extended, as after a restart.
+            let link = transition.view.links.get(held.interface.as_str());
+            if link.is_none_or(|link| link.addresses.iter().all(|net| net.addr() != held.address)) {
+                flushed.push(held.address);
+            }
+        }
+
+        netfilter::delete_connections(&flushed, |flow| {
+            let mut services = transition.config.egress.services.values();
+            let egress =
+                services.find(|egress| egress.vips.iter().any(|vip| flow.addresses.contains(vip)));
+            egress
+                .is_none_or(|egress| egress.flushes(flow.protocol, flow.addresses[0], flow.target))
+        });
+    }
+
+    fn find_new_udp_ports(&mut self, transition: &Transition<'_>) {
+        let ports = &transition.view.ports;
+        let before = std::mem::replace(&mut self.ports, ports.clone());
+
+        let created = before.changes(ports).filter(|change| change.old.is_none());
+        let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
+        for held in transition.to.addresses.difference(&transition.from.addresses) {
+            let following =
+                ports.starting_at(&(held.address, 0, Protocol::Tcp)).map(|(port, _)| *port);
+            candidates.extend(following.take_while(|(address, ..)| *address == held.address));
+        }
+
+        for port @ (address, number, protocol) in candidates {
+            let frontend = transition.to.dataplane.frontends.get(&port);
+            let is_proxied = !transition.has_programs
+                || frontend.is_some_and(|frontend| frontend.delegated.is_some());
+            if protocol == Protocol::Udp && is_proxied {
+                self.new_ports.insert(SocketAddr::new(address, number), 0);
+            }
+        }
+    }
+}
+
+fn newly_delegated_ports(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
+    let after = &transition.to.dataplane;
+    let mut ports = BTreeSet::new();
+    for change in transition.from.dataplane.frontends.changes(&after.frontends) {
+        let (vip, port, _) = *change.key;
+        if change.old.is_some_and(|old| old.delegated.is_none())
+            && change.new.is_some_and(|new| new.delegated.is_some())
+            && after.vips.get(&vip).is_some_and(|vip| vip.held)
+        {
+            ports.insert(SocketAddr::new(vip, port));
+        }
+    }
+    ports
+}
+
+fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            !flow.is_replied && flow.server == flow.target && ports.contains(&flow.target)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may be refused");
+    }
+}

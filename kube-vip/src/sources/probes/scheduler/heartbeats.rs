@@ -1,0 +1,147 @@
+//! Sends the heartbeats, which show within half a second that a host has died.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube_vip_base::cadence::BEAT;
+use kube_vip_kubernetes::lease::Liveness;
+use tokio::time::Instant;
+
+use super::{IDLE, Scheduler};
+use crate::plan::Pace;
+use crate::sources::probes::WantedHeartbeats;
+use crate::sources::probes::heartbeat::{Channel, Confirmation, Heartbeat, Rate};
+
+/// With many hosts the interval grows, so that at most 500 heartbeats leave per second.
+const TIME_PER_HOST: Duration = Duration::from_millis(2);
+
+impl Scheduler {
+    pub(super) fn set_heartbeats(&mut self, wanted: &WantedHeartbeats) {
+        let urgent = &wanted.for_election | &wanted.for_tables;
+        let hosts = &urgent | &wanted.background;
+        for (address, peer) in self.table.iter_mut() {
+            if !hosts.contains(address) {
+                peer.heartbeat = None;
+            }
+        }
+        self.inputs.messages.send_modify(|times| times.retain(|host, _| hosts.contains(host)));
+
+        let now = Instant::now();
+        let mut starting = Vec::new();
+        for host in &hosts {
+            let rate = self.rate(host, urgent.contains(host), urgent.len());
+            let slot = &mut self.table.get_or_insert(*host).heartbeat;
+            if slot.as_ref().is_none_or(|heartbeat| rate.is_much_faster(heartbeat.rate)) {
+                starting.push((rate.interval, *host));
+            }
+            slot.get_or_insert_with(|| Heartbeat::new(now + IDLE, rate)).rate = rate;
+        }
+        self.send_soon(starting, now);
+
+        for v4 in [false, true] {
+            if hosts.iter().any(|address| address.is_ipv4() == v4) {
+                self.channels.open_ping(v4);
+            }
+        }
+    }
+
+    fn rate(&self, host: &IpAddr, is_urgent: bool, urgent_hosts: usize) -> Rate {
+        let factor = self.pace.factor(host);
+        let interval = if !is_urgent {
+            2 * BEAT * factor
+        } else if self.pace.is_owner(host) {
+            // A successor must notice an owner's death in time, however many other hosts it probes.
+            BEAT
+        } else {
+            BEAT.max(TIME_PER_HOST * urgent_hosts as u32)
+        };
+        Rate { interval, is_fresh: is_urgent || factor == 1, is_aligned: self.pace.is_small() }
+    }
+
+    /// Starts with the hosts whose interval is shortest.
+    fn send_soon(&mut self, mut hosts: Vec<(Duration, IpAddr)>, now: Instant) {
+        hosts.sort_unstable();
+        for (index, (_, host)) in hosts.into_iter().enumerate() {
+            if let Some(heartbeat) = self.table.heartbeat_mut(host) {
+                heartbeat.send_by(now + Pace::stagger(index));
+            }
+        }
+    }
+
+    /// With `expects_answer`, a probe of the data plane has just left, and can stand for this heartbeat.
+    pub(super) fn send_heartbeat(&mut self, address: IpAddr, expects_answer: bool, now: Instant) {
+        let Some(peer) = self.table.get_mut(address) else { return };
+        let Some(heartbeat) = peer.heartbeat.as_mut().filter(|heartbeat| heartbeat.due <= now)
+        else {
+            return;
+        };
+        let was_late = heartbeat.liveness() == Liveness::Late;
+        let is_replaced = expects_answer && heartbeat.is_answered();
+
+        let probes = heartbeat.poll(now, self.inputs.messages.borrow().get(&address).copied());
+        if is_replaced {
+            return;
+        }
+
+        if probes.channels.contains(&Channel::Ping) {
+            self.channels.ping(address);
+        }
+        if probes.channels.contains(&Channel::DataPlane)
+            && let Some(data_plane) = &peer.data_plane
+        {
+            self.sockets.send(
+                (address, data_plane.target.port).into(),
+                &self.channels.question(),
+                None,
+            );
+        }
+        if probes.needs_confirmation && self.channels.solicit(address, now) {
+            heartbeat.confirm(Confirmation::Asked);
+        }
+
+        if heartbeat.liveness() != Liveness::Down {
+            return heartbeat.back_off(now + heartbeat.rate.interval);
+        }
+        heartbeat.back_off(now + TIME_PER_HOST * self.results.down.borrow().len() as u32);
+        if was_late && self.pace.is_owner(&address) {
+            self.check_all_hosts(now);
+        }
+    }
+
+    /// This host may be the one that is cut off. If its tables show that, it resets no connection on its return.
+    fn check_all_hosts(&mut self, now: Instant) {
+        let mut hosts = Vec::new();
+        for (address, peer) in self.table.iter_mut() {
+            if let Some(heartbeat) = &peer.heartbeat {
+                hosts.push((heartbeat.rate.interval, *address));
+            }
+        }
+        self.send_soon(hosts, now);
+    }
+
+    pub(super) fn read_pings(&mut self, now: Instant) {
+        while let Some((from, round_trip)) = self.channels.receive_ping() {
+            self.handle_heartbeat(from, Channel::Ping, round_trip, now);
+        }
+    }
+
+    pub(super) fn read_confirmations(&mut self, now: Instant) {
+        for address in self.channels.take_confirmed(now) {
+            if let Some(heartbeat) = self.table.heartbeat_mut(address) {
+                heartbeat.confirm(Confirmation::Answered);
+            }
+        }
+    }
+
+    pub(super) fn handle_heartbeat(
+        &mut self,
+        from: IpAddr,
+        channel: Channel,
+        round_trip: Duration,
+        now: Instant,
+    ) {
+        if let Some(heartbeat) = self.table.heartbeat_mut(from) {
+            heartbeat.answered(now, channel, round_trip);
+        }
+    }
+}

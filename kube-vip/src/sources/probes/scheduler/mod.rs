@@ -1,0 +1,149 @@
+//! The task that sends all probes to peers, and reads their answers.
+
+mod data_planes;
+mod heartbeats;
+mod notices;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube_vip_base::cadence::RETRY;
+use kube_vip_common::probe::{Kind, Message};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use super::channels::Channels;
+use super::heartbeat::Channel;
+use super::path_wire::PathSocket;
+use super::payload::Payload;
+use super::sockets::Sockets;
+use super::table::Table;
+use super::{Inputs, Results};
+use crate::plan::Pace;
+
+/// The sleep of a host without peers.
+const IDLE: Duration = Duration::from_secs(60);
+
+pub(super) struct Scheduler {
+    inputs: Inputs,
+    results: Results,
+    table: Table,
+    pace: Pace,
+    /// What this host serves.
+    payload: Payload,
+    /// Whether this host has sent `Goodbye`.
+    leaving: bool,
+    channels: Channels,
+    sockets: Sockets,
+    /// The local UDP port of `sockets`.
+    port: u16,
+    path_socket: PathSocket,
+}
+
+impl Scheduler {
+    pub(super) fn new(
+        inputs: Inputs,
+        results: Results,
+        channels: Channels,
+        sockets: Sockets,
+    ) -> Self {
+        Self {
+            inputs,
+            results,
+            table: Table::default(),
+            pace: Pace::default(),
+            payload: Payload::default(),
+            leaving: false,
+            channels,
+            sockets,
+            port: 0,
+            path_socket: PathSocket::default(),
+        }
+    }
+
+    pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<()>)>) {
+        let mut targets = self.inputs.targets.clone();
+        let mut pace = self.inputs.pace.subscribe();
+        let mut wanted = self.inputs.heartbeats.subscribe();
+        let mut returned = self.inputs.returned.subscribe();
+        let mut own_digest = self.inputs.digests.own.subscribe();
+        pace.mark_changed();
+        own_digest.mark_changed();
+        self.set_targets(&targets.borrow_and_update().clone());
+
+        let mut last_pass = Instant::now();
+        let mut due = last_pass;
+        loop {
+            let now = Instant::now();
+            if due <= now {
+                last_pass = now;
+                self.send_due_probes(now);
+            }
+            self.table.commit(&self.results, Instant::now());
+
+            // A large cluster's probes and pings are handled in batches.
+            let pause = self.pace.pause().min(RETRY);
+            due = self.table.next_due().unwrap_or(now + IDLE).max(last_pass + pause);
+
+            tokio::select! {
+                // Apply updates first, so that notices reach new peers.
+                biased;
+                () = self.results.probes.closed() => return,
+                Ok(()) = pace.changed() => {
+                    self.pace = pace.borrow_and_update().clone();
+                    self.apply_pace();
+                    wanted.mark_changed();
+                }
+                Ok(()) = targets.changed() => {
+                    let targets = targets.borrow_and_update().clone();
+                    self.set_targets(&targets);
+                }
+                Ok(()) = wanted.changed() => {
+                    let wanted = wanted.borrow_and_update().clone();
+                    self.set_heartbeats(&wanted);
+                }
+                Ok(()) = returned.changed() => self.handle_returns(&returned.borrow_and_update()),
+                Ok(()) = own_digest.changed() => {
+                    self.payload.endpoints = *own_digest.borrow_and_update();
+                    self.send_digest();
+                }
+                Some((kind, done)) = notices.recv() => {
+                    self.send_to_all(kind);
+                    let _ = done.send(());
+                }
+                (from, message, payload) = self.sockets.receive() => {
+                    self.handle_message(from, &message, payload);
+                }
+                () = self.channels.readable(), if pause.is_zero() => self.read_pings(Instant::now()),
+                () = sleep_until(due) => {}
+            }
+        }
+    }
+
+    fn send_due_probes(&mut self, now: Instant) {
+        self.sockets.bind_missing();
+
+        // Answers come first, so that a pause of this process makes none of them late.
+        self.read_pings(now);
+        self.read_confirmations(now);
+        for (from, message, payload) in self.sockets.inbox.take_messages() {
+            self.handle_message(from, &message, payload);
+        }
+
+        for address in self.table.due_addresses(now) {
+            self.verify_paths(address, now);
+            let expects_answer = self.probe_data_plane(address, now);
+            self.send_heartbeat(address, expects_answer, now);
+        }
+    }
+
+    fn handle_message(&mut self, from: IpAddr, message: &Message, payload: Payload) {
+        if message.kind != Kind::Answer {
+            self.handle_notice(from, message, payload);
+        } else if let Some(round_trip) = self.channels.round_trip(message) {
+            self.handle_heartbeat(from, Channel::DataPlane, round_trip, Instant::now());
+        } else {
+            self.handle_answer(from, message);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The notices between agents: `Hello` and `Goodbye`, which avoid waiting for the next probe, and `Serves`, which
+//! describes the sender's VIPs and endpoints.
+//!
+//! Source addresses can be spoofed, so `Serves` carries a challenge that the receiver echoes as proof. A notice
+//! without proof only triggers a new challenge, unless the peer is an older agent that never sends proofs.
+
+use std::net::IpAddr;
+
+use kube_vip_common::probe::{Kind, Message};
+use tokio::time::Instant;
+
+use super::Scheduler;
+use crate::sources::probes::message;
+use crate::sources::probes::path_wire::{decode_report, encode_report};
+use crate::sources::probes::payload::Payload;
+use crate::sources::probes::table::DataPlane;
+use crate::view::PathReport;
+
+impl Scheduler {
+    pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
+        let Some(DataPlane { target, state }) = self.table.data_plane_mut(from) else { return };
+        let now = Instant::now();
+        let proof = message.digest;
+
+        let in_doubt = match message.kind {
+            // Probes reach user space only while this host's eBPF program is not attached.
+            Kind::Question | Kind::PathProbe | Kind::Answer => return,
+            Kind::Hello => {
+                state.handle_hello(now);
+                false
+            }
+            Kind::Goodbye => state.handle_goodbye(now, proof),
+            Kind::Serves => {
+                if state.proves(now, proof) {
+                    state.verifier.reported(now, decode_report(message.age));
+                    self.inputs.digests.set_peer(from, payload.endpoints);
+                }
+                state.serves(now, payload.served, proof)
+            }
+        };
+
+        if message.nonce != 0 {
+            state.challenged(message.nonce);
+        }
+        if in_doubt || message.nonce != 0 {
+            let challenge = if in_doubt { state.challenge(now) } else { 0 };
+            let reply = notice(self.leaving, challenge, message.nonce, state.verifier.report(now));
+            self.sockets.send_notice((from, target.port).into(), &reply, self.payload);
+        }
+    }
+
+    /// In a large cluster, only the owners are told at once. The others learn it with their next probe.
+    pub(super) fn send_digest(&self) {
+        let now = Instant::now();
+        for (address, DataPlane { target, state }) in self.table.data_planes() {
+            if self.pace.is_small() || self.pace.is_owner(&address) {
+                let notice = notice(self.leaving, 0, state.proof(), state.verifier.report(now));
+                self.sockets.send_notice((address, target.port).into(), &notice, self.payload);
+            }
+        }
+    }
+
+    pub(super) fn send_to_all(&mut self, kind: Kind) {
+        self.leaving = kind == Kind::Goodbye;
+
+        // The owners forward to this host, so they must hear first.
+        let mut peers: Vec<_> = self.table.data_planes().collect();
+        peers.sort_by_key(|(address, _)| !self.pace.is_owner(address));
+
+        for (address, DataPlane { target, state }) in peers {
+            let notice = Message { digest: state.proof(), ..message(kind, 0) };
+            self.sockets.send_notice((address, target.port).into(), &notice, Payload::default());
+        }
+    }
+}
+
+/// Builds a `Serves` or `Goodbye` notice that carries our `challenge` and echoes the peer's as `proof`.
+pub(super) fn notice(
+    leaving: bool,
+    challenge: u64,
+    proof: u64,
+    report: Option<PathReport>,
+) -> Message {
+    let kind = if leaving { Kind::Goodbye } else { Kind::Serves };
+    Message { digest: proof, age: encode_report(report), ..message(kind, challenge) }
+}

@@ -1,0 +1,153 @@
+//! What is known of each address of a peer, and which one is probed next. Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::lease::Liveness;
+use tokio::time::Instant;
+
+use super::Results;
+use super::heartbeat::Heartbeat;
+use super::peer_state::PeerState;
+use crate::view::{Probes, Target};
+
+#[derive(Default)]
+pub(super) struct Table {
+    peers: BTreeMap<IpAddr, Peer>,
+    queue: BTreeSet<(Instant, IpAddr)>,
+    /// The rows that were borrowed mutably since the last [`Self::commit`].
+    touched: BTreeSet<IpAddr>,
+}
+
+/// A row without either part is removed.
+#[derive(Default)]
+pub(super) struct Peer {
+    pub(super) heartbeat: Option<Heartbeat>,
+    pub(super) data_plane: Option<DataPlane>,
+    /// Its place in the queue.
+    due: Option<Instant>,
+}
+
+pub(super) struct DataPlane {
+    pub(super) target: Target,
+    pub(super) state: PeerState,
+}
+
+impl Table {
+    pub(super) fn get_or_insert(&mut self, address: IpAddr) -> &mut Peer {
+        self.touched.insert(address);
+        self.peers.entry(address).or_default()
+    }
+
+    pub(super) fn get_mut(&mut self, address: IpAddr) -> Option<&mut Peer> {
+        let peer = self.peers.get_mut(&address)?;
+        self.touched.insert(address);
+        Some(peer)
+    }
+
+    pub(super) fn heartbeat_mut(&mut self, address: IpAddr) -> Option<&mut Heartbeat> {
+        self.get_mut(address)?.heartbeat.as_mut()
+    }
+
+    pub(super) fn data_plane_mut(&mut self, address: IpAddr) -> Option<&mut DataPlane> {
+        self.get_mut(address)?.data_plane.as_mut()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&IpAddr, &mut Peer)> {
+        self.touched.extend(self.peers.keys());
+        self.peers.iter_mut()
+    }
+
+    pub(super) fn data_planes(&self) -> impl Iterator<Item = (IpAddr, &DataPlane)> {
+        self.peers.iter().filter_map(|(address, peer)| Some((*address, peer.data_plane.as_ref()?)))
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.queue.first().map(|(due, _)| *due)
+    }
+
+    pub(super) fn due_addresses(&self, now: Instant) -> Vec<IpAddr> {
+        self.queue.iter().take_while(|(due, _)| *due <= now).map(|(_, address)| *address).collect()
+    }
+
+    /// Reschedules and publishes the rows that may have changed.
+    pub(super) fn commit(&mut self, results: &Results, now: Instant) {
+        let touched = std::mem::take(&mut self.touched);
+        for address in &touched {
+            self.reschedule(*address);
+        }
+
+        results.probes.send_if_modified(|probes| self.update_probes(&touched, probes));
+        results.liveness.send_if_modified(|all| self.update_liveness(&touched, all));
+        results.down.send_if_modified(|down| self.update_down(&touched, down, now));
+    }
+
+    fn reschedule(&mut self, address: IpAddr) {
+        let Some(peer) = self.peers.get_mut(&address) else { return };
+        if let Some(due) = peer.due {
+            self.queue.remove(&(due, address));
+        }
+
+        let heartbeat = peer.heartbeat.as_ref().map(|heartbeat| heartbeat.due);
+        let probe = peer.data_plane.as_ref().map(|data_plane| data_plane.state.next_timer());
+        peer.due = heartbeat.into_iter().chain(probe).min();
+
+        if let Some(due) = peer.due {
+            self.queue.insert((due, address));
+        } else {
+            self.peers.remove(&address);
+        }
+    }
+
+    fn update_probes(&self, addresses: &BTreeSet<IpAddr>, probes: &mut Probes) -> bool {
+        let mut has_changed = false;
+        for address in addresses {
+            let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
+            has_changed |= match data_plane.map(|data_plane| data_plane.state.probe()) {
+                Some(new) => probes.insert(*address, new).is_none_or(|old| !old.says(&new)),
+                None => probes.remove(address).is_some(),
+            };
+        }
+        has_changed
+    }
+
+    fn update_liveness(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        all: &mut BTreeMap<IpAddr, Liveness>,
+    ) -> bool {
+        let mut has_changed = false;
+        for address in addresses {
+            let heartbeat = self.heartbeat(address).filter(|heartbeat| heartbeat.rate.is_fresh);
+            has_changed |= match heartbeat.map(Heartbeat::liveness) {
+                Some(new) => all.insert(*address, new) != Some(new),
+                None => all.remove(address).is_some(),
+            };
+        }
+        has_changed
+    }
+
+    fn update_down(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        down: &mut BTreeMap<IpAddr, Instant>,
+        now: Instant,
+    ) -> bool {
+        let mut has_changed = false;
+        for address in addresses {
+            let is_down = self.heartbeat(address).is_some_and(Heartbeat::is_silent);
+            has_changed |= is_down != down.contains_key(address);
+
+            if is_down {
+                down.entry(*address).or_insert(now);
+            } else {
+                down.remove(address);
+            }
+        }
+        has_changed
+    }
+
+    fn heartbeat(&self, address: &IpAddr) -> Option<&Heartbeat> {
+        self.peers.get(address)?.heartbeat.as_ref()
+    }
+}
