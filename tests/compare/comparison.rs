@@ -1,6 +1,6 @@
 //! Compares one mode: runs its rounds, replays what looks worse, and shortens what is.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -140,7 +140,6 @@ impl Comparison {
     }
 
     fn compare_round(&mut self, round: &Round) -> Result<()> {
-        let mut tolerated = BTreeSet::new();
         let mut unconfirmed = Vec::new();
 
         let all = self.run(round)?;
@@ -155,12 +154,7 @@ impl Comparison {
 
             for suspect in suspects(&round.sequence(index), judged) {
                 let is_certain = suspect.class == Class::Failure && is_strict;
-                if !suspect.class.is_suspect() {
-                    // A failover hits many Services alike, so one example is enough.
-                    if tolerated.insert(suspect.class) {
-                        self.print(&suspect.class.to_string(), &suspect);
-                    }
-                } else if is_certain || self.options.replay.is_some() {
+                if is_certain || self.options.replay.is_some() {
                     self.fail(suspect);
                 } else {
                     unconfirmed.push(suspect);
@@ -241,7 +235,7 @@ impl Comparison {
 fn suspects(sequence: &Sequence, judged: &Judged) -> Vec<Suspect> {
     let mut groups = BTreeMap::<_, Vec<&Finding>>::new();
     for finding in &judged.findings {
-        if !matches!(finding.class, Class::Listed(_) | Class::Uncompared) {
+        if finding.class.is_suspect() {
             groups.entry((finding.symptom, finding.class)).or_default().push(finding);
         }
     }

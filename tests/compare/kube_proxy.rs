@@ -50,3 +50,19 @@ fn a_fixed_port_reaches_kube_proxy_after_its_service_was_absent() -> Result<()> 
 fn a_silent_owner_keeps_its_sessions_while_another_node_gets_a_pod() -> Result<()> {
     replay(Mode::Tc, "routed/v4; 0 start n1/a blue; 10 start n2/host blue; 7.5+7 silence n1")
 }
+
+#[test]
+fn a_udp_client_that_keeps_sending_reaches_a_recreated_service() -> Result<()> {
+    replay(
+        Mode::NoBpfElection,
+        "routed/v4 n2/v4; 0 start n1/a blue; 1.5+4 set deleted=true; 12 set label=changed",
+    )
+}
+
+#[test]
+fn an_agent_that_restarts_beside_a_dead_node_avoids_it() -> Result<()> {
+    replay(
+        Mode::Election,
+        "routed/v6; 0 start n1/a blue; 0 start n3/c blue; 2+13 silence n3; 2.8+0 stop-agent n1",
+    )
+}

@@ -6,6 +6,7 @@
 //! checks invariants under random faults.
 
 mod comparison;
+mod control_plane;
 mod kube_proxy;
 mod names;
 mod options;

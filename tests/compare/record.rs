@@ -124,7 +124,7 @@ pub(crate) struct Record {
     pub span: Span,
     /// Whether TCP retransmits at least once a second, which needs Linux 6.15.
     pub has_capped_backoff: bool,
-    /// Whether some Service of the same Lease is left to kube-proxy, which slows failover.
+    /// Whether kube-proxy may have connections under the same Lease, which slows failover.
     pub shares_lease_with_proxy: bool,
     /// The longest time that a thread of the test waited for a CPU.
     pub longest_pause: Millis,

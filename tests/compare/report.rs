@@ -16,8 +16,7 @@ impl fmt::Display for Class {
         match self {
             Self::Failure => write!(out, "worse than the reference"),
             Self::Timing => write!(out, "worse in timing"),
-            Self::FalseFailover => write!(out, "FALSE FAILOVER (tolerated)"),
-            Self::MissedFailure => write!(out, "MISSED FAILURE (tolerated)"),
+            Self::FalseFailover => write!(out, "a needless move"),
             Self::Listed(difference) => write!(out, "listed difference {}", name(difference)),
             Self::Uncompared => write!(out, "no comparable flow in the reference"),
         }

@@ -31,6 +31,7 @@ mod capture;
 mod cgroup;
 mod claims;
 mod client;
+pub mod clients;
 mod cluster;
 mod config;
 mod connection;

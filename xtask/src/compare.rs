@@ -35,6 +35,8 @@ enum Mode {
     NoBpf,
     /// The same with a Lease for each Service
     NoBpfElection,
+    /// The control plane's VIP, beside its owner's own address
+    ControlPlane,
     /// Plain hosts, without a reference
     Quorum,
 }
@@ -48,6 +50,7 @@ impl Mode {
             Self::Bgp => "kube_proxy::bgp",
             Self::NoBpf => "kube_proxy::no_bpf",
             Self::NoBpfElection => "kube_proxy::no_bpf_election",
+            Self::ControlPlane => "control_plane::hiccups_move_nothing",
             Self::Quorum => "quorum::never_two_owners_and_no_lost_connection_under_random_faults",
         }
     }
@@ -194,7 +197,8 @@ fn compile(mut cargo: Command) -> Result<Command> {
 }
 
 fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, Command)>> {
-    let modes: Vec<Mode> = args.modes().iter().copied().filter(|it| *it != Mode::Quorum).collect();
+    let mut modes: Vec<Mode> =
+        args.modes().iter().copied().filter(|it| *it != Mode::Quorum).collect();
     if modes.is_empty() {
         return Ok(Vec::new());
     }
@@ -202,14 +206,18 @@ fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, C
     setup::ensure(&[Need::Go], args.toolchain)?;
     let kubernetes = kubernetes::Programs::ensure(kubernetes::Release::Quickest)?;
 
+    // The control plane gets no share of the Services.
+    modes.sort_by_key(|mode| *mode == Mode::ControlPlane);
+    let parts = modes.iter().filter(|mode| **mode != Mode::ControlPlane).count().max(1);
+
     let mut tests = Vec::new();
     for (index, &mode) in modes.iter().enumerate() {
         let mut test = test_command(mode, agent);
         test.env("KUBE_VIP_KUBERNETES", kubernetes.directory()).env("KUBE_VIP_BRIEF", "1");
         test.envs([
             ("KUBE_VIP_COMPARE_SEED", seed.to_string()),
-            ("KUBE_VIP_COMPARE_SERVICES", share(args.services, modes.len(), index).to_string()),
-            ("KUBE_VIP_COMPARE_FAULTS", share(args.faults, modes.len(), index).to_string()),
+            ("KUBE_VIP_COMPARE_SERVICES", share(args.services, parts, index).to_string()),
+            ("KUBE_VIP_COMPARE_FAULTS", share(args.faults, parts, index).to_string()),
             ("KUBE_VIP_COMPARE_OPERATIONS", args.operations.to_string()),
             ("KUBE_VIP_COMPARE_REPLAY", args.replay.clone().unwrap_or_default()),
             ("KUBE_VIP_COMPARE_SHRINK", (!args.no_shrink).to_string()),

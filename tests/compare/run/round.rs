@@ -51,6 +51,15 @@ struct Instance<'a> {
     changes: Vec<Change>,
 }
 
+impl Instance<'_> {
+    /// Whether the owner may have connections that a move would end.
+    fn uses_kube_proxy(&self) -> bool {
+        let mut places = self.scenario.clients.iter().map(|client| client.place);
+        places.any(|place| !place.is_external() && !place.is_pod())
+            || self.changes.iter().any(|change| change.state.has(settings::ANNOUNCE_ONLY))
+    }
+}
+
 impl Labs {
     pub(crate) fn start(mode: Mode, go: Option<PathBuf>) -> Result<Self> {
         let holders = [Holder::Ours, go.map_or(Holder::Static, Holder::Go)];
@@ -175,9 +184,9 @@ impl Labs {
         let mut reference = reference.finish()?;
         let events = owners.finish(&self.ours)?;
 
-        let mut changes = instances.iter().flat_map(|instance| &instance.changes);
-        let shares_lease_with_proxy = !self.mode.elects_per_service()
-            && changes.any(|change| change.state.has(settings::ANNOUNCE_ONLY));
+        // A port goes to kube-proxy while an agent is away, and its connections stay there.
+        let are_all_proxied = round.faults.iter().any(|step| step.action.kind.stops_agent())
+            || !self.mode.elects_per_service() && instances.iter().any(Instance::uses_kube_proxy);
 
         let mut records = Vec::new();
         for instance in instances {
@@ -187,7 +196,7 @@ impl Labs {
                 scenario,
                 span,
                 has_capped_backoff: can_cap_backoff(),
-                shares_lease_with_proxy,
+                shares_lease_with_proxy: are_all_proxied || instance.uses_kube_proxy(),
                 longest_pause,
                 changes: instance.changes.clone(),
                 outages: outages.clone(),

@@ -4,7 +4,7 @@ use super::{Class, Difference, MARGIN};
 use crate::plan::Mode;
 use crate::plan::sequence::{FaultKind, Node};
 use crate::plan::settings;
-use crate::plan::state::{Service, State, Target};
+use crate::plan::state::{Role, Service, State, Target};
 use crate::record::{AddressEvent, Outage, Ownership, Record};
 use crate::time::{Millis, Span};
 
@@ -13,6 +13,9 @@ const FAST_FAILOVER: Millis = 400;
 
 /// The same, if a move ends connections.
 const SLOW_FAILOVER: Millis = 3000;
+
+/// The longest silence that must end no connection.
+pub(crate) const MAX_HICCUP: Millis = 2000;
 
 /// kube-proxy writes its rules at most this often, so the margin counts from then.
 pub(super) const PROXY_SYNC: Millis = 1000;
@@ -275,7 +278,7 @@ impl Record {
         let mut class = Class::Timing;
         for outage in self.outages.iter().filter(|it| it.span.widen(0, MARGIN).contains(at)) {
             let kind = outage.fault.kind;
-            let is_long_silence = kind.silences_node() && outage.span.length() >= SLOW_FAILOVER;
+            let is_long_silence = kind.silences_node() && outage.span.length() > MAX_HICCUP;
             let has_left = is_long_silence || kind.stops_agent() || kind == FaultKind::Drain;
 
             if has_left && outage.fault.node == previous_owner {
@@ -300,7 +303,9 @@ impl Record {
     fn asks_for_move(&self, span: Span) -> bool {
         let states = self.states(self.with_agent_lag(span));
         let changes_lease = states.windows(2).any(|pair| {
-            settings::OWNERSHIP_KEYS.iter().any(|key| pair[0].get(key) != pair[1].get(key))
+            settings::OWNERSHIP_KEYS
+                .iter()
+                .any(|key| in_force(pair[0], key) != in_force(pair[1], key))
         });
 
         let services = states.iter().filter_map(|state| state.services().next());
@@ -326,4 +331,11 @@ pub(super) fn eligible_nodes(service: Service<'_>) -> Vec<Node> {
 fn ready_pods(state: &State, node: Node) -> Vec<u8> {
     let pods = state.services().flat_map(Service::active_endpoints);
     pods.filter(|pod| pod.slot.node == node).map(|pod| pod.serial).collect()
+}
+
+/// A setting of the main Service, with the address to which it applies. A neighbour may share that address.
+fn in_force<'a>(state: &'a State, key: &str) -> Option<(&'a str, Option<u8>)> {
+    let value = state.get(key)?;
+    let gives_own_lease = key != "neighbourAddress";
+    Some((value, state.service(Role::Main).filter(|_| gives_own_lease).map(Service::address)))
 }

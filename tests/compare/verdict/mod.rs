@@ -10,6 +10,7 @@ mod sessions;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::bounds::MAX_HICCUP;
 pub(crate) use self::differences::Difference;
 pub(crate) use self::requests::{can_serve, lasting_failures};
 use crate::names::name;
@@ -44,10 +45,8 @@ pub(crate) enum Class {
     Failure,
     /// A busy machine can cause it, so it is a failure only if a replay shows it again.
     Timing,
-    /// The address left a node that was silent for less than the bound.
+    /// The address left a node that was silent for less than the bound. It needs a replay too.
     FalseFailover,
-    /// A silent node kept getting new connections through kube-proxy.
-    MissedFailure,
     Listed(Difference),
     /// The reference had no flow to compare with.
     Uncompared,
@@ -55,7 +54,7 @@ pub(crate) enum Class {
 
 impl Class {
     pub(crate) fn is_suspect(self) -> bool {
-        matches!(self, Self::Failure | Self::Timing)
+        matches!(self, Self::Failure | Self::Timing | Self::FalseFailover)
     }
 }
 

@@ -84,10 +84,28 @@ fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Option<Class> 
         }
     }
 
-    if !outages.is_empty() && record.may_use_kube_proxy(target, span) {
-        return Some(Class::MissedFailure);
+    if !outages.is_empty() {
+        // The reference's kube-proxy keeps using a silent node too.
+        if stays_with_kube_proxy(record, flow, span) {
+            return None;
+        }
+        if record.may_use_absent_agent([target.client.place.node(), None], span) {
+            return Some(Class::Listed(Difference::AbsentAgent));
+        }
     }
     Some(Class::Timing)
+}
+
+/// Whether kube-proxy chooses the Pod even while a node is silent.
+fn stays_with_kube_proxy(record: &Record, flow: &Flow, span: Span) -> bool {
+    let states = record.states(record.with_lag(span));
+    let needs_proxy = states.iter().any(|state| {
+        state.has(settings::ANNOUNCE_ONLY)
+            || state.has(settings::LOCAL)
+            || state.get("sessionAffinity").is_some()
+    });
+    record.may_use_kube_proxy(flow.target, span)
+        && (needs_proxy || !flow.target.client.place.is_external())
 }
 
 /// Whether every new connection should succeed in this state.

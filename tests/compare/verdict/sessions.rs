@@ -230,6 +230,9 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     if (is_proxied(record, interruption) || is_flushed)
         && let Some(class) = record.class_of_move(target, move_span)
     {
+        if class == Class::FalseFailover && !delays_failover(record, interruption) {
+            return Class::Listed(Difference::Failover);
+        }
         return class;
     }
 
@@ -241,6 +244,15 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     } else {
         Class::Failure
     }
+}
+
+/// Whether the owner knew of this proxied session in time to ask for the failover delay.
+fn delays_failover(record: &Record, interruption: &Interruption<'_>) -> bool {
+    let flow = interruption.flow;
+    let opening = flow.exchanges[0].span.widen(0, MARGIN);
+    let is_young = record.link_outages(opening).next().is_some();
+    !record.mode.has_bpf()
+        || is_proxied(record, interruption) && !flow.target.client.place.is_pod() && !is_young
 }
 
 /// The difference that applies if the nodes could not tell each other where the session is.
@@ -415,7 +427,11 @@ fn missing_reset(record: &Record, flow: &Flow) -> Option<Finding> {
         return None;
     }
 
-    let class = if record.agent_is_away(span) { Class::MissedFailure } else { Class::Timing };
+    let class = if record.agent_is_away(span) {
+        Class::Listed(Difference::AbsentAgent)
+    } else {
+        Class::Timing
+    };
     let detail = format!("{}: still waits for {}", describe(flow), record.pod_name(reply.pod));
     Some(Finding { symptom, class, at: span.to, detail })
 }

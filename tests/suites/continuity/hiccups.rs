@@ -4,18 +4,19 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::clients::Clients;
 use lab::{
     Client, ControlPlane, Kubernetes, OwnerPoller, Server, Services, VIPS, eventually,
     expect_one_answer,
 };
 
-use super::clients::Clients;
 use super::restarts::{PORT, wildcards};
 use super::silence::silence;
 use super::{
-    LONG_LEASE, SETTLE_TIME, SinglePod, TIMEOUT, other_node, serve_on_all_nodes, serve_single_pod,
-    web,
+    LONG_LEASE, SETTLE_TIME, SinglePod, TIMEOUT, annotation, leave_to_proxy, other_node, patch,
+    serve_on_all_nodes, serve_single_pod, web,
 };
+use crate::services::sessions::Sessions;
 
 const HICCUP: Duration = Duration::from_millis(1500);
 
@@ -79,6 +80,28 @@ pub(super) fn owner_of_proxied_port(cluster: &mut Services) -> Result<()> {
     let clients = Clients::start(&cluster.client, &web(), 80)?;
     disturb(cluster, &owner)?;
     clients.expect_unbroken()
+}
+
+/// The port is balanced, but these connections exist only in the owner's kernel.
+pub(super) fn owner_with_local_connections(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    leave_to_proxy(cluster)?;
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+    patch(cluster, &annotation("announce-only", "false"))?;
+    sleep(SETTLE_TIME);
+
+    pause(cluster, &owner)?;
+    clients.expect_unbroken().context("connections that kube-proxy has kept")?;
+    eventually(TIMEOUT, "the end of the failover delay", || {
+        let status = cluster.agent(&owner).cli(&["status"])?;
+        ensure!(!status.contains("fails over after"), "{status}");
+        Ok(())
+    })?;
+
+    let sessions = Sessions::open(cluster.lab.host(&owner), &web().map(|vip| (vip, 80).into()))?;
+    sleep(SETTLE_TIME);
+    pause(cluster, &owner)?;
+    sessions.expect_kept().context("the owner's own UDP sessions")
 }
 
 /// A standby and a client lose their shared uplink.
@@ -149,14 +172,20 @@ fn outlast_ping_limits(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
-/// Pauses the owner as a snapshot would, and then takes its carrier.
-fn disturb(cluster: &mut Kubernetes, owner: &str) -> Result<()> {
+/// Pauses the owner as a snapshot would.
+fn pause(cluster: &mut Kubernetes, owner: &str) -> Result<()> {
     cluster.lab.isolate(owner)?;
     cluster.agent(owner).process().freeze()?;
     sleep(HICCUP);
     cluster.lab.heal()?;
     cluster.agent(owner).process().thaw()?;
     sleep(SETTLE_TIME);
+    Ok(())
+}
+
+/// Pauses the owner, and then takes its carrier.
+fn disturb(cluster: &mut Kubernetes, owner: &str) -> Result<()> {
+    pause(cluster, owner)?;
 
     cluster.lab.unplug(owner)?;
     sleep(HICCUP / 2);

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Client, Lab, Services, Topology, eventually, has_bpf, kube_proxy_with};
 
 use super::silence::silence;
-use super::{LONG_LEASE, TIMEOUT, clients, other_node};
+use super::{LONG_LEASE, TIMEOUT, other_node};
 
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 200, 110));
 const CONNECTIONS: usize = 30;
@@ -62,7 +62,7 @@ fn settle(cluster: &mut Services, client: &Client) -> Result<String> {
 }
 
 fn fail_port(cluster: &mut Services, client: &Client, node: &str) -> Result<()> {
-    let held = clients::hold(client, &[VIP], 80)?;
+    let held = lab::clients::hold(client, &[VIP], 80)?;
 
     silence(&cluster.lab, &format!("{node}side"))?;
     let start = Instant::now();

@@ -1,7 +1,6 @@
 //! Open connections outlast withdrawals, edits, silent hosts and agent restarts.
 
 mod affinity;
-mod clients;
 mod hiccups;
 mod links;
 mod moves;
@@ -50,6 +49,7 @@ fn connections_to_a_service_outlast_long_withdrawals() -> Result<()> {
             ("a deselected Pod", withdrawal::deselected_pod),
             ("a removed Service", removals::replaced_service),
             ("a draining Pod", withdrawal::draining_pod),
+            ("a pause with local connections", hiccups::owner_with_local_connections),
             ("a cordon with a local client", withdrawal::cordon_with_local_client),
             ("a cordon", withdrawal::cordon_with_proxied_port),
         ],
@@ -68,6 +68,7 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
             ("session affinity", affinity::silent_node_and_absent_agent),
             ("an absent agent", restarts::absent_agent),
             ("a boot beside a silent node", restarts::boot_beside_silent_node),
+            ("a death beside an absent agent", silence::death_beside_absent_agent),
             ("a quick reboot", silence::quick_reboot),
             ("a reboot", silence::reboot_without_api),
         ],
@@ -189,6 +190,10 @@ fn annotation(name: &str, value: &str) -> Value {
 /// Makes `web` announce-only, and waits until kube-proxy serves it.
 fn leave_to_proxy(cluster: &Services) -> Result<()> {
     patch(cluster, &annotation("announce-only", "true"))?;
+    expect_proxied(cluster)
+}
+
+fn expect_proxied(cluster: &Services) -> Result<()> {
     for address in web() {
         eventually(TIMEOUT, "masqueraded connections", || {
             let report = cluster.client.connect(Burst::new((address, 80), 20))?;

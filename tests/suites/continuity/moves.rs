@@ -3,10 +3,10 @@
 use std::thread::sleep;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::clients::Clients;
 use lab::{Services, has_bpf};
 use serde_json::json;
 
-use super::clients::Clients;
 use super::{
     SETTLE_TIME, WEB, annotation, leave_to_proxy, other_node, patch, serve_on_all_nodes, web,
 };

@@ -4,10 +4,10 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::clients::Clients;
 use lab::{Attempt, Services, eventually};
 use serde_json::json;
 
-use super::clients::Clients;
 use super::{SETTLE_TIME, TIMEOUT, WEB, expect_served, patch, serve_on_all_nodes, web};
 
 const PATH: &str = "/api/v1/namespaces/default/services/web";

@@ -5,13 +5,13 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::clients::Clients;
 use lab::{
     Agent, Client, Kubernetes, Lab, OwnerPoller, Server, Services, VIPS, ask_by_datagram,
     eventually, expect_one_answer,
 };
 use serde_json::json;
 
-use super::clients::Clients;
 use super::{
     LONG_LEASE, SETTLE_TIME, SinglePod, annotation, expect_served, leave_to_proxy, other_node,
     patch, serve_on_all_nodes, serve_single_pod, web,
@@ -179,7 +179,7 @@ pub(super) fn wildcards() -> [SocketAddr; 2] {
 /// A node boots and takes the address while the node of a draining Pod is silent, so it has no report from there.
 pub(super) fn boot_beside_silent_node(cluster: &mut Services) -> Result<()> {
     let SinglePod { owner, node, pod } = serve_single_pod(cluster)?;
-    let mut held = super::clients::hold(&cluster.client, &web()[..1], 80)?;
+    let mut held = lab::clients::hold(&cluster.client, &web()[..1], 80)?;
     cluster.set_ready(&pod, false)?;
     sleep(SETTLE_TIME);
 

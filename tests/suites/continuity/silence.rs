@@ -7,9 +7,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::clients::{self, Clients};
 use lab::{Client, Cluster, ControlPlane, Lab, Server, Services, VIPS, eventually};
 
-use super::clients::{self, Clients};
 use super::{
     SETTLE_TIME, SinglePod, TIMEOUT, expect_served, other_node, serve_on_all_nodes,
     serve_single_pod, web,
@@ -72,6 +72,29 @@ pub(super) fn several_pods(cluster: &mut Services) -> Result<()> {
     before.expect_unbroken().context("opened before the silence")?;
     meanwhile.expect_unbroken().context("opened during the silence")?;
     expect_reset_after_death(cluster, other_node(&owner))
+}
+
+/// kube-proxy has the port, and would keep using the dead node's Pod.
+pub(super) fn death_beside_absent_agent(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    let absent = other_node(&owner);
+    let dead = cluster.node_names().into_iter().find(|node| *node != owner && node != absent);
+
+    cluster.agent(absent).stop()?;
+    cluster.agent(absent).cli(&["cleanup"])?;
+    super::expect_proxied(cluster)?;
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+
+    silence(&cluster.lab, &dead.context("no third node")?)?;
+    let result = eventually(LONG_SILENCE, "new connections", || {
+        cluster.expect_new_client(web()[0], Duration::from_secs(1))
+    });
+    cluster.lab.heal()?;
+
+    cluster.agent(absent).restart()?;
+    expect_served(cluster)?;
+    result?;
+    clients.expect_unbroken()
 }
 
 /// The node returns before its probes have timed out, and its kernel would reset whatever is forwarded to it.

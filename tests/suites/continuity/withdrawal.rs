@@ -4,10 +4,10 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::clients::{self, Clients};
 use lab::{Attempt, ROUTED_VIPS, Routed, Services, eventually, has_bpf};
 use serde_json::json;
 
-use super::clients::{self, Clients};
 use super::{
     SETTLE_TIME, SinglePod, TIMEOUT, WEB, annotation, expect_served, kill_and_restart,
     leave_to_proxy, patch, serve_on_all_nodes, serve_single_pod, web,

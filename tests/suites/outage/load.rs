@@ -43,7 +43,7 @@ fn load_and_packet_loss_cause_no_failover() -> Result<()> {
             if std::fs::exists(&path)? {
                 std::fs::write(&path, "0")?;
             }
-            cluster.lab.lose(&node, 1)?;
+            cluster.lab.lose(&node, 5)?;
         }
         // The second half is spent without the API server.
         for _ in 0..2 {

@@ -3,6 +3,7 @@
 mod control_plane;
 mod limits;
 mod load;
+mod mixed;
 mod routed;
 
 use std::net::{IpAddr, SocketAddr};

@@ -7,21 +7,22 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{BackendReply, Burst, Client, Connection};
+
+use crate::{BackendReply, Burst, Client, Connection};
 
 const CONNECTIONS_PER_ADDRESS: usize = 16;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 type Held = Vec<(BackendReply, Connection)>;
 
-pub(super) struct Clients {
+pub struct Clients {
     /// Each thread ends when its sender is dropped.
     busy: Vec<(Sender<()>, JoinHandle<Result<()>>)>,
     idle: Held,
 }
 
 impl Clients {
-    pub(super) fn start(client: &Client, addresses: &[IpAddr], port: u16) -> Result<Self> {
+    pub fn start(client: &Client, addresses: &[IpAddr], port: u16) -> Result<Self> {
         let mut busy = Vec::new();
         for (backend, mut connection) in hold(client, addresses, port)? {
             let (stop, stopped) = mpsc::channel();
@@ -36,7 +37,7 @@ impl Clients {
         Ok(Self { busy, idle: hold(client, addresses, port)? })
     }
 
-    pub(super) fn expect_unbroken(self) -> Result<()> {
+    pub fn expect_unbroken(self) -> Result<()> {
         let count = self.busy.len();
         let mut errors = Vec::new();
         for (stop, thread) in self.busy {
@@ -57,7 +58,7 @@ impl Clients {
     }
 }
 
-pub(super) fn hold(client: &Client, addresses: &[IpAddr], port: u16) -> Result<Held> {
+pub fn hold(client: &Client, addresses: &[IpAddr], port: u16) -> Result<Held> {
     let mut held = Vec::new();
     for address in addresses {
         let report =
@@ -69,7 +70,7 @@ pub(super) fn hold(client: &Client, addresses: &[IpAddr], port: u16) -> Result<H
 }
 
 /// Checks that the next request resets each connection to a backend on `node`.
-pub(super) fn expect_reset(mut held: Held, node: &str) -> Result<()> {
+pub fn expect_reset(mut held: Held, node: &str) -> Result<()> {
     held.retain(|(backend, _)| backend.host.starts_with(node));
     ensure!(!held.is_empty(), "no connection to {node}");
 
