@@ -355,7 +355,9 @@ fn strays(
     sessions.filter_map(move |session| {
         let slot = *serving.get(&session.server)?;
         let own = slots.get(hash::of_client(seed, session.client).slot(size) as usize)?;
-        (own.backend() != slot.backend()).then_some((session, slot))
+
+        // The hashed slot's host may have older connections of the client, so unknown segments must look there.
+        (own.backend() != slot.backend()).then_some((session, slot.with_history(false)))
     })
 }
 
@@ -430,6 +432,7 @@ mod tests {
                 assert_eq!(there, session.server, "{servers:?}");
             }
             assert!(entries.by_client.len() < 100, "most slots stay");
+            assert!(entries.by_client.values().all(|entry| entry.slot.has_history()));
         }
         let same = recipe(&[1, 2, 3, 4]);
         sessions.configure_frontend(PORT, DAY, &same);
