@@ -7,6 +7,8 @@ pub mod btf;
 pub mod cadence;
 mod cow_map;
 mod cow_set;
+#[doc(hidden)]
+pub mod name_service;
 mod reuse;
 mod symbol;
 mod timing;

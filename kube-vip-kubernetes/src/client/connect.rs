@@ -7,7 +7,7 @@ use std::time::Duration;
 use http::header::{HeaderValue, USER_AGENT};
 use kube::Config;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
-use tokio::net::lookup_host;
+use kube_vip_base::name_service;
 use tokio::time::timeout;
 
 use super::kubeconfig::{
@@ -72,7 +72,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
     let (address, name) = match server {
         Server::AsTheySay => return Ok(config),
         Server::At(address) => (address, None),
-        Server::Alias { port } if lookup_host((SERVER_NAME, port)).await.is_ok() => {
+        Server::Alias { port } if host_addresses(SERVER_NAME).await.is_ok() => {
             (format!("{SERVER_NAME}:{port}"), None)
         }
         Server::Alias { port } | Server::Loopback { port } => {
@@ -110,8 +110,13 @@ async fn resolve(host: &str) -> Vec<IpAddr> {
     if let Ok(ip) = host.parse() {
         return vec![ip];
     }
-    let found = timeout(DNS_TIMEOUT, lookup_host((host, 0))).await;
-    found.into_iter().flatten().flatten().map(|place| place.ip()).collect()
+    let found = timeout(DNS_TIMEOUT, host_addresses(host)).await;
+    found.into_iter().flatten().flatten().collect()
+}
+
+pub(super) async fn host_addresses(name: &str) -> std::io::Result<Vec<IpAddr>> {
+    let name = name.to_owned();
+    tokio::task::spawn_blocking(move || name_service::host_addresses(&name)).await?
 }
 
 /// The Pod's namespace; `None` outside a Pod.

@@ -3,8 +3,10 @@
 //! Unlike TCP keepalive, a ping passes through TCP load balancers to the API server. Unlike a short watch, it is
 //! not an API request, and a slow but live server still answers it. kube's own client speaks only HTTP/1.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{io, vec};
 
 use bytes::Bytes;
 use futures_util::stream::poll_fn;
@@ -14,14 +16,17 @@ use http::{Request, Uri};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use kube::Config;
 use kube::client::{Body, ConfigExt as _, DynBody};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tower::{BoxError, ServiceExt as _};
+use tower::{BoxError, ServiceExt as _, service_fn};
 
 use super::Response;
+use super::connect::host_addresses;
 use super::shared::MAX_CLIENTS;
 use super::timeouts::{self, Timeout, with_timeout};
 
@@ -32,7 +37,6 @@ const WINDOW: u32 = 512 << 10;
 pub(super) struct Connector {
     url: Uri,
     name: Option<String>,
-    tcp: HttpConnector,
     tls: TlsConnector,
 }
 
@@ -40,19 +44,15 @@ impl Connector {
     pub(super) fn new(config: &Config) -> kube::Result<Self> {
         let mut tls = config.rustls_client_config()?;
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(timeouts::CONNECT));
         let (url, name) = (config.cluster_url.clone(), config.tls_server_name.clone());
-        Ok(Self { url, name, tcp, tls: Arc::new(tls).into() })
+        Ok(Self { url, name, tls: Arc::new(tls).into() })
     }
 
     /// Returns `None` if the server does not offer HTTP/2.
     pub(super) async fn connect(&self) -> Result<Option<Connection>, BoxError> {
         let name = self.name.as_deref().or(self.url.host()).unwrap_or_default();
         let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
-        let tcp = self.tcp.clone().oneshot(self.url.clone()).await?.into_inner();
+        let tcp = connect_tcp(self.url.clone()).await?;
         let tls =
             with_timeout(timeouts::REPLY, "TLS handshake", self.tls.connect(name, tcp)).await??;
         if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
@@ -79,6 +79,22 @@ impl Connector {
         });
         Ok(Some(Connection { sender, timed_out }))
     }
+}
+
+async fn connect_tcp(url: Uri) -> Result<TcpStream, BoxError> {
+    let mut connector = HttpConnector::new_with_resolver(service_fn(resolve));
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(timeouts::CONNECT));
+    Ok(connector.oneshot(url).await?.into_inner())
+}
+
+/// The connector sets the port.
+async fn resolve(name: Name) -> io::Result<vec::IntoIter<SocketAddr>> {
+    let addresses = host_addresses(name.as_str()).await?;
+    let sockets: Vec<_> =
+        addresses.into_iter().map(|address| SocketAddr::new(address, 0)).collect();
+    Ok(sockets.into_iter())
 }
 
 async fn ping_until_silent(mut pings: PingPong) {

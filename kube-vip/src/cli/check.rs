@@ -1,10 +1,10 @@
 //! `kube-vip check`: validates the manager's settings, or a plain host's file.
 
 use std::collections::BTreeSet;
-use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
+use kube_vip_base::name_service;
 use serde_json::{Map, Value, json};
 
 use super::{output, runtime};
@@ -124,7 +124,7 @@ fn file_notices(config: &Config) -> Vec<String> {
     let names =
         config.features.host.balancers.values().flat_map(|it| &it.names).map(|it| &*it.name);
     let unresolved = BTreeSet::from_iter(names).into_iter().filter_map(|name| {
-        let error = (name, 0).to_socket_addrs().err()?;
+        let error = name_service::host_addresses(name).err()?;
         Some(format!("backend {name}: {error}; it is not used until it resolves"))
     });
     config.notices.iter().cloned().chain(unresolved).collect()

@@ -1,8 +1,10 @@
 //! `kube-vip sample config --from`: converts keepalived and HAProxy files.
 
 use std::io;
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+
+use kube_vip_base::name_service;
 
 use super::output;
 use crate::file::Overrides;
@@ -45,7 +47,7 @@ impl Environment for ThisHost {
     }
 
     fn resolve(&self, name: &str) -> Option<IpAddr> {
-        (name, 0).to_socket_addrs().ok()?.map(|it| it.ip()).min()
+        name_service::host_addresses(name).ok()?.into_iter().min()
     }
 
     fn is_local(&self, address: IpAddr) -> bool {
@@ -65,6 +67,9 @@ impl Environment for ThisHost {
     }
 
     fn group_of(&self, user: &str) -> Option<u32> {
-        Some(nix::unistd::User::from_name(user).ok()??.gid.as_raw())
+        match nix::unistd::User::from_name(user) {
+            Ok(Some(local)) => Some(local.gid.as_raw()),
+            _ => name_service::group_from_modules(user),
+        }
     }
 }

@@ -85,6 +85,8 @@ enum Command {
 /// Parses the arguments and runs the subcommand.
 pub fn main() -> ExitCode {
     crate::linux::memory::use_single_arena();
+    crate::linux::nss::forbid_modules();
+
     let is_plugin =
         std::env::args_os().next().is_some_and(|it| Path::new(&it).ends_with(kubectl::NAME));
     match if is_plugin { kubectl::Plugin::parse().run() } else { run() } {

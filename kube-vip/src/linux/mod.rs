@@ -10,6 +10,7 @@ pub(crate) mod memory;
 pub(crate) mod netfilter;
 pub mod netlink;
 mod netlink_message;
+pub(crate) mod nss;
 pub(crate) mod offloads;
 mod packet_socket;
 pub(crate) mod poll;

@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::lookup_host;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::config::unfit_as_vip;
+use crate::linux::nss;
 use crate::settings::DnsMode;
 
 /// Interval between lookups of a name.
@@ -143,8 +143,8 @@ async fn poll_name(
 
 /// Resolves `name` and selects the usable addresses according to `mode`.
 async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
-    let found = lookup_host((name, 0)).await.map_err(|error| error.to_string())?;
-    let found: BTreeSet<IpAddr> = found.map(|it| it.ip().to_canonical()).collect();
+    let found = nss::host_addresses(name).await.map_err(|error| error.to_string())?;
+    let found: BTreeSet<IpAddr> = found.into_iter().collect();
     let fit = found.iter().copied().filter(|it| unfit_as_vip(*it).is_none()).collect();
     let chosen = mode.choose(&fit);
     if chosen.is_empty() {

@@ -3,5 +3,6 @@
 pub(crate) mod charts;
 pub(crate) mod documents;
 pub(crate) mod manifests;
-pub(crate) mod packaging;
+pub(crate) mod name_service;
+mod packaging;
 pub(crate) mod systemd;

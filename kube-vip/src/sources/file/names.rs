@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::lookup_host;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::config::{Backend, BackendOptions, Config, ServicePorts, is_link_local};
+use crate::linux::nss;
 use crate::linux::{StateFile, run_dir};
 use crate::sources::{Change, Source, links};
 
@@ -94,8 +94,8 @@ impl Resolver {
         self.errors.retain(|name, _| names.contains(name));
         for name in names.into_iter().filter(|name| self.running.insert(name.clone())) {
             self.lookups.spawn(async move {
-                let found = lookup_host((name.clone(), 0)).await.map_err(|error| error.to_string());
-                (name, found.map(|all| all.map(|it| it.ip().to_canonical()).collect()))
+                let found = nss::host_addresses(&name).await.map_err(|error| error.to_string());
+                (name, found.map(|all| all.into_iter().collect()))
             });
         }
     }

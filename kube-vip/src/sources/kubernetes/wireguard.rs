@@ -13,7 +13,6 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::polled::Poller;
 use kube_vip_kubernetes::saved::Part;
 use serde::{Deserialize, Serialize};
-use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
@@ -22,6 +21,7 @@ use super::claims::ClusterState;
 use crate::config::{
     Backend, Config, ServiceCondition, Tunnel, TunnelOptions, WireGuard, XdpMode, is_network,
 };
+use crate::linux::nss;
 use crate::settings::Manager;
 use crate::sources::links::Links;
 
@@ -251,9 +251,10 @@ async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
         let kept = tunnel.endpoint.map(|it| format!(" and keeping {it}")).unwrap_or_default();
         format!("failed to resolve peerEndpoint {host}: {cause}; retrying every {PERIOD:?}{kept}")
     };
-    let answer = timeout(DNS_TIMEOUT, lookup_host((host.as_str(), *port))).await;
+    let answer = timeout(DNS_TIMEOUT, nss::host_addresses(host)).await;
     let answer =
         answer.map_err(|_| failed("timeout".into()))?.map_err(|it| failed(it.to_string()))?;
+    let answer = answer.into_iter().map(|address| SocketAddr::new(address, *port));
     let usable = answer.filter(|it| !it.ip().is_unspecified() && !tunnel.vip.contains(&it.ip()));
     let best = usable.min_by_key(|it| (Some(*it) != tunnel.endpoint, *it));
     let best = best.ok_or_else(|| failed(format!("no address outside {}", tunnel.vip.trunc())))?;

@@ -160,7 +160,7 @@ impl Heartbeat {
                 self.state = State::Missing;
             }
             State::Missing if self.confirmation == Confirmation::Answered => {
-                self.state = State::NeverAnswered
+                self.state = State::NeverAnswered;
             }
             State::Up if self.unanswered >= LATE_AFTER => self.state = State::Late,
             State::Late if self.unanswered >= MISSED_BEATS => {

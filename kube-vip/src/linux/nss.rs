@@ -1,0 +1,35 @@
+//! Keeps glibc from loading the host's NSS modules; see [`name_service`].
+
+use std::io;
+use std::net::IpAddr;
+
+use kube_vip_base::name_service;
+
+/// Must run before any lookup, and before a second thread starts.
+#[cfg(target_env = "gnu")]
+pub(crate) fn forbid_modules() {
+    use std::ffi::{CString, c_char, c_int};
+
+    unsafe extern "C" {
+        /// Declared in `nss.h`.
+        fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
+    }
+
+    let hosts = CString::new(name_service::built_in_sources("hosts").join(" ")).unwrap_or_default();
+    let others = [c"passwd", c"group", c"initgroups", c"services", c"protocols"]
+        .map(|name| (name, c"files"));
+
+    for (database, sources) in others.into_iter().chain([(c"hosts", hosts.as_c_str())]) {
+        // SAFETY: Both are valid C strings, and glibc copies what it keeps of them.
+        unsafe { __nss_configure_lookup(database.as_ptr(), sources.as_ptr()) };
+    }
+}
+
+/// Other C libraries have no modules.
+#[cfg(not(target_env = "gnu"))]
+pub(crate) fn forbid_modules() {}
+
+pub(crate) async fn host_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
+    let name = name.to_owned();
+    tokio::task::spawn_blocking(move || name_service::host_addresses(&name)).await?
+}
