@@ -101,7 +101,7 @@ fn run_sequence(
     match reference.expect_unbroken() {
         Ok(()) => result?,
         Err(error) => {
-            println!("connections are not compared, because the reference fails: {error:#}")
+            println!("connections are not compared, because the reference fails: {error:#}");
         }
     }
     ensure!(plane.owner()? == owner, "the address has left {owner}");
