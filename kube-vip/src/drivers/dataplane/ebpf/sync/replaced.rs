@@ -1,4 +1,4 @@
-//! Keeps a UDP port's local Pods for a moment after all its Pods were replaced by some on other nodes.
+//! Keeps a UDP port's local Pods for a moment after they were replaced by some on a node that had none.
 //!
 //! While the tables differ, the old and the new Pods' hosts each send new flows to the other. TCP retransmits, but a
 //! DNS request would be lost. The old Pods get no slot, so only a peer with the old table can reach them.
@@ -35,9 +35,9 @@ impl Replaced {
             return kept.clone();
         }
 
-        let shares_host =
-            || previous.entries().any(|old| entries.iter().any(|new| new.node == old.node));
-        if !is_elsewhere || shares_host() {
+        let is_on_new_host = |new: &Entry| previous.entries().all(|old| old.node != new.node);
+        let had_local_pod = || previous.entries().any(|old| old.node == THIS_NODE);
+        if !is_elsewhere || !had_local_pod() || !entries.iter().any(is_on_new_host) {
             return Vec::new();
         }
 
@@ -88,6 +88,14 @@ mod tests {
         assert!(replaced.expire(now).is_empty());
         assert_eq!(replaced.expire(now + CONVERGENCE_TIME), [PORT]);
         assert!(replaced.keep(PORT, &table(&[pod_on(2), kept[0]]), &[pod_on(2)], now).is_empty());
+    }
+
+    #[test]
+    fn a_replaced_pod_stays_although_a_third_host_keeps_a_pod() {
+        let previous = table(&[pod_on(THIS_NODE), pod_on(2)]);
+        let kept =
+            Replaced::default().keep(PORT, &previous, &[pod_on(2), pod_on(3)], Instant::now());
+        assert_eq!(kept, [Entry { weight: 0, ..pod_on(THIS_NODE) }]);
     }
 
     #[test]
