@@ -66,3 +66,12 @@ fn an_agent_that_restarts_beside_a_dead_node_avoids_it() -> Result<()> {
         "routed/v6; 0 start n1/a blue; 0 start n3/c blue; 2+13 silence n3; 2.8+0 stop-agent n1",
     )
 }
+
+#[test]
+fn a_node_that_returns_without_its_agent_takes_no_connection() -> Result<()> {
+    replay(
+        Mode::Tc,
+        "routed/v4 link/v4; 0 start n3/c blue; 7.5 start n2/a blue; 24 set label=changed; \
+         1+22 kill-agent n3; 7+8 unplug n3",
+    )
+}

@@ -75,7 +75,12 @@ impl PeerVerdicts {
         };
         let have_silences_changed = self.silences.update(&observations, now);
         sources.probe_returned(self.silences.returned());
-        has_changed || have_silences_changed
+
+        // A peer that returns without its agent is judged before it gets any slot.
+        let may_return = !state.view.silent_hosts().is_empty();
+        let has_become_stale =
+            may_return && self.stale.update(&state.view, &probes, now.into_std());
+        has_changed || have_silences_changed || has_become_stale
     }
 
     /// Changes the probes and next hops of dead hosts to what they will become.

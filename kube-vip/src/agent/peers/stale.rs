@@ -5,6 +5,9 @@
 //!
 //! An agent confirms the changes that it has applied with a digest of its endpoints. If that matches none of this
 //! host's, or it is an earlier release, a change counts as applied once the agent has outlived it.
+//!
+//! A peer that returns from a silence would get slots back whose connections began elsewhere. It cannot look for them
+//! on hosts that joined a port after its agent stopped, so such ports count as changed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,6 +37,10 @@ pub(super) struct StalePeers {
     digests: BTreeMap<Symbol, u64>,
     /// By peer, the changes that its agent is not yet known to have applied.
     changes: BTreeMap<Symbol, BTreeMap<TransportAddr, PortChange>>,
+    /// When each port last gained a host.
+    joined: BTreeMap<TransportAddr, Instant>,
+    /// When each peer was last silent.
+    silences: BTreeMap<String, Instant>,
     outdated: OutdatedPorts,
 }
 
@@ -47,6 +54,7 @@ impl StalePeers {
     /// Returns whether the outdated ports have changed.
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
         let mut outdated = self.missed_changes(view, probes);
+        self.add_missed_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
         std::mem::replace(&mut self.outdated, outdated) != self.outdated
     }
@@ -59,6 +67,12 @@ impl StalePeers {
         for Change { key: port, old, new } in previous.unwrap_or_default().changes(ports) {
             let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
             let after = new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
+            if after.is_empty() {
+                self.joined.remove(port);
+            } else if !is_first && !hosts(&after).is_subset(&hosts(&before)) {
+                self.joined.insert(*port, now);
+            }
+
             for (node, hash) in before.symmetric_difference(&after) {
                 *self.digests.entry(*node).or_default() ^= hash;
                 if !is_first {
@@ -121,6 +135,35 @@ impl StalePeers {
         outdated
     }
 
+    /// Adds the ports that have gained a host, for the peers that were silent without an agent.
+    fn add_missed_hosts(
+        &mut self,
+        outdated: &mut OutdatedPorts,
+        view: &View,
+        probes: &Probes,
+        now: Instant,
+    ) {
+        self.silences.retain(|node, _| view.config.remote_peer(node).is_some());
+        for node in view.silent_hosts().keys() {
+            self.silences.insert(node.clone(), now);
+        }
+
+        for (node, silence) in &self.silences {
+            let answer = view.config.remote_peer(node).and_then(|peer| last_answer(peer, probes));
+            let Some((answered, age)) = answer else { continue };
+            let was_absent_at = |time: Instant| answered <= time + age + MARGIN;
+            if age < AGENT_TIMEOUT || !was_absent_at(*silence) {
+                continue;
+            }
+
+            for (port, joined) in &self.joined {
+                if was_absent_at(*joined) && has_other_host(view, port, node) {
+                    outdated.entry(node.clone()).or_default().insert(*port);
+                }
+            }
+        }
+    }
+
     /// A peer whose agent left before this one started may have missed anything.
     fn add_long_absences(
         &mut self,
@@ -158,6 +201,15 @@ fn last_answer(peer: &Peer, probes: &Probes) -> Option<(Instant, Duration)> {
         }
         _ => None,
     })
+}
+
+fn has_other_host(view: &View, port: &TransportAddr, node: &str) -> bool {
+    let Some(balancer) = view.ports.get(port) else { return false };
+    ready_endpoints(port, balancer).iter().any(|(host, _)| &**host != node)
+}
+
+fn hosts(endpoints: &BTreeSet<(Symbol, u64)>) -> BTreeSet<Symbol> {
+    endpoints.iter().map(|(node, _)| *node).collect()
 }
 
 /// The node and hash of each ready endpoint. A terminating Pod is left out, so that traffic has left before it stops.
