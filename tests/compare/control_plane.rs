@@ -97,13 +97,8 @@ fn run_sequence(
     plane.lab.limit_pings(None)?;
     sleep(MARGIN);
 
-    let result = ours.expect_unbroken();
-    match reference.expect_unbroken() {
-        Ok(()) => result?,
-        Err(error) => {
-            println!("connections are not compared, because the reference fails: {error:#}");
-        }
-    }
+    reference.expect_unbroken().context("the reference fails too, so nothing was compared")?;
+    ours.expect_unbroken()?;
     ensure!(plane.owner()? == owner, "the address has left {owner}");
     Ok(())
 }

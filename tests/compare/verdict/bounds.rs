@@ -226,8 +226,21 @@ impl Record {
         let states = self.states(self.with_lag(span));
         let mut services = states.iter().filter_map(|state| state.service(target.frontend.role));
         services.any(|service| {
+            let has_one_announcer = service.get("preferred-nodes").is_some();
             let mut nodes = eligible_nodes(service).into_iter();
             nodes.all(|node| self.has_withdrawn(node, span))
+                || has_one_announcer && self.awaits_lease(span)
+        })
+    }
+
+    /// Whether a Lease may still belong to an agent that has vanished without releasing it.
+    fn awaits_lease(&self, span: Span) -> bool {
+        self.outages.iter().any(|outage| {
+            let kind = outage.fault.kind;
+            let has_vanished =
+                kind.silences_node() || kind.stops_agent() && kind != FaultKind::StopAgent;
+            has_vanished
+                && Span::at(outage.span.from).widen(0, LEASE_DURATION + MARGIN).overlaps(span)
         })
     }
 
