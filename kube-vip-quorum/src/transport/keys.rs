@@ -10,6 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use blake2::{Blake2s256, Digest as _};
 use serde::{Deserialize, Serialize};
 use snow::Keypair;
+use snow::error::InitStage;
+use snow::params::DHChoice;
+use snow::resolvers::{CryptoResolver as _, DefaultResolver};
 
 use super::Hello;
 use crate::cluster::NodeId;
@@ -87,6 +90,18 @@ impl Keys {
     /// Generates a key pair, with no trusted peers.
     pub fn random() -> Result<Self, snow::Error> {
         let own = super::session::key_pair()?;
+        Ok(Self { own: Arc::new(own), listed: Arc::default() })
+    }
+
+    /// Derives a key pair from a secret, which may have other uses. No peer is trusted yet.
+    pub fn from_seed(seed: &[u8; 32]) -> Result<Self, snow::Error> {
+        let private =
+            Blake2s256::new_with_prefix("kube-vip mesh key").chain_update(seed).finalize();
+        let mut curve =
+            DefaultResolver.resolve_dh(&DHChoice::Curve25519).ok_or(InitStage::GetDhImpl)?;
+        curve.set(&private);
+
+        let own = Keypair { private: curve.privkey().to_vec(), public: curve.pubkey().to_vec() };
         Ok(Self { own: Arc::new(own), listed: Arc::default() })
     }
 

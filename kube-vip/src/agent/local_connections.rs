@@ -91,7 +91,7 @@ fn ports_with_udp_clients(dataplane: &DataPlane) -> Ports {
     ports
 }
 
-/// Those of `ports` that have an open connection through the service proxy.
+/// Those of `ports` that may have an open connection through the service proxy.
 fn ports_in_conntrack(ports: &Ports) -> Ports {
     let mut used = Ports::new();
     let result = Filter::open().and_then(|filter| {
@@ -112,6 +112,7 @@ fn ports_in_conntrack(ports: &Ports) -> Ports {
 
     if let Err(error) = result {
         debug!(%error, "failed to list conntrack entries");
+        return ports.clone();
     }
     used
 }

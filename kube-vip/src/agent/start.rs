@@ -38,7 +38,7 @@ use crate::drivers::conntrack::Conntrack;
 use crate::drivers::dataplane::ebpf::attach::egress_attach_error;
 use crate::drivers::dataplane::ebpf::hidden_pins;
 use crate::drivers::dataplane::{Driver, Ipv6Upgrade, Sysctls};
-use crate::drivers::peers::{Discovery, Peers};
+use crate::drivers::peers::{Discovery, Identity, Peers};
 use crate::drivers::proxy::Proxies;
 use crate::election::fixed::Fixed;
 use crate::election::kubernetes::group::GroupTasks;
@@ -173,13 +173,16 @@ pub(super) async fn run(
         }
         _ => None,
     };
-    let claim_key = group.as_ref().map(|it| it.handle.public_key());
+    let identity = group.as_ref().map(|group| Identity {
+        claim_key: group.handle.public_key(),
+        mesh_keys: group.mesh_keys.clone(),
+    });
     let leases = candidacy.map(|candidacy| (candidacy, group));
     let mut election =
         election(&config, leases, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;
     let peers = match election.vrrp().filter(|_| config.election.secret().is_some()) {
         Some(groups) => groups.replicate(&config, dataplane.travels()).await?.map(Arc::new),
-        None => peers(election.member(), discovery, claim_key, &mut dataplane),
+        None => peers(election.member(), discovery, identity, &mut dataplane),
     };
     if let Some(peers) = &peers {
         sources.owner_readiness = peers.owner_readiness();
@@ -345,7 +348,7 @@ async fn election(
 fn peers(
     member: Option<&mut Member>,
     discovery: Option<Discovery>,
-    claim_key: Option<String>,
+    identity: Option<Identity>,
     dataplane: &mut Driver,
 ) -> Option<Arc<Peers>> {
     let peers = match member {
@@ -359,7 +362,7 @@ fn peers(
             let replication_maps = dataplane.travels();
             let discovery =
                 discovery.filter(|it| replication_maps.is_some() || it.key == SERVICES_PEER)?;
-            Peers::discover_with_key(discovery, replication_maps, claim_key)
+            Peers::discover_with_key(discovery, replication_maps, identity)
         }
     };
     Some(Arc::new(peers))

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use kube_vip_base::cadence::ROUND;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
+
+use crate::linux::beat;
 
 /// The main loop counts as stalled after this long. Its longest step, building 10,000 tables, takes less.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +32,7 @@ pub(super) async fn forward_eligibility(
         }
         tokio::select! {
             changed = able.changed() => if changed.is_err() { return },
-            () = sleep(Duration::from_secs(1)) => {}
+            () = beat::sleep(ROUND) => {}
         }
     }
 }

@@ -3,14 +3,23 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use kube_vip_base::cadence::BEAT;
+use kube_vip_base::cadence::{BEAT, ROUND};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep_until};
 
 static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The last beat up to `time`.
 pub(crate) fn floor(time: Instant) -> Instant {
-    let offset = time.saturating_duration_since(*FIRST_BEAT).as_nanos() % BEAT.as_nanos();
+    round_down(time, BEAT)
+}
+
+/// Work that repeats after a second or more shares one beat of each round.
+fn step_for(period: Duration) -> Duration {
+    if period < ROUND { BEAT } else { ROUND }
+}
+
+fn round_down(time: Instant, step: Duration) -> Instant {
+    let offset = time.saturating_duration_since(*FIRST_BEAT).as_nanos() % step.as_nanos();
     time - Duration::from_nanos(offset as u64)
 }
 
@@ -18,14 +27,19 @@ pub(crate) fn nearest(time: Instant) -> Instant {
     floor(time + BEAT / 2)
 }
 
-/// Sleeps for `duration`, give or take half a beat.
-pub(crate) fn sleep(duration: Duration) -> Sleep {
-    sleep_until(nearest(Instant::now() + duration))
+/// When work that ran at `time` repeats: at most half a beat after `period`, and once up to a round earlier.
+pub(crate) fn after(time: Instant, period: Duration) -> Instant {
+    round_down(time + period + BEAT / 2, step_for(period))
+}
+
+/// Sleeps until [`after`].
+pub(crate) fn sleep(period: Duration) -> Sleep {
+    sleep_until(after(Instant::now(), period))
 }
 
 /// An interval whose first tick is due at once. Missed ticks are skipped.
 pub(crate) fn interval(period: Duration) -> Interval {
-    let mut interval = interval_at(floor(Instant::now()), period);
+    let mut interval = interval_at(round_down(Instant::now(), step_for(period)), period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }
@@ -41,5 +55,14 @@ mod tests {
         assert_eq!(floor(beat + BEAT * 9 / 10), beat);
         assert_eq!(nearest(beat + BEAT / 3), beat);
         assert_eq!(nearest(beat - BEAT / 3), beat);
+    }
+
+    #[test]
+    fn slow_work_joins_the_round_and_stays_on_it() {
+        let round = *FIRST_BEAT + 3 * ROUND;
+
+        assert_eq!(after(round - 2 * BEAT, ROUND), round);
+        assert_eq!(after(round + BEAT / 10, ROUND), round + ROUND);
+        assert_eq!(after(round + BEAT, BEAT), round + 2 * BEAT);
     }
 }

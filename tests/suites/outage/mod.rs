@@ -212,6 +212,13 @@ fn agents_restart(cluster: &mut Services, owner: &str) -> Result<()> {
             break;
         }
     }
+
+    for node in &restarted {
+        cluster.agent(node).wait_until("replication to both peers", |status| {
+            let peers = status["replication"]["hosts"].as_array().into_iter().flatten();
+            peers.filter(|peer| peer["reached"] == true).count() == 2
+        })?;
+    }
     web().into_iter().try_for_each(|address| cluster.expect_all_pods(address))?;
     expect_survivors(cluster, &mut open, "")
 }

@@ -278,6 +278,13 @@ impl Group {
         Some(Message { has_api: self.offers_api(), claims })
     }
 
+    /// Brings the next heartbeat forward to `time`, unless the cluster's size has slowed the heartbeats.
+    pub fn align_heartbeat(&mut self, time: Duration) {
+        if self.members.heartbeat() == HEARTBEAT {
+            self.next_heartbeat = self.next_heartbeat.min(time);
+        }
+    }
+
     /// Whether a takeover waits for [`Self::caught_up`].
     pub fn must_catch_up(&self, now: Duration) -> bool {
         self.next_catch_up <= now

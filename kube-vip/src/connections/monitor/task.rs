@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
+use kube_vip_base::cadence::{ROUND, rounds};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
@@ -43,6 +44,9 @@ const FORWARDING_SAMPLES: usize = 8;
 /// The entries of removed backends are deleted after at most this many readings.
 const AUDIT_INTERVALS: u32 = 40;
 
+/// After this long without a new connection, the counters are read only once a round.
+const IDLE_AFTER: Duration = rounds(10.0);
+
 pub(super) struct Task {
     shared: Arc<Shared>,
     links: watch::Receiver<Links>,
@@ -64,6 +68,8 @@ pub(super) struct Task {
     forwards: bool,
     /// The last step had nothing to do.
     was_quiet: bool,
+    /// The sum of all opened connections, and since when it is unchanged.
+    opened: (u64, Instant),
 }
 
 impl Task {
@@ -89,6 +95,7 @@ impl Task {
             fault: None,
             forwards: false,
             was_quiet: false,
+            opened: (0, Instant::now()),
         }
     }
 
@@ -99,16 +106,15 @@ impl Task {
             let bulletin = OptionFuture::from(self.bulletin.as_mut().map(Bulletin::receive));
             tokio::select! {
                 () = sleep_until(beat::nearest(next_tick)) => {
-                    // Ticks that a pause has missed are skipped.
-                    next_tick = next_tick.max(Instant::now() - INTERVAL / 2) + INTERVAL;
                     ticks = (ticks + 1) % AUDIT_INTERVALS;
                     self.read_counters(ticks == 0);
-                    if ticks % 2 == 0 {
+                    if ticks % 2 == 0 || self.is_idle() {
                         self.check_forwarding();
                     }
                     if !self.is_quiet() || !self.was_quiet {
                         self.step();
                     }
+                    next_tick = self.next_tick(next_tick);
                     continue;
                 }
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => {
@@ -139,7 +145,21 @@ impl Task {
                 }
             }
             due.get_or_insert(Instant::now() + BATCH_WINDOW);
+            next_tick = next_tick.min(Instant::now() + INTERVAL);
         }
+    }
+
+    fn next_tick(&self, last: Instant) -> Instant {
+        if self.is_idle() {
+            return beat::after(Instant::now(), ROUND);
+        }
+
+        // Ticks that a pause has missed are skipped.
+        last.max(Instant::now() - INTERVAL / 2) + INTERVAL
+    }
+
+    fn is_idle(&self) -> bool {
+        self.is_quiet() && self.opened.1.elapsed() >= IDLE_AFTER
     }
 
     fn inputs(&self) -> Arc<Inputs> {
@@ -161,6 +181,11 @@ impl Task {
             Ok(reading) => reading,
             Err(error) => return debug!(%error, "failed to read the handshake counters"),
         };
+        let opened = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
+        if opened != self.opened.0 {
+            self.opened = (opened, now);
+        }
+
         let resolve = |id| {
             let backend = counters.backend(id);
             if backend.is_none() {

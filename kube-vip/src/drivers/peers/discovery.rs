@@ -15,6 +15,7 @@ use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::mesh::{Host, Mesh};
 use kube_vip_quorum::messaging::{Messenger, Receiver};
+use kube_vip_quorum::transport::{Keys, Protection};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -48,6 +49,13 @@ pub struct Discovery {
     pub leases: u32,
 }
 
+/// The keys that outlast a restart. New ones could not be published without the API server.
+pub(crate) struct Identity {
+    /// The public key that signs this agent's claims to Leases.
+    pub(crate) claim_key: String,
+    pub(crate) mesh_keys: Keys,
+}
+
 /// Handle to the running discovery task.
 pub(super) struct DiscoveryTask {
     last_error: watch::Receiver<Option<String>>,
@@ -61,12 +69,12 @@ impl Discovery {
         self,
         post: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
-        claim_key: Option<String>,
+        identity: Option<Identity>,
     ) -> DiscoveryTask {
         let (end, ended) = oneshot::channel();
         let (errors, last_error) = watch::channel(None);
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.run(post, receiver, claim_key, errors, ended));
+        tasks.spawn(self.run(post, receiver, identity, errors, ended));
         DiscoveryTask { last_error, end, tasks }
     }
 
@@ -74,19 +82,19 @@ impl Discovery {
         mut self,
         post: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
-        claim_key: Option<String>,
+        identity: Option<Identity>,
         last_error: watch::Sender<Option<String>>,
         mut ended: oneshot::Receiver<()>,
     ) {
+        let (claim_key, keys) = identity.map(|known| (known.claim_key, known.mesh_keys)).unzip();
         let mesh = tokio::select! {
-            mesh = self.listen(&receiver, &last_error) => mesh,
+            mesh = self.listen(keys.as_ref(), &receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
         let card = self.annotation(&mesh, claim_key.clone());
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
         let annotation =
             Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
-        post.send_replace(Some(mesh.post()));
         loop {
             let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
             // The key identifies this agent, whichever of its addresses the API shows.
@@ -95,6 +103,7 @@ impl Discovery {
                 serde_json::from_str(text).is_ok_and(|it: PeerAnnotation| it.key == mesh.key())
             };
             mesh.know(self.discovered_peers(&known, shown.filter(is_own).unwrap_or(&card)));
+            post.send_replace(Some(mesh.post()));
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
                 Ok(()) = self.addresses.changed() => annotation.set(self.annotation(&mesh, claim_key.clone())),
@@ -130,11 +139,12 @@ impl Discovery {
     /// Retries until the port can be bound, since a previous agent may still be shutting down.
     async fn listen(
         &self,
+        keys: Option<&Keys>,
         receiver: &Arc<dyn Receiver>,
         last_error: &watch::Sender<Option<String>>,
     ) -> Mesh {
         loop {
-            match listen(&self.node, self.port, receiver).await {
+            match listen(&self.node, self.port, keys, receiver).await {
                 Ok(mesh) => {
                     if last_error.send_replace(None).is_some() {
                         info!("agents on other nodes can reach this one now");
@@ -170,8 +180,20 @@ impl DiscoveryTask {
 }
 
 /// Listens on all addresses, since peers may use any of them.
-async fn listen(node: &str, port: u16, receiver: &Arc<dyn Receiver>) -> io::Result<Mesh> {
-    let at = |address: IpAddr| Mesh::listen(node, (address, port).into(), Arc::clone(receiver));
+async fn listen(
+    node: &str,
+    port: u16,
+    keys: Option<&Keys>,
+    receiver: &Arc<dyn Receiver>,
+) -> io::Result<Mesh> {
+    let keys = match keys {
+        Some(keys) => keys.clone(),
+        None => Keys::random().map_err(io::Error::other)?,
+    };
+    let at = |address: IpAddr| {
+        let protection = Protection::Keys(keys.clone());
+        Mesh::listen_with(protection, node, (address, port).into(), Arc::clone(receiver))
+    };
     match at(Ipv6Addr::UNSPECIFIED.into()).await {
         // Fall back to IPv4 if IPv6 is unavailable.
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {

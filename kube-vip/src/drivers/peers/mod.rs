@@ -49,6 +49,7 @@ use self::caught_up::CaughtUp;
 use self::departed::{Departed, Effects};
 pub use self::discovery::Discovery;
 use self::discovery::DiscoveryTask;
+pub(crate) use self::discovery::Identity;
 use self::outbox::Outbox;
 pub use self::outbox::Progress;
 use self::quarantine::Quarantine;
@@ -60,6 +61,14 @@ use crate::plan::Pace;
 
 /// Poll interval of the peer list.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How a change of the peer list is noticed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PeerList {
+    Polled,
+    /// The messenger is published again.
+    Announced,
+}
 
 /// Flow replication between this agent and its peers.
 pub struct Peers {
@@ -126,12 +135,13 @@ impl Peers {
         post: watch::Receiver<Option<Messenger>>,
         replication_maps: ReplicationMaps,
     ) -> Self {
-        Self::spawn(post, Some(replication_maps))
+        Self::spawn(post, Some(replication_maps), PeerList::Polled)
     }
 
     fn spawn(
         post: watch::Receiver<Option<Messenger>>,
         replication_maps: Option<ReplicationMaps>,
+        list: PeerList,
     ) -> Self {
         let (records, changes, sessions) = match replication_maps {
             Some(ReplicationMaps { records, changes, sessions }) => {
@@ -164,7 +174,7 @@ impl Peers {
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
         }
-        tasks.spawn(manage_senders(Arc::clone(&shared)));
+        tasks.spawn(manage_senders(Arc::clone(&shared), list));
         Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
@@ -176,15 +186,15 @@ impl Peers {
         Self::discover_with_key(discovery, replication_maps.into(), None)
     }
 
-    /// Like [`Self::discover`], and also publishes the key that signs this agent's claims to Leases.
+    /// Like [`Self::discover`], with the keys of an election's member.
     pub(crate) fn discover_with_key(
         discovery: Discovery,
         replication_maps: Option<ReplicationMaps>,
-        claim_key: Option<String>,
+        identity: Option<Identity>,
     ) -> Self {
         let (post, found) = watch::channel(None);
-        let peers = Self::spawn(found, replication_maps);
-        let presence = Some(discovery.start(post, peers.receiver(), claim_key));
+        let peers = Self::spawn(found, replication_maps, PeerList::Announced);
+        let presence = Some(discovery.start(post, peers.receiver(), identity));
         Self { presence, ..peers }
     }
 
@@ -311,7 +321,8 @@ impl Shared {
 }
 
 /// Keeps one sender task running per peer.
-async fn manage_senders(shared: Arc<Shared>) {
+async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
+    let mut post = shared.post.clone();
     let mut senders = JoinSet::new();
     let mut under_way = BTreeMap::new();
     loop {
@@ -341,5 +352,9 @@ async fn manage_senders(shared: Arc<Shared>) {
         }
         let pause = shared.pace.borrow().pause();
         beat::sleep(POLL_INTERVAL + 8 * pause).await;
+        if list == PeerList::Announced {
+            // After discovery has ended, the senders still have flows to flush.
+            let _ = post.changed().await;
+        }
     }
 }

@@ -15,6 +15,7 @@ use super::message::{
 };
 use super::outbox::{Next, Outbox, Sweep};
 use crate::drivers::dataplane::{Key, Link, MapSnapshot, Recorded, Records, Translation, Uplink};
+use crate::linux::beat;
 use crate::plan::Pace;
 use crate::view::Mac;
 
@@ -244,10 +245,17 @@ impl PeerSender {
 }
 
 async fn keepalive_due(outbox: &Outbox, interval: Duration, is_idle: bool) {
-    sleep(interval).await;
-    if is_idle {
-        let _ = timeout_at(Instant::now() + IDLE_DELAY, outbox.greeted.notified()).await;
+    if !is_idle {
+        return sleep(interval).await;
     }
+
+    let earliest = Instant::now() + interval;
+    let greeting = async {
+        while Instant::now() < earliest {
+            outbox.greeted.notified().await;
+        }
+    };
+    let _ = timeout_at(beat::after(earliest, IDLE_DELAY), greeting).await;
 }
 
 /// Builds a message from local stray flows, converting timestamps to ages.

@@ -62,7 +62,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             spawn_blocking(move || timed_scan(&scanner, is_full)).await.unwrap_or_default();
 
         let interval = if has_udp { UDP_SCAN_INTERVAL } else { IDLE };
-        udp_scan_at = beat::floor(began + interval.max(duration * UDP_SCAN_DELAY_FACTOR));
+        udp_scan_at = beat::after(began, interval.max(duration * UDP_SCAN_DELAY_FACTOR));
         if is_full {
             sleep(MIN_SCAN_DELAY.max(duration * SCAN_DELAY_FACTOR)).await;
         }

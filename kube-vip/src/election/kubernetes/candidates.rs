@@ -405,10 +405,15 @@ impl Election for Candidates {
         }
         let now = Instant::now();
         let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
-        let elapsed = self.group().map(AgentGroup::dead_port_detection_time).unwrap_or_default();
-        let delay = self.failover_delay.saturating_sub(elapsed);
+        let group = self.group().cloned();
+        let detection_time = |name: &&str| {
+            Some(group.as_ref()?.dead_port_detection_time(eligibility.links.get(*name)?.index))
+        };
 
         for (lease, candidate) in &mut self.candidates {
+            let interfaces = interfaces.remove(&lease.as_ref()).unwrap_or_default();
+            let elapsed = interfaces.keys().filter_map(detection_time).max().unwrap_or_default();
+            let delay = self.failover_delay.saturating_sub(elapsed);
             let has_connections = candidate.owns() && self.assignment.has_cost(lease);
             candidate.carrier.min_timeout = if has_connections { delay } else { Duration::ZERO };
 
@@ -417,7 +422,6 @@ impl Election for Candidates {
             let others = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
             let lets_own = link.is_some_and(|up| candidate.carrier.may_own(up, others, now));
             let has_successor = has_peer && candidate.owns();
-            let interfaces = interfaces.remove(&lease.as_ref()).unwrap_or_default();
             let hands_over = candidate.carrier.should_hand_over(&interfaces, has_successor, now);
             candidate.set_eligible(able && lets_own && !hands_over);
         }

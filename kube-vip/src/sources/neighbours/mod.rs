@@ -358,7 +358,7 @@ async fn resolve(query: &Query, table: &Table, target: Target) {
 
 fn delayed_interval(period: Duration) -> Interval {
     let mut interval = beat::interval(period);
-    interval.reset_at(beat::nearest(Instant::now() + period));
+    interval.reset_at(beat::after(Instant::now(), period));
     interval
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube_vip_base::cadence::{BEAT, ROUND};
 use kube_vip_kubernetes::lease::{Group, LeaseId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -13,8 +14,6 @@ use tracing::warn;
 use super::directory::{Card, Directory};
 use super::{Shared, now};
 use crate::linux::{StateFile, beat, run_dir};
-
-const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The content of `INSTANCE.election.state`, format 1.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,8 +79,9 @@ pub(super) async fn save(
 
     let (mut saved, mut has_failed) = (Memory::default(), false);
     loop {
-        let is_last =
-            timeout_at(beat::floor(Instant::now() + SAVE_INTERVAL), &mut end).await.is_ok();
+        // While the API server answers, a new agent reads the Leases there.
+        let interval = if saved.is_published && saved.outage.is_none() { ROUND } else { 2 * BEAT };
+        let is_last = timeout_at(beat::after(Instant::now(), interval), &mut end).await.is_ok();
         let memory = {
             let directory = shared.directory();
             shared.group.with(|group| Memory::of(&seed, &directory, group))

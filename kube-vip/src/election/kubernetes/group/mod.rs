@@ -21,6 +21,7 @@ use kube_vip_kubernetes::lease::{
     Group, LeaseId, LeaseName, Liveness, Rule, Settings, SharedGroup,
 };
 use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_quorum::transport::Keys;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -75,6 +76,8 @@ pub(crate) struct AgentGroup(Arc<Shared>);
 /// The group's tasks, which end when this is dropped.
 pub(crate) struct GroupTasks {
     pub(crate) handle: AgentGroup,
+    /// For flow replication; derived from the saved key.
+    pub(crate) mesh_keys: Keys,
     saver: (oneshot::Sender<()>, JoinHandle<()>),
     _tasks: JoinSet<()>,
 }
@@ -141,6 +144,7 @@ impl GroupTasks {
             }
         };
         let signer = Signer::new(&seed).context("failed to derive a key")?;
+        let mesh_keys = Keys::from_seed(&seed).context("failed to derive the replication key")?;
         let frames = PacketSocket::open_for(ETHERTYPE).and_then(|socket| {
             let _ = socket.reserve(QUEUED_FRAMES);
             AsyncPacketSocket::new(socket)
@@ -182,7 +186,7 @@ impl GroupTasks {
         let runner =
             Runner { shared, connections, nodes, signer, link_watch, frames, dropped_claims };
         tasks.spawn(runner.run());
-        Ok(Self { handle, saver: (end, tokio::spawn(saver)), _tasks: tasks })
+        Ok(Self { handle, mesh_keys, saver: (end, tokio::spawn(saver)), _tasks: tasks })
     }
 
     /// Sends the last claims, and saves the state.
@@ -290,9 +294,10 @@ impl AgentGroup {
         self.0.directory().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
-    /// See [`LinkWatch::detection_time`].
-    pub(super) fn dead_port_detection_time(&self) -> Duration {
-        *self.0.detection_time.borrow()
+    /// See [`LinkWatch::detection_time`]. Zero unless this interface is such a port.
+    pub(super) fn dead_port_detection_time(&self, interface: u32) -> Duration {
+        let is_dead = self.0.dead_links.borrow().own.contains(&interface);
+        if is_dead { *self.0.detection_time.borrow() } else { Duration::ZERO }
     }
 
     /// Whether any other agent is heard.

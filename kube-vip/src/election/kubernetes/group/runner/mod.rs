@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use kube_vip_base::cadence::ROUND;
 use kube_vip_kubernetes::lease::{CheckRequest, Group, LeaseId, LeaseName, Message, Responder};
 use kube_vip_kubernetes::nodes::Nodes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::directory::{Card, Rejection};
 use super::link_check::{LinkChecker, Outcome, Samples, Witness};
@@ -19,7 +20,7 @@ use super::link_watch::LinkWatch;
 use super::wire::{ETHERTYPE, Signer};
 use super::{Connections, QUEUED_FRAMES, Shared, now};
 use crate::config::{Config, Owner, Vip};
-use crate::linux::{AsyncPacketSocket, frames};
+use crate::linux::{AsyncPacketSocket, beat, frames};
 use crate::view::{Hop, Link, Mac};
 
 /// The pause after a forged signature, which bounds the time that a flood can take.
@@ -82,6 +83,7 @@ impl Runner {
                 self.shared.group.with(|it| (it.poll(now), it.take_checks(now)));
             if let Some(message) = &message {
                 self.send(message, &senders);
+                self.align_heartbeat();
             }
             if self.shared.group.with(|group| group.must_catch_up(now)) {
                 self.catch_up().await;
@@ -96,6 +98,12 @@ impl Runner {
                 monitor_due.get_or_insert(now + MONITOR_INTERVAL);
             }
         }
+    }
+
+    fn align_heartbeat(&self) {
+        let start = Instant::now();
+        let next_round = now() + (beat::after(start, ROUND) - start);
+        self.shared.group.with(|group| group.align_heartbeat(next_round));
     }
 
     /// Reads all claims that have arrived, which a takeover waits for.
