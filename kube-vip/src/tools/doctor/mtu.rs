@@ -66,7 +66,8 @@ async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
     let socket = UdpSocket::from_std(socket.into())?;
     let (mut largest, mut buffer) = (None, [0; 128]);
     for _ in 0..ROUNDS {
-        for size in SIZES.into_iter().filter(|it| *it < mtu).chain([mtu]) {
+        // The largest goes first, because a rate limit admits only the start of a burst.
+        for size in SIZES.into_iter().filter(|it| *it < mtu).chain([mtu]).rev() {
             socket.send(&request(v4, size)).await?;
         }
         let deadline = Instant::now() + ROUND_TIMEOUT;
