@@ -4,13 +4,14 @@
 //! Each is an extra entry in `NODES`, because a path per frontend would cost every packet a lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use kube_vip_common::table::Slot;
 
 use super::nodes::{link, primary_address};
 use super::{AlternatePath, HopKind, NextHop, Node, paths};
 use crate::config::{Config, Forwarding};
-use crate::view::{PathState, View};
+use crate::view::{Link, PathState, View};
 
 type AlternatePaths = BTreeMap<String, AlternatePath>;
 
@@ -64,30 +65,40 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     }
     let interfaces = config.vips.records().filter_map(|vip| config.interface_for(vip));
     let interfaces: BTreeSet<&String> = interfaces.collect();
-    let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?.index)));
-    let interfaces: Vec<(&String, u32)> = interfaces.collect();
+    let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?)));
+    let interfaces: Vec<(&String, &Link)> = interfaces.collect();
     let mut alternate_paths = AlternatePaths::new();
     for peer in config.probed_peers() {
-        let is_blocked = |v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked;
-        if is_blocked(true) || is_blocked(false) {
-            continue;
-        }
+        let is_blocked = [true, false]
+            .into_iter()
+            .any(|v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked);
         let Some((peer, addresses)) = config.link_addresses.get_key_value(&peer.id) else {
             continue;
         };
-        let usual = nodes.get(peer).and_then(|node| node.hop(true));
-        for (name, index) in
-            interfaces.iter().filter(|(_, it)| usual.is_none_or(|hop| hop.interface != *it))
-        {
-            let mut hops = addresses.iter().filter_map(|address| link(view, *address));
-            if let Some(hop) = hops.find(|hop| hop.interface == *index) {
-                let (peer, hop) = (peer.clone(), Some(hop));
-                alternate_paths.insert(
-                    AlternatePath::over(name, &peer),
-                    AlternatePath { peer, hop4: hop.clone(), hop6: hop },
-                );
+        let Some(node) = nodes.get(peer) else { continue };
+
+        for (name, interface) in &interfaces {
+            if node.hop(true).is_some_and(|usual| usual.interface == interface.index) {
+                continue;
             }
+
+            let mut hops = addresses.iter().filter_map(|address| link(view, *address));
+            let (hop4, hop6) = match hops.find(|hop| hop.interface == interface.index) {
+                Some(hop) if !is_blocked => (Some(hop.clone()), Some(hop)),
+                None if !has_subnet_of(interface, addresses) => continue,
+                // Open connections are found through this entry, so it outlasts a failure of the link.
+                _ => (node.hop4.clone(), node.hop6.clone()),
+            };
+            let path = AlternatePath { peer: peer.clone(), hop4, hop6 };
+            alternate_paths.insert(AlternatePath::over(name, peer), path);
         }
     }
     alternate_paths
+}
+
+fn has_subnet_of(interface: &Link, addresses: &[IpAddr]) -> bool {
+    interface
+        .addresses
+        .iter()
+        .any(|subnet| addresses.iter().any(|address| subnet.contains(address)))
 }

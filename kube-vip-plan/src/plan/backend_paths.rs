@@ -244,7 +244,9 @@ impl<'a> Topology<'a> {
         if self.detours.is_empty() {
             return None;
         }
-        let name = AlternatePath::over(self.view.config.interface_of(&vip)?, &peer.id);
-        self.detours.contains_key(&name).then_some(name)
+        let interface = self.view.config.interface_of(&vip)?;
+        let name = AlternatePath::over(interface, &peer.id);
+        let hop = self.detours.get(&name)?.hop(vip.is_ipv4())?;
+        (hop.interface == self.view.links.get(interface)?.index).then_some(name)
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
         local: true,
         hop4: uplink.clone(),
         hop6: uplink,
-        addresses: view.config.local_peer.addresses.clone(),
+        addresses: local_addresses(view),
         pods: view.config.local_peer.pods.clone(),
         linked: true,
     };
@@ -44,6 +44,28 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
         (peer.id.clone(), Node { local: false, hop4, hop6, addresses, pods, linked })
     });
     std::iter::once((view.config.local_peer.id.clone(), local)).chain(remote).collect()
+}
+
+/// The configured addresses, and then those on further uplinks, at which the programs answer heartbeats too.
+fn local_addresses(view: &View) -> Vec<IpAddr> {
+    let config = &view.config;
+    let mut addresses = config.local_peer.addresses.clone();
+    if config.link_addresses.is_empty() || view.forwards.is_some() {
+        return addresses;
+    }
+
+    let uplinks = config.interfaces().filter_map(|name| view.links.get(name));
+    for subnet in uplinks.flat_map(|link| &link.addresses) {
+        let address = subnet.addr();
+        let is_further = !addresses.contains(&address) && !config.vips.contains(&address);
+        if is_further
+            && primary_address(&config.local_peer, address.is_ipv4()).is_some()
+            && config.link_addresses.values().flatten().any(|peer| subnet.contains(peer))
+        {
+            addresses.push(address);
+        }
+    }
+    addresses
 }
 
 /// Whether the hop's link has one of this host's configured addresses. If not, the peer may reach this host through a

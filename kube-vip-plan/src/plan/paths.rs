@@ -63,15 +63,17 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     if let Some(cause) = blocked_reason(probes, peer, v4) {
         return Some(format!("not forwarding to {id}, using NAT or the service proxy: {cause}"));
     }
-    let fallback = match (paths.direct, paths.other_links) {
-        (PathState::Blocked, _) => "through a tunnel",
-        (_, PathState::Blocked) => "over the default link instead of the VIP's",
-        _ => return None,
-    };
-    Some(format!(
-        "forwarding to {id} {fallback}: the network drops packets with a client's source address; \
-         allow any source address on this host's port"
-    ))
+    match (paths.direct, paths.other_links) {
+        (PathState::Blocked, _) => Some(format!(
+            "forwarding to {id} through a tunnel: the network drops packets with a client's source \
+             address; allow any source address on this host's port"
+        )),
+        (_, PathState::Blocked) => Some(format!(
+            "forwarding to {id} over the default link instead of the VIP's, which has lost probes; \
+             check that both ports work, and that this host's allows any source address"
+        )),
+        _ => None,
+    }
 }
 
 /// The paths to probe, by peer address. Ownership plays no part, so a host knows its paths before it takes over.

@@ -86,14 +86,10 @@ impl Scheduler {
         if probes.channels.contains(&Channel::Ping) {
             self.channels.ping(address);
         }
-        if probes.channels.contains(&Channel::DataPlane)
-            && let Some(data_plane) = &peer.data_plane
-        {
-            self.sockets.send(
-                (address, data_plane.target.port).into(),
-                &self.channels.question(),
-                None,
-            );
+        // A peer's address on a further link has no other probes. Agents that share a Lease have the same port.
+        let port = peer.data_plane.as_ref().map_or(self.port, |data_plane| data_plane.target.port);
+        if probes.channels.contains(&Channel::DataPlane) {
+            self.sockets.send((address, port).into(), &self.channels.question(), None);
         }
         if probes.needs_confirmation && self.channels.solicit(address, now) {
             heartbeat.confirm(Confirmation::Asked);
