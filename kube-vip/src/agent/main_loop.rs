@@ -155,13 +155,7 @@ impl Agent {
         self.snapshot.clear();
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_priority(&state, &state.view);
-        if self.has_planned
-            && let Some(cluster) = &state.cluster
-        {
-            let local = self.local_connections.ports(&state.desired.dataplane);
-            let costs = plan::move_costs(&state.view, &state.desired.dataplane, &local);
-            self.election.set_move_costs(costs, cluster.options.failover_delay);
-        }
+        self.set_move_costs(&state);
         let ports = state.view.ports.clone();
         drop(state);
         self.election.tick(&self.written, &ports).await;

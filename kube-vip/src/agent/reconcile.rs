@@ -100,8 +100,16 @@ impl Agent {
         self.sources.probe(&view.config, plan::targets(&view, &desired.dataplane));
         state.drivers.peers.iter().for_each(|peers| peers.set_pace(&self.sources.pace()));
         self.sources.save_verdicts();
+        let is_starting = !state.ready
+            || state.view.standings.is_empty()
+            || state.view.has_service_proxy != view.has_service_proxy;
         self.record(state, view, desired, outcome);
         self.confirm_endpoints(state);
+
+        // A restarted owner already has connections, so its failover delay cannot wait for the next tick.
+        if is_starting {
+            self.set_move_costs(state);
+        }
         if !state.ready && state.failures.is_empty() && !is_partial {
             state.ready = true;
             info!(instance = state.config.instance, "ready");
@@ -296,6 +304,16 @@ impl Agent {
             peers: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
             forwards: state.drivers.dataplane.unavailable.is_none(),
         });
+    }
+
+    pub(super) fn set_move_costs(&mut self, state: &State) {
+        if self.has_planned
+            && let Some(cluster) = &state.cluster
+        {
+            let local = self.local_connections.ports(&state.desired.dataplane);
+            let costs = plan::move_costs(&state.view, &state.desired.dataplane, &local);
+            self.election.set_move_costs(costs, cluster.options.failover_delay);
+        }
     }
 
     pub(super) fn set_eligibility(&mut self, state: &State, view: &View) {

@@ -22,6 +22,9 @@ pub(super) struct Carrier {
     /// The uplink had a carrier at the last check.
     was_up: bool,
     down: Option<Down>,
+    /// How long a standby that regains its carrier waits for the owner, which may have lost it too.
+    pub(super) return_delay: Duration,
+    waits_until: Option<Instant>,
     /// The Lease's interfaces that had a carrier at the last check.
     up: BTreeSet<String>,
     /// The one that has lost it since, and when the Lease is left to other hosts for that.
@@ -32,6 +35,7 @@ pub(super) struct Carrier {
 struct Down {
     since: Instant,
     grace: Duration,
+    was_standby: bool,
 }
 
 impl Carrier {
@@ -41,6 +45,8 @@ impl Carrier {
             min_timeout: Duration::ZERO,
             was_up: false,
             down: None,
+            return_delay: Duration::ZERO,
+            waits_until: None,
             up: BTreeSet::new(),
             handover: None,
         }
@@ -69,15 +75,25 @@ impl Carrier {
         self.handover.as_ref().is_some_and(|(_, from)| *from <= now)
     }
 
+    /// Delays a handover that is due, because no other host has the link either.
+    pub(super) fn postpone_handover(&mut self, now: Instant) {
+        if let Some((_, from)) = &mut self.handover {
+            *from = (*from).max(now + HANDOVER_TIME);
+        }
+    }
+
     /// Whether this host may own VIPs now; `others` is whether another one is known to own them.
     pub(super) fn may_own(&mut self, linked: bool, others: bool, now: Instant) -> bool {
         let was_up = std::mem::replace(&mut self.was_up, linked);
         if linked {
-            self.down = None;
-            return true;
+            if self.down.take().is_some_and(|down| down.was_standby) {
+                self.waits_until = Some(now + self.return_delay);
+            }
+            return self.waits_until.is_none_or(|time| time <= now);
         }
         let grace = if was_up { self.timeout() } else { Duration::ZERO };
-        let down = *self.down.get_or_insert(Down { since: now, grace });
+        let down =
+            *self.down.get_or_insert(Down { since: now, grace, was_standby: was_up && others });
         let time = now.duration_since(down.since);
         time < down.grace || self.unlinked.alone && !others && time >= down.grace + NO_CARRIER_DELAY
     }
@@ -88,11 +104,11 @@ impl Carrier {
 
     /// Time until a timeout may change this host's eligibility.
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        let down = self.down.map(|Down { since, grace }| (since + grace, NO_CARRIER_DELAY));
+        let down = self.down.map(|Down { since, grace, .. }| (since + grace, NO_CARRIER_DELAY));
         let handover = self.handover.as_ref().map(|(_, from)| (*from, HANDOVER_TIME));
         let times =
             down.into_iter().chain(handover).flat_map(|(from, length)| [from, from + length]);
-        times.filter(|time| now < *time).map(|time| time - now).min()
+        times.chain(self.waits_until).filter(|time| now < *time).map(|time| time - now).min()
     }
 }
 

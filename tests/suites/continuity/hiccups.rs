@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::clients::Clients;
 use lab::{
-    Client, ControlPlane, Kubernetes, OwnerPoller, Server, Services, VIPS, eventually,
+    Client, ControlPlane, Kubernetes, Lab, OwnerPoller, Server, Services, VIPS, eventually,
     expect_one_answer,
 };
 
@@ -59,6 +59,50 @@ fn the_control_planes_address_outlasts_hiccups() -> Result<()> {
         ensure!(!plane.agent(&first).log().contains("the same name"), "a false namesake");
         Ok(())
     })
+}
+
+#[test]
+fn the_control_planes_address_outlasts_a_failed_switch() -> Result<()> {
+    let timings = [("vip_leaseduration", "15"), ("vip_renewdeadline", "10")];
+    ControlPlane::start(&[&timings[..], &[("svc_enable", "false")]].concat())?.explain(|plane| {
+        let owner = plane.owner()?;
+        let standbys = plane.others(&owner);
+        expect_delay(plane, "the control plane")?;
+
+        for loses_carrier in [true, false] {
+            fail_switch(&plane.lab, &owner, &standbys, loses_carrier)?;
+            sleep(3 * SETTLE_TIME);
+            ensure!(plane.owner()? == owner, "a move; carriers were lost: {loses_carrier}");
+        }
+
+        plane.agent(&owner).restart()?;
+        plane.agent(&owner).wait_until("ownership", |status| status["vips"][0]["owned"] == true)?;
+        pause(plane, &owner)?;
+        ensure!(plane.owner()? == owner, "a move after a pause that followed a restart");
+        Ok(())
+    })
+}
+
+/// All ports fail for longer than the failover delay, and the owner's returns last.
+fn fail_switch(lab: &Lab, owner: &str, standbys: &[String], loses_carrier: bool) -> Result<()> {
+    let fail = if loses_carrier { Lab::unplug } else { Lab::isolate };
+    for node in standbys {
+        fail(lab, node)?;
+    }
+    fail(lab, owner)?;
+    sleep(Duration::from_millis(4500));
+
+    for node in standbys {
+        lab.plug_in(node)?;
+        if !loses_carrier {
+            lab.wire().shell(&format!(
+                "nft 'flush chain netdev faults ingress_{node}; flush chain netdev faults egress_{node}'"
+            ))?;
+        }
+    }
+    sleep(HICCUP / 2);
+    lab.plug_in(owner)?;
+    lab.heal()
 }
 
 /// The backup names an earlier owner. The API servers keep running, so that the agents have no other reason to move.

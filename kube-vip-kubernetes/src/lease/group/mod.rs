@@ -127,8 +127,26 @@ impl Group {
     pub fn set_failover_delay(&mut self, delay: Duration, costly: &BTreeSet<LeaseId>) {
         self.members.failover_delay = delay;
         for (lease, seat) in &mut self.seats {
-            seat.failover_delay = if costly.contains(lease) { delay } else { Duration::ZERO };
+            let delay = if costly.contains(lease) { delay } else { Duration::ZERO };
+            if seat.is_owner() && seat.failover_delay < delay {
+                self.news.insert(*lease);
+            }
+            seat.failover_delay = delay;
         }
+    }
+
+    /// A follower that has lost one of a Lease's links announces itself as a reserve.
+    pub fn set_lost_link(&mut self, lease: LeaseId, is_lost: bool) {
+        if std::mem::replace(&mut self.seat(lease).has_lost_link, is_lost) != is_lost {
+            self.changed.insert(lease);
+        }
+    }
+
+    /// Whether every agent that is heard has announced that it would be a poor owner.
+    pub fn are_all_reserves(&self, now: Duration, lease: LeaseId) -> bool {
+        let Some(seat) = self.seats.get(&lease) else { return false };
+        let mut others = self.members.delegates().filter(|node| self.members.is_live(now, node));
+        others.all(|node| seat.is_reserve(now, node))
     }
 
     /// The delay that the owner of a Lease has announced, if any.

@@ -135,6 +135,7 @@ pub(crate) struct Seat {
     pub(crate) is_successor: bool,
     /// Only the first successors do, since every agent must verify every reply.
     pub(crate) answers_intents: bool,
+    pub(crate) has_lost_link: bool,
     /// Followers that wait say so, and these have, at these times.
     pub(crate) announces_reserve: bool,
     reserves: BTreeMap<String, Duration>,
@@ -319,7 +320,7 @@ impl Seat {
             && others.any(|node| members.reaches_api(node) && !self.is_reserve(now, node))
     }
 
-    fn is_reserve(&self, now: Duration, node: &str) -> bool {
+    pub(super) fn is_reserve(&self, now: Duration, node: &str) -> bool {
         self.reserves.get(node).is_some_and(|at| now < *at + CLAIM_LIFETIME)
     }
 

@@ -36,6 +36,8 @@ pub struct Succession {
     claimant: Option<Option<String>>,
     /// A tenure has ended in the last step, whose actions close the fence.
     has_ended: bool,
+    /// The last tenure ended because this host was ineligible, as without a carrier.
+    was_interrupted: bool,
     /// The other agents take over without a release in the record, which cannot be written.
     skips_release: bool,
     /// A decision that the record does not explain, for the log.
@@ -81,6 +83,7 @@ impl Succession {
             first_read: None,
             claimant: None,
             has_ended: false,
+            was_interrupted: false,
             skips_release: false,
             decision: None,
             wake: Duration::MAX,

@@ -226,6 +226,7 @@ impl Succession {
         tenure.withdraw(step);
         step.seat.end(step.now.boot, Claim { kind, epoch });
         (self.attempt, self.has_ended) = (Attempt::default(), true);
+        self.was_interrupted = !self.candidate.fit;
     }
 
     /// An error ends the tenure, and says how to announce that.

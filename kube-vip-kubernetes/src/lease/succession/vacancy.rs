@@ -35,6 +35,17 @@ pub(super) struct Attempt {
     has_heard: bool,
     /// Nothing was heard during or after the last check, so the probes of the next one may be lost too.
     was_deaf: bool,
+    outage: Outage,
+}
+
+/// A time in which this host heard nothing. If the switch had failed, the holder returns at about the same moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Outage {
+    #[default]
+    None,
+    Lasts,
+    /// The holder has been given its failover delay again. That happens once, since a link may be heard only at times.
+    IsOver,
 }
 
 impl Attempt {
@@ -90,10 +101,13 @@ impl Succession {
         self.attempt.phase = phase;
         self.attempt.has_heard &= is_vacant;
         self.attempt.was_deaf &= is_vacant;
+        if !is_vacant && std::mem::take(&mut self.attempt.outage) == Outage::IsOver {
+            self.attempt.not_before = Duration::ZERO;
+        }
         // Messages are paced, so one that is sent now would delay the announcement of a release.
         if self.tenure.is_none() && !self.has_ended {
-            let is_reserve =
-                step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
+            let is_reserve = step.seat.has_lost_link
+                || step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
             let kind = match phase {
                 Phase::Checking(_) => Some(ClaimKind::Intent),
                 _ => is_reserve.then_some(ClaimKind::Reserve),
@@ -154,9 +168,14 @@ impl Succession {
         if !step.has_reached(time) {
             return false;
         }
-        // An agent with the API server knows better which Services still exist.
+
+        // An agent with the API server knows better which Services still exist, but the last owner has their connections.
+        let returns = self.was_interrupted
+            && !self.candidate.waits
+            && self.candidate.holds()
+            && rival.is_none();
         let leaver = rival.filter(|it| !it.claim.kind.is_active()).map(|it| it.node.as_str());
-        let defers = !step.seat.has_api && members.has_api(now, leaver);
+        let defers = !returns && !step.seat.has_api && members.has_api(now, leaver);
         if defers || matches!(members.rule(now, &step.seat.links), Rule::Strict(_)) {
             // Either can end through silence, which raises no event.
             step.has_reached(now + HEARTBEAT);
@@ -252,6 +271,10 @@ impl Succession {
             Phase::Deaf(since) => {
                 self.attempt.has_heard = self.hears_network(step, since);
                 self.attempt.was_deaf = !self.attempt.has_heard;
+                if let Some(delay) = self.delay_after_outage(step, since) {
+                    self.attempt.has_heard = false;
+                    return self.retry(step, delay);
+                }
                 match self.attempt.has_heard || step.has_reached(since + RETRY_AFTER_CHECK) {
                     true => self.retry(step, Duration::ZERO),
                     false => Phase::Deaf(since),
@@ -261,6 +284,26 @@ impl Succession {
                 Phase::Acquiring(until)
             }
             Phase::Acquiring(_) => self.retry(step, Duration::ZERO),
+        }
+    }
+
+    /// The holder's failover delay, if this host has just begun to hear again. The last check began at `since`.
+    fn delay_after_outage(&mut self, step: &mut Step<'_>, since: Duration) -> Option<Duration> {
+        let delay = step.seat.rival.as_ref()?.failover_delay();
+        if delay.is_zero() || self.attempt.silent_since.is_none() {
+            return None;
+        }
+
+        match self.attempt.outage {
+            Outage::None if !self.attempt.has_heard && step.has_reached(since + BEAT) => {
+                self.attempt.outage = Outage::Lasts;
+                None
+            }
+            Outage::Lasts if self.attempt.has_heard => {
+                self.attempt.outage = Outage::IsOver;
+                Some(delay)
+            }
+            _ => None,
         }
     }
 

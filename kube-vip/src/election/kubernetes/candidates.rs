@@ -414,14 +414,24 @@ impl Election for Candidates {
             let interfaces = interfaces.remove(&lease.as_ref()).unwrap_or_default();
             let elapsed = interfaces.keys().filter_map(detection_time).max().unwrap_or_default();
             let delay = self.failover_delay.saturating_sub(elapsed);
-            let has_connections = candidate.owns() && self.assignment.has_cost(lease);
-            candidate.carrier.min_timeout = if has_connections { delay } else { Duration::ZERO };
+            let delay = if self.assignment.has_cost(lease) { delay } else { Duration::ZERO };
+            let owns = candidate.owns();
+            candidate.carrier.min_timeout = if owns { delay } else { Duration::ZERO };
+            candidate.carrier.return_delay = if owns { Duration::ZERO } else { delay };
+
+            let has_lost_link = interfaces.len() > 1 && interfaces.values().any(|is_up| !is_up);
+            let is_lost_everywhere = group
+                .as_ref()
+                .is_some_and(|group| group.share_lost_link(lease.as_ref(), has_lost_link));
+            if owns && is_lost_everywhere {
+                candidate.carrier.postpone_handover(now);
+            }
 
             let link = links.get(&lease.as_ref()).copied();
             let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));
             let others = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
             let lets_own = link.is_some_and(|up| candidate.carrier.may_own(up, others, now));
-            let has_successor = has_peer && candidate.owns();
+            let has_successor = has_peer && owns;
             let hands_over = candidate.carrier.should_hand_over(&interfaces, has_successor, now);
             candidate.set_eligible(able && lets_own && !hands_over);
         }

@@ -183,8 +183,16 @@ impl GroupTasks {
         }
         let handle = AgentGroup(Arc::clone(&shared));
         let link_watch = LinkWatch::default();
-        let runner =
-            Runner { shared, connections, nodes, signer, link_watch, frames, dropped_claims };
+        let runner = Runner {
+            shared,
+            connections,
+            nodes,
+            signer,
+            link_watch,
+            monitored: BTreeMap::new(),
+            frames,
+            dropped_claims,
+        };
         tasks.spawn(runner.run());
         Ok(Self { handle, mesh_keys, saver: (end, tokio::spawn(saver)), _tasks: tasks })
     }
@@ -298,6 +306,15 @@ impl AgentGroup {
     pub(super) fn dead_port_detection_time(&self, interface: u32) -> Duration {
         let is_dead = self.0.dead_links.borrow().own.contains(&interface);
         if is_dead { *self.0.detection_time.borrow() } else { Duration::ZERO }
+    }
+
+    /// Tells the other agents whether this host has lost one of a Lease's links. Returns whether all of them have.
+    pub(super) fn share_lost_link(&self, lease: Option<&LeaseName>, is_lost: bool) -> bool {
+        let lease = LeaseId::of(lease.unwrap_or(&self.0.main_lease));
+        self.0.group.with(|group| {
+            group.set_lost_link(lease, is_lost);
+            is_lost && group.are_all_reserves(now(), lease)
+        })
     }
 
     /// Whether any other agent is heard.

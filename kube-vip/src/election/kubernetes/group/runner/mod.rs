@@ -42,6 +42,8 @@ pub(super) struct Runner {
     pub(super) nodes: Option<watch::Receiver<Option<Nodes>>>,
     pub(super) signer: Signer,
     pub(super) link_watch: LinkWatch,
+    /// The probed nodes, and when the group last asked for each.
+    pub(super) monitored: BTreeMap<String, Duration>,
     pub(super) frames: AsyncPacketSocket,
     /// Claims that the eBPF programs have dropped before a packet socket could see them.
     pub(super) dropped_claims: mpsc::Receiver<(IpAddr, Mac)>,

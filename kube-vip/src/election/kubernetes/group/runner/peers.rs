@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
+use kube_vip_base::cadence::rounds;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -13,15 +15,27 @@ use super::{Runner, address};
 use crate::config::Config;
 use crate::view::{DeadLinks, Hop};
 
+/// An owner that has just released its Leases may have lost a link, which its probes are about to show.
+const LINGER_TIME: Duration = rounds(2.0);
+
 impl Runner {
-    pub(super) fn monitor(&self) {
+    pub(super) fn monitor(&mut self) {
+        let now = now();
+        self.monitored.retain(|_, wanted| now < *wanted + LINGER_TIME);
+        for node in self.shared.group.with(|group| group.monitored()) {
+            self.monitored.insert(node, now);
+        }
+
         let mut hosts = BTreeSet::new();
         {
             let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
-            for node in self.shared.group.with(|group| group.monitored()) {
-                let Some(agent) = directory.agents.get(&node) else { continue };
-                hosts.extend(address(&agent.card, &config));
-                hosts.extend(self.addresses_by_link(&node, &agent.card, &config).into_values());
+            for (node, wanted) in &self.monitored {
+                let Some(agent) = directory.agents.get(node) else { continue };
+                let by_link = self.addresses_by_link(node, &agent.card, &config);
+                if *wanted == now || by_link.len() > 1 {
+                    hosts.extend(address(&agent.card, &config));
+                    hosts.extend(by_link.into_values());
+                }
             }
         }
 
