@@ -75,3 +75,12 @@ fn a_node_that_returns_without_its_agent_takes_no_connection() -> Result<()> {
          1+22 kill-agent n3; 7+8 unplug n3",
     )
 }
+
+#[test]
+fn a_new_agent_keeps_the_connections_that_its_node_got_without_one() -> Result<()> {
+    replay(
+        Mode::Bgp,
+        "routed/v4 link/v4; 0 start n2/a blue; 0 start n3/a blue; 22 set label=changed; \
+         2+12 kill-agent n2; 6.5+3 silence n3",
+    )
+}

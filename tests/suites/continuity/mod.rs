@@ -33,6 +33,7 @@ fn connections_to_a_service_outlast_everyday_events() -> Result<()> {
             ("an unready Pod", withdrawal::unready_pod),
             ("edits", withdrawal::edits),
             ("mistyped annotations", withdrawal::mistyped_annotations),
+            ("an agent starts over kube-proxy", restarts::start_over_kube_proxy),
             ("a removed port", removals::mistyped_port),
             ("the only Pod's node is silent", silence::only_pod),
             ("a standby is cut off", hiccups::standby_with_stranger),

@@ -13,9 +13,10 @@ use lab::{
 use serde_json::json;
 
 use super::{
-    LONG_LEASE, SETTLE_TIME, SinglePod, annotation, expect_served, leave_to_proxy, other_node,
-    patch, serve_on_all_nodes, serve_single_pod, web,
+    LONG_LEASE, SETTLE_TIME, SinglePod, TIMEOUT, annotation, expect_served, leave_to_proxy,
+    other_node, patch, serve_on_all_nodes, serve_single_pod, web,
 };
+use crate::services::sessions::Sessions;
 
 pub(super) const PORT: u16 = 8080;
 
@@ -65,6 +66,30 @@ pub(super) fn owner_of_proxied_port(cluster: &mut Services) -> Result<()> {
 
     let client = Client::start(cluster.lab.host("c1"))?;
     kill_repeatedly(cluster.agent(&owner), &client, &web(), 80)
+}
+
+/// The owner has only the addresses and kube-proxy, as under Go kube-vip, until its agent starts.
+pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    let [v4, v6] = web();
+    cluster.agent(&owner).process().kill()?;
+    cluster.agent(&owner).cli(&["cleanup", "--all"])?;
+    let assign =
+        format!("ip address add {v4} dev eth0; ip address add {v6} dev eth0 nodad preferred_lft 0");
+    cluster.lab.host(&owner).shell(&assign)?;
+    for vip in web() {
+        cluster.expect_new_client(vip, TIMEOUT)?;
+    }
+
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+    let sessions = Sessions::open(cluster.lab.host("c1"), &web().map(|vip| (vip, 80).into()))?;
+    cluster.agent(&owner).restart()?;
+    wait_until_owner(cluster.agent(&owner))?;
+    expect_served(cluster)?;
+    sleep(SETTLE_TIME);
+
+    clients.expect_unbroken()?;
+    sessions.expect_kept()
 }
 
 pub(super) fn absent_agent(cluster: &mut Services) -> Result<()> {

@@ -91,6 +91,15 @@ impl PreviousTable {
         }
     }
 
+    /// Like [`Self::add_this_host`], for some slots.
+    pub(crate) fn add_this_host_to(&mut self, slots: &BTreeSet<u32>) {
+        for index in slots {
+            if let Some(slot) = self.0.get_mut(*index as usize) {
+                slot.was_here = true;
+            }
+        }
+    }
+
     /// Fills the free places in the histories of this host's slots.
     pub(crate) fn add_hosts(&mut self, nodes: &[u16], hosts: &BTreeSet<u32>) {
         let others = hosts.iter().map(|host| *host as u16).filter(|host| *host != THIS_NODE);

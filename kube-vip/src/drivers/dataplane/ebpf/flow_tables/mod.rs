@@ -146,7 +146,7 @@ impl FlowTables {
         &self.of(V::FLOWS)[0]
     }
 
-    fn replies<V: Version>(&self) -> &FlowTable {
+    pub(crate) fn replies<V: Version>(&self) -> &FlowTable {
         &self.of(V::FLOWS)[1]
     }
 

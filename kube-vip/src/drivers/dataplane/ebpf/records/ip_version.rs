@@ -34,6 +34,8 @@ pub(crate) trait Version {
 
     fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> Self::Tuple;
     fn parts(tuple: &Self::Tuple) -> (SocketAddr, SocketAddr, u8);
+    /// A record that rewrites to this address, and counts for no backend.
+    fn endpoint(to: SocketAddr, stamp: u32) -> Self::Endpoint;
     /// The flow's start time; `None` if it is closed.
     fn since(endpoint: &Self::Endpoint) -> Option<u32>;
     /// The flow's backend and timestamp.
@@ -77,6 +79,11 @@ macro_rules! version {
                 let from = $socket_of(tuple.source.into(), tuple.source_port);
                 let to = $socket_of(tuple.destination.into(), tuple.destination_port);
                 (from, to, tuple.protocol as u8)
+            }
+
+            fn endpoint(to: SocketAddr, stamp: u32) -> $endpoint {
+                let address = Self::tuple(to, to, 0).destination;
+                $endpoint { address, port: to.port(), stamp, ..$endpoint::default() }
             }
 
             fn since(endpoint: &$endpoint) -> Option<u32> {

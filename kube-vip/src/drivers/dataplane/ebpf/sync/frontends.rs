@@ -16,6 +16,7 @@ use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, Slot, TableSize};
 
 use super::absent_nodes::AbsentNodes;
 use super::delta::Delta;
+use super::inherited_flows::{UsedSlots, used_slots};
 use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::history::{PreviousTable, Words};
@@ -85,6 +86,7 @@ struct HistoryInputs<'a> {
     all_kept: bool,
     /// The frontends whose flows get other slots, with the id and size of their present table.
     rehashed: BTreeMap<TransportAddr, (u32, TableSize)>,
+    inherited_slots: UsedSlots,
 }
 
 impl MapSync {
@@ -101,12 +103,18 @@ impl MapSync {
         let absent = AbsentNodes::new(&self.open_flows, &self.nodes);
         absent.remove_lost_strays(&maps.flow_tables)?;
 
+        let inherited_slots = if self.leftover_tables.is_empty() {
+            UsedSlots::new()
+        } else {
+            used_slots(&maps.flow_tables, &self.ports)?
+        };
         let known = HistoryInputs {
             desired,
             kept,
             absent: &absent,
             all_kept: self.remembered.is_subset(kept) && absent == self.absent_nodes,
             rehashed: self.rehashed(delta),
+            inherited_slots,
         };
         if !known.all_kept {
             self.add_unchanged(&mut recipes);
@@ -265,8 +273,11 @@ impl MapSync {
         if let Some(standbys) = &standbys {
             before.add_standbys(&new.nodes, standbys);
         }
-        if has_returned {
+        if has_returned || self.adoption.ports.contains(&port) {
             before.add_this_host();
+        }
+        if let Some(slots) = inputs.inherited_slots.get(&id) {
+            before.add_this_host_to(slots);
         }
 
         // Peers notice an absent agent at different times, and one that still forwards starts sessions on any host.

@@ -6,6 +6,7 @@
 
 mod absent_nodes;
 mod addresses;
+mod adoption;
 mod affinities;
 mod backend_refs;
 mod backends;
@@ -14,6 +15,7 @@ mod drains;
 mod egress;
 mod far_nodes;
 mod frontends;
+mod inherited_flows;
 mod inherited_hops;
 mod leases;
 mod nodes;
@@ -47,6 +49,7 @@ use tracing::info;
 
 use self::absent_nodes::AbsentNodes;
 use self::addresses::{VipInputs, closed_ports};
+use self::adoption::Adoption;
 use self::affinities::Affinities;
 use self::backend_refs::RefCounts;
 use self::backends::local_backends;
@@ -145,6 +148,7 @@ pub struct MapSync {
     /// Current and former local backends. Connections to a removed backend continue, so its replies must still be
     /// rewritten.
     served: BTreeSet<TransportAddr>,
+    adoption: Adoption,
     drains: Drains,
     replaced: Replaced,
     removed_ports: RemovedPorts,
@@ -228,6 +232,7 @@ impl MapSync {
             leases: Ids::new(0, LEASES as u32),
             leftover_leases: BTreeMap::new(),
             served: BTreeSet::new(),
+            adoption: Adoption::default(),
             drains: Drains::default(),
             replaced: Replaced::default(),
             removed_ports: RemovedPorts::default(),
@@ -359,11 +364,18 @@ impl MapSync {
         let expired = self.replaced.expire(Instant::now());
         let delta = self.delta(desired, expired, sure);
         let recipes = self.add_backends(maps, desired, &delta.changed)?;
-        let here = local_backends(&delta.changed);
+
+        let changed = delta.changed.iter().map(|(port, _)| *port);
+        let new_ports = changed.filter(|port| !self.ports.contains_key(port));
+        self.adoption.begin(&maps.flow_tables, desired, new_ports)?;
+
+        let mut here = local_backends(&delta.changed);
+        here.extend(&self.adoption.ports);
         self.assign_lease_indices(addresses, desired)?;
         let served = here.into_iter().chain(closed_ports(desired, closed));
         let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
         let changes = self.change_ports(maps, desired, &delta, &recipes, sure)?;
+        self.adoption.finish(&maps.flow_tables, desired)?;
         self.update_snapshot_frontends(&delta);
         // The remaining steps only remove unreferenced entries.
         self.remove_vips(maps, desired, &unwanted)?;

@@ -1,0 +1,131 @@
+//! Keeps the connections that the service proxy accepted before this host balanced their port.
+//!
+//! That happens under Go kube-vip, without eBPF, and for a port that appears while no agent runs. Each connection gets
+//! the records that it would have from a delegated port, so its packets still reach conntrack unchanged.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use tracing::{debug, info};
+
+use crate::config::TransportAddr;
+use crate::drivers::dataplane::ebpf::clock;
+use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
+use crate::drivers::dataplane::ebpf::records::Flow;
+use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
+use crate::drivers::dataplane::ebpf::sys::SysError;
+use crate::linux::netfilter::Filter;
+use crate::plan::DataPlane;
+
+/// A new agent has planned all existing ports within this time.
+const STARTUP_TIME: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Adoption {
+    first_update: Option<Instant>,
+    /// The new ports of this update that have such connections.
+    pub(super) ports: BTreeSet<TransportAddr>,
+}
+
+impl Adoption {
+    /// To be called before the tables of `new_ports` are built.
+    pub(super) fn begin(
+        &mut self,
+        tables: &FlowTables,
+        desired: &DataPlane,
+        new_ports: impl Iterator<Item = TransportAddr>,
+    ) -> Result<(), SysError> {
+        let is_starting =
+            self.first_update.get_or_insert_with(Instant::now).elapsed() < STARTUP_TIME;
+        let has_service_proxy = desired.clients.leaves_udp;
+        if is_starting && has_service_proxy {
+            self.ports = adopt(tables, desired, &new_ports.collect())?;
+        }
+        Ok(())
+    }
+
+    /// Adopts the connections that began while the tables were built.
+    pub(super) fn finish(
+        &mut self,
+        tables: &FlowTables,
+        desired: &DataPlane,
+    ) -> Result<(), SysError> {
+        let ports = adopt(tables, desired, &std::mem::take(&mut self.ports))?;
+        if !ports.is_empty() {
+            info!(ports = ports.len(), "keeping the service proxy's open connections");
+        }
+        Ok(())
+    }
+}
+
+/// Returns those of `ports` that have connections.
+fn adopt(
+    tables: &FlowTables,
+    desired: &DataPlane,
+    ports: &BTreeSet<TransportAddr>,
+) -> Result<BTreeSet<TransportAddr>, SysError> {
+    let mut used = BTreeSet::new();
+    if ports.is_empty() {
+        return Ok(used);
+    }
+
+    for flow in proxied_flows(ports) {
+        // A former owner's entry would draw the session away from its present Pod.
+        let is_held = desired.vips.get(&flow.vip.ip()).is_some_and(|vip| vip.held);
+        if is_local(desired, flow.client.ip()) || flow.is_udp() && !is_held {
+            continue;
+        }
+
+        match flow.vip {
+            SocketAddr::V4(_) => record::<V4>(tables, &flow)?,
+            SocketAddr::V6(_) => record::<V6>(tables, &flow)?,
+        }
+        used.extend(flow.port());
+    }
+    Ok(used)
+}
+
+fn proxied_flows(ports: &BTreeSet<TransportAddr>) -> Vec<Flow> {
+    let mut flows = Vec::new();
+    let result = Filter::open().and_then(|filter| {
+        filter.connections(|connection| {
+            let client = SocketAddr::new(connection.addresses[0], connection.client_port);
+            let flow = Flow { client, vip: connection.target, protocol: connection.protocol };
+            let is_proxied = !connection.is_closed && connection.server != connection.target;
+            if is_proxied && flow.port().is_some_and(|port| ports.contains(&port)) {
+                flows.push(flow);
+            }
+        })
+    });
+
+    if let Err(error) = result {
+        debug!(%error, "failed to list conntrack entries");
+    }
+    flows
+}
+
+/// The packets of such a client pass no uplink.
+fn is_local(desired: &DataPlane, client: IpAddr) -> bool {
+    let Some((_, node)) = desired.local() else { return false };
+    node.addresses.contains(&client)
+        || node.pods.iter().any(|range| range.contains(&client))
+        || desired.vips.contains_key(&client)
+}
+
+fn record<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
+    // A TCP flow's stamp is its start, which is unknown.
+    let stamp = if flow.is_udp() { clock::seconds() } else { 0 };
+    let unchanged = V::endpoint(flow.vip, stamp);
+
+    tables.reserve(V::FLOWS, 1);
+    if tables
+        .established::<V>()
+        .insert(&V::tuple(flow.client, flow.vip, flow.protocol), &unchanged)?
+    {
+        tables
+            .replies::<V>()
+            .insert(&V::tuple(flow.vip, flow.client, flow.protocol), &unchanged)?;
+    }
+    Ok(())
+}
