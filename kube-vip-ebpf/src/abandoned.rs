@@ -45,6 +45,13 @@ fn heartbeat_age() -> u32 {
     }
 }
 
+/// Whether the agent has missed some heartbeats, but not for longer than a restart may take.
+#[inline(always)]
+pub(crate) fn may_be_restarting() -> bool {
+    const MISSED_SECONDS: u32 = 3;
+    heartbeat_age().wrapping_sub(MISSED_SECONDS) < EXPIRY - MISSED_SECONDS
+}
+
 #[inline(always)]
 fn flags() -> u32 {
     SETTINGS.get(0).map_or(0, |settings| settings.flags)

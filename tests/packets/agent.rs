@@ -273,7 +273,6 @@ fn an_unknown_connection_is_refused_by_the_kernel() {
     for desired in [held, elsewhere] {
         for (backends, reasons) in [
             (vec![At::Pod(1)], [Reason::NoBackendReset, Reason::NoFlowReset]),
-            (vec![At::Peer], [Reason::NoBackendReset, Reason::NoFlowReset]),
             (vec![], [Reason::NoBackendReset, Reason::NoFlowReset]),
         ] {
             let mut kernel = Kernel::new(&desired(everywhere(&backends)));

@@ -1,5 +1,8 @@
 //! Tests second-chance forwarding of unknown connections to their slot's previous hosts.
 
+use std::time::Duration;
+
+use kube_vip::host::boot_time;
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
 use kube_vip_common::stats::Reason;
@@ -79,6 +82,32 @@ fn a_restarted_agent_keeps_the_next_hop_to_a_silent_host() {
     kernel.apply(&desired);
     for v6 in FAMILIES {
         kernel.xdp(&segment(v6).frame()).transmitted(&sent(segment(v6), THIRD, 1), SECOND_CHANCE);
+    }
+}
+
+#[test]
+fn a_segment_returns_to_a_sender_that_has_its_slot_here() {
+    let mut kernel = Kernel::new(&all_at(At::Peer));
+    for v6 in FAMILIES {
+        let forwarded = from(segment(v6), PEER, 0);
+        kernel.xdp(&forwarded.frame()).transmitted(&sent(segment(v6), PEER, LAST), SECOND_CHANCE);
+    }
+}
+
+#[test]
+fn a_host_without_its_agent_resets_no_segment_that_is_passing_through() {
+    let mut kernel = Kernel::new(&all_at(HERE));
+    let frames = FAMILIES.map(|v6| from(segment(v6), PEER, 1).frame());
+
+    // The agent's last heartbeat comes after the table has settled.
+    kernel.set_clock(Duration::from_nanos(boot_time()).as_secs() as u32 + 4);
+    for frame in &frames {
+        assert_eq!(kernel.xdp(frame).counted, [(Reason::NoFlowReset, 1)].into());
+    }
+
+    std::thread::sleep(Duration::from_secs(7));
+    for frame in &frames {
+        kernel.xdp(frame).dropped(&[Reason::Unsettled]);
     }
 }
 

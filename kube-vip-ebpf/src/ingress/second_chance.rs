@@ -1,8 +1,8 @@
 //! Second chance: forwards a segment of an unknown connection to the host that reported it
 //! ([`kube_vip_common::stray`]), or to the next host in the slot's [history](kube_vip_common::history).
 //!
-//! A new flow from a peer that finds no local backend goes to the slot's host, and may return to that peer once. If
-//! no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
+//! A new flow from a peer that finds no local backend goes to the slot's host. If that is the peer itself, a packet
+//! returns to it once. If no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
 
 use kube_vip_common::history::{self, History};
 use kube_vip_common::mark;
@@ -20,7 +20,7 @@ use crate::family::{Family, Ports};
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
 use crate::packet::Packet;
-use crate::{count, ownership};
+use crate::{abandoned, count, ownership};
 
 stage!(run[second4, second6, tc_second4, tc_second6] = chosen(handle));
 
@@ -43,6 +43,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         // Drop instead of resetting, since a retransmission may succeed. A new flow gets here only while tables
         // differ.
         _ if begins || is_settling::<F>(ip, ports) => Refusal::Dropped(Reason::Unsettled),
+        // These tables may lack the host that comes next in the sender's history.
+        true if chosen.is_second_chance() && abandoned::may_be_restarting() => {
+            Refusal::Dropped(Reason::Unsettled)
+        }
         true => Refusal::Closed(Reason::NoFlowReset),
         false => Refusal::Reset(Reason::NoFlowReset),
     }))
@@ -106,9 +110,9 @@ fn forward_to_next<F: Family>(
             let here = NODES.get(THIS_NODE.into())?.rank;
             // Ignore the affinity override: the client may have opened connections on its hashed slot.
             let own = pick::node(frontend, hash);
-            // The tables differ, so the sender may still have a backend. Return the packet to it once.
+            // The tables differ, so the sender may have a backend or the connection. Return the packet to it once.
             let back = || {
-                let is_there = begins && position == 0 && hop::<F>(ip, own).is_some();
+                let is_there = position == 0 && own != THIS_NODE && hop::<F>(ip, own).is_some();
                 is_there.then_some((own, mark::LAST))
             };
             let next = history.next(position, here, own, place).or_else(back)?;

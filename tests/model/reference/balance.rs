@@ -159,12 +159,6 @@ pub(super) fn handle(
             if let Some(end) = second_chance(host, frame, ip, only, None, position) {
                 return end;
             }
-            // The sender's table has a backend; return the packet once, in case that backend is on the sender.
-            if position == 0
-                && let Some(end) = send(host, frame, ip, tables.node, LAST)
-            {
-                return end.and(Reason::SecondChance);
-            }
         }
         match transport.protocol {
             _ if elsewhere => Refusal::Dropped(Reason::Unsettled),
@@ -347,7 +341,13 @@ fn second_chance(
         None => {
             let candidates = [&[slot.node][..], &slot.past].concat();
             let by_rank = |id: &u32| (node(*id).rank.wrapping_sub(here.rank), *id);
-            let next = candidates.into_iter().filter(reached).min_by_key(by_rank)?;
+            let Some(next) = candidates.into_iter().filter(reached).min_by_key(by_rank) else {
+                // The sender's table differs; return the packet once, in case it belongs there.
+                if position != 0 || slot.node == THIS {
+                    return None;
+                }
+                return Some(send(host, frame, ip, slot.node, LAST)?.and(Reason::SecondChance));
+            };
             (next, Reason::SecondChance)
         }
     };
