@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use tracing::{debug, info};
+use tracing::{info, warn};
 
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::clock;
@@ -100,7 +100,11 @@ fn proxied_flows(ports: &BTreeSet<TransportAddr>) -> Vec<Flow> {
     });
 
     if let Err(error) = result {
-        debug!(%error, "failed to list conntrack entries");
+        warn!(
+            %error,
+            "failed to list conntrack entries, so the service proxy's open connections may be \
+             reset; check that nf_conntrack_netlink is loaded"
+        );
     }
     flows
 }
