@@ -96,12 +96,12 @@ fn owner(lab: &Lab, vips: &[IpAddr], mac: &str, old: &str) -> Result<String> {
             Ok(())
         })
     };
-    let owner = eventually(TIMEOUT, "an owner", || {
+    eventually(TIMEOUT, "an owner", || {
         senders(lab, mac, ask)?.into_iter().find(|it| it != old).context(old.to_owned())
     })?;
     let now = senders(lab, mac, ask)?;
     assert!(now.len() == 1, "two owners of {mac}: {now:?}");
-    Ok(owner)
+    now.into_iter().find(|node| node != old).with_context(|| format!("{old} answers again"))
 }
 
 /// Waits until the nodes have exactly these macvlans, as `NODE/LINK`.

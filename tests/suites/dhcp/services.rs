@@ -192,8 +192,10 @@ fn failover(cluster: &mut Services) -> Result<()> {
     drop(server);
     let intervals = has_bpf().then(|| Intervals::start(&cluster.lab)).transpose()?;
     let takeover = |cluster: &Services, old: &str| -> Result<String> {
-        let new = owner(&cluster.lab, &vips, &mac, old)?;
+        owner(&cluster.lab, &vips, &mac, old)?;
         vips.iter().try_for_each(|vip| cluster.expect_all_pods(*vip))?;
+
+        let new = owner(&cluster.lab, &vips, &mac, old)?;
         let states = cluster.status_of(&new)?["dhcp"].take();
         // Every 5 s, a node asks the absent server to renew a lease.
         let has_lease = |index: usize| {
@@ -226,7 +228,10 @@ fn failover(cluster: &mut Services) -> Result<()> {
     expect_macvlans(&cluster.lab, &[&format!("{last}/web0")])?;
 
     let server = dnsmasq(&cluster.lab, &[])?;
-    ensure!(expect_leases(&server, &vips)? == leases);
+    // The first field is the expiry, which a renewal may already have changed.
+    for (before, after) in leases.iter().zip(expect_leases(&server, &vips)?) {
+        ensure!(before[1..] == after[1..], "{before:?} became {after:?}");
+    }
     delete(cluster, "web")?;
     expect_leases(&server, &[]).context("the server must see the same client")?;
     intervals.map_or(Ok(()), |it| expect_one_owner(&it.finish()?))
