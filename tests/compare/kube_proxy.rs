@@ -84,3 +84,12 @@ fn a_new_agent_keeps_the_connections_that_its_node_got_without_one() -> Result<(
          2+12 kill-agent n2; 6.5+3 silence n3",
     )
 }
+
+#[test]
+fn a_selector_change_to_a_host_network_pod_loses_no_request() -> Result<()> {
+    replay(
+        Mode::Tc,
+        "routed/v4 link/v4; 0 start n1/b blue; 0 start n3/host green; 3 set selector=green; \
+         8 set label=changed; 2.5+1.5 cut-api n3",
+    )
+}

@@ -226,22 +226,37 @@ impl Record {
         let states = self.states(self.with_lag(span));
         let mut services = states.iter().filter_map(|state| state.service(target.frontend.role));
         services.any(|service| {
-            let has_one_announcer = service.get("preferred-nodes").is_some();
+            let has_one_announcer = service.get("preferred-nodes").is_some()
+                || service.get("forcePerServiceElection").is_some();
             let mut nodes = eligible_nodes(service).into_iter();
             nodes.all(|node| self.has_withdrawn(node, span))
-                || has_one_announcer && self.awaits_lease(span)
+                || has_one_announcer && self.awaits_lease(target, span)
         })
     }
 
-    /// Whether a Lease may still belong to an agent that has vanished without releasing it.
-    fn awaits_lease(&self, span: Span) -> bool {
-        self.outages.iter().any(|outage| {
+    /// Whether an elected announcer has lost its route to a fault, and its successor may lack the Lease.
+    fn awaits_lease(&self, target: Target, span: Span) -> bool {
+        for outage in &self.outages {
             let kind = outage.fault.kind;
+            let start = Span::at(outage.span.from);
             let has_vanished =
                 kind.silences_node() || kind.stops_agent() && kind != FaultKind::StopAgent;
-            has_vanished
-                && Span::at(outage.span.from).widen(0, LEASE_DURATION + MARGIN).overlaps(span)
-        })
+
+            // A new Lease cannot be created without the API server.
+            let wait = if has_vanished {
+                start.widen(0, LEASE_DURATION + MARGIN)
+            } else if kind.stops_api() && self.asks_for_move(start) {
+                outage.span.widen(0, LEASE_DURATION + MARGIN)
+            } else {
+                continue;
+            };
+
+            let since_fault = Span::new(outage.span.from, span.to);
+            if wait.overlaps(span) && self.class_of_move(target, since_fault).is_some() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether a fault keeps the node from announcing at some time in `span`.

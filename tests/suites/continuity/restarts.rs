@@ -89,7 +89,17 @@ pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
     sleep(SETTLE_TIME);
 
     clients.expect_unbroken()?;
-    sessions.expect_kept()
+    sessions.expect_kept()?;
+
+    // kube-proxy's sessions end with their Pods, and their source ports are balanced like any other.
+    cluster.clear()?;
+    serve_on_all_nodes(cluster)?;
+    for (port, target) in sessions.close()? {
+        let client = cluster.lab.host("c1");
+        let seen = ask_by_datagram(client, target, port)?.client.ip();
+        ensure!(seen == client.address_like(target.ip()), "port {port} is masqueraded as {seen}");
+    }
+    Ok(())
 }
 
 pub(super) fn absent_agent(cluster: &mut Services) -> Result<()> {

@@ -114,6 +114,15 @@ impl Sessions {
         Ok(())
     }
 
+    /// Returns each session's source port and target.
+    pub(crate) fn close(self) -> Result<Vec<(u16, SocketAddr)>> {
+        let mut ends = Vec::new();
+        for (socket, _) in self.0 {
+            ends.push((socket.local_addr()?.port(), socket.peer_addr()?));
+        }
+        Ok(ends)
+    }
+
     fn expect_at(&self, pod: &str) -> Result<()> {
         for (socket, _) in &self.0 {
             let backend = ask(socket)?;

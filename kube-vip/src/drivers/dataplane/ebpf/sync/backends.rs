@@ -75,7 +75,7 @@ impl MapSync {
                 entries.push(Entry { address, port, weight, is_down, backend: id, node });
             }
             if port.2 == Protocol::Udp
-                && frontend.pods.is_some()
+                && self.removed_ports.is_service_port(port)
                 && let Some(previous) = self.counted.get(port)
             {
                 entries.extend(self.replaced.keep(*port, previous, &entries, Instant::now()));

@@ -281,8 +281,9 @@ impl MapSync {
         }
 
         // Peers notice an absent agent at different times, and one that still forwards starts sessions on any host.
+        // An inherited table has missed the changes of that time.
         if let Some(hosts) = &udp_hosts
-            && !hosts.is_disjoint(&inputs.absent.unattended)
+            && (!hosts.is_disjoint(&inputs.absent.unattended) || self.leftover_tables.contains(&id))
         {
             before.add_hosts(&new.nodes, hosts);
         }

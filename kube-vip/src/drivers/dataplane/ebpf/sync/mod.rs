@@ -417,7 +417,7 @@ impl MapSync {
         if let Some(sources) = sources {
             self.remove_sources(maps, sources)?;
         }
-        self.end_udp_flows(maps, desired, delta)?;
+        self.end_udp_flows(maps, desired, delta, sure)?;
         self.drains.update_timers(&self.served, &touched);
         self.release_backends(maps, &touched)?;
         self.drains.expire(maps, desired)?;

@@ -66,6 +66,10 @@ impl RemovedPorts {
         Some(extended)
     }
 
+    pub(super) fn is_service_port(&self, port: &TransportAddr) -> bool {
+        self.service_ports.contains_key(port)
+    }
+
     pub(super) fn note_deleted(&mut self, port: TransportAddr) {
         if port.2 == Protocol::Tcp {
             self.deleted.push_front(port);

@@ -41,12 +41,13 @@ impl MapSync {
         maps: &Maps,
         desired: &DataPlane,
         delta: &Delta,
+        sure: bool,
     ) -> Result<(), SysError> {
         let mut affected = Affected(BTreeMap::new());
         for (port, frontend) in delta.changed.iter().filter(|(port, _)| port.2 == Protocol::Udp) {
             let address = SocketAddr::new(port.0, port.1);
             let mut members = self.members(desired, address, frontend);
-            if self.open_flows.dropped_by_proxy.contains(port) {
+            if self.ends_proxy_flows(port, frontend, sure) {
                 members.backends.remove(&address);
             }
 
@@ -71,6 +72,24 @@ impl MapSync {
             affected.end_socket_redirects(tables)?;
         }
         Ok(())
+    }
+
+    /// Whether no session of the service proxy can continue. Its records would lead a client that reuses the source
+    /// port to the proxy, whose rules lag behind.
+    fn ends_proxy_flows(&self, port: &TransportAddr, frontend: &Frontend, sure: bool) -> bool {
+        if self.open_flows.dropped_by_proxy.contains(port) {
+            return true;
+        }
+
+        let backends = frontend.served_by();
+        if backends.contains_key(&SocketAddr::new(port.0, port.1)) {
+            return false;
+        }
+        match self.frontends_from.get(port) {
+            Some(old) if old.delegated.is_some() => false,
+            Some(old) => old.served_by().keys().all(|pod| !backends.contains_key(pod)),
+            None => sure && !self.adoption.ports.contains(port),
+        }
     }
 
     /// The hosts that may have a frontend's sessions; `None` unless it is UDP. Its histories name no others, because
@@ -117,7 +136,7 @@ impl MapSync {
             }
         }
 
-        // The service proxy ends its own flows.
+        // The service proxy ends its own flows when one of their Pods leaves.
         if !frontend.host_address {
             members.backends.insert(address);
         }
