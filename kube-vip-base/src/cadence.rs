@@ -2,7 +2,8 @@
 //!
 //! Released agents expect a message every [`ROUND`], and give up after [`LAPSE`].
 
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 /// The interval between the heartbeats that a kernel answers.
 pub const BEAT: Duration = Duration::from_millis(200);
@@ -33,4 +34,12 @@ pub const RESET_AFTER: Duration = rounds(15.0);
 
 pub const fn rounds(count: f64) -> Duration {
     Duration::from_millis((ROUND.as_secs_f64() * count * 1000.0) as u64)
+}
+
+/// The last time up to `time` on a grid that the whole process shares, so that periodic work wakes it together.
+pub fn round_down(time: Instant, step: Duration) -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+    let offset = time.saturating_duration_since(*ORIGIN).as_nanos() % step.as_nanos();
+    time - Duration::from_nanos(offset as u64)
 }

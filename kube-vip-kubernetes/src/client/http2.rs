@@ -19,8 +19,9 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use kube::Config;
 use kube::client::{Body, ConfigExt as _, DynBody};
+use kube_vip_base::cadence::{ROUND, round_down};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{BoxError, ServiceExt as _, service_fn};
@@ -99,7 +100,8 @@ async fn resolve(name: Name) -> io::Result<vec::IntoIter<SocketAddr>> {
 
 async fn ping_until_silent(mut pings: PingPong) {
     loop {
-        sleep(timeouts::PING_INTERVAL).await;
+        let due = Instant::now() + timeouts::PING_INTERVAL;
+        sleep_until(round_down(due.into_std(), ROUND).into()).await;
         if timeout(timeouts::REPLY, pings.ping(Ping::opaque())).await.is_err() {
             return;
         }

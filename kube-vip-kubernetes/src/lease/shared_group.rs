@@ -40,13 +40,13 @@ impl SharedGroup {
             .iter()
             .filter_map(|it| elections.get(it))
             .for_each(|it| it.notify_one());
-        if group.wake() < wake {
+        if std::mem::take(&mut group.has_new_role) || group.wake() < wake {
             self.0.due.notify_one();
         }
         result
     }
 
-    /// Waits until [`Group::wake`] has moved forward. Cancel safe.
+    /// Waits until [`Group::wake`] has moved forward, or this host has other nodes to monitor. Cancel safe.
     pub async fn rescheduled(&self) {
         self.0.due.notified().await;
     }

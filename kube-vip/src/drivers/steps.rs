@@ -83,10 +83,8 @@ impl Driver for Addresses {
     /// Extends the lifetimes of addresses that would expire.
     fn tick<'a>(&'a mut self, desired: &'a Desired) -> Step<'a> {
         Box::pin(async {
-            if self.are_limited() && !desired.addresses.is_empty() {
-                for error in Addresses::build(self, &desired.addresses).await.errors {
-                    warn!("{:#}", anyhow::Error::from(error));
-                }
+            for error in self.refresh(&desired.addresses).await {
+                warn!("{:#}", anyhow::Error::from(error));
             }
         })
     }

@@ -1,12 +1,9 @@
 //! Aligns periodic work to the heartbeats. Waking an idle process costs more than most of that work.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
-use kube_vip_base::cadence::{BEAT, ROUND};
+use kube_vip_base::cadence::{self, BEAT, ROUND};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep_until};
-
-static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The last beat up to `time`.
 pub(crate) fn floor(time: Instant) -> Instant {
@@ -19,8 +16,7 @@ fn step_for(period: Duration) -> Duration {
 }
 
 fn round_down(time: Instant, step: Duration) -> Instant {
-    let offset = time.saturating_duration_since(*FIRST_BEAT).as_nanos() % step.as_nanos();
-    time - Duration::from_nanos(offset as u64)
+    cadence::round_down(time.into_std(), step).into()
 }
 
 pub(crate) fn nearest(time: Instant) -> Instant {
@@ -50,7 +46,7 @@ mod tests {
 
     #[test]
     fn nearby_times_share_a_beat() {
-        let beat = *FIRST_BEAT + 7 * BEAT;
+        let beat = floor(Instant::now() + 7 * BEAT);
 
         assert_eq!(floor(beat + BEAT * 9 / 10), beat);
         assert_eq!(nearest(beat + BEAT / 3), beat);
@@ -59,7 +55,7 @@ mod tests {
 
     #[test]
     fn slow_work_joins_the_round_and_stays_on_it() {
-        let round = *FIRST_BEAT + 3 * ROUND;
+        let round = round_down(Instant::now() + 3 * ROUND, ROUND);
 
         assert_eq!(after(round - 2 * BEAT, ROUND), round);
         assert_eq!(after(round + BEAT / 10, ROUND), round + ROUND);

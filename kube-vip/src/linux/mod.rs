@@ -26,6 +26,7 @@ pub(crate) mod socket_table;
 pub(crate) mod state_file;
 pub(crate) mod tc_filters;
 pub(crate) mod tcp;
+pub(crate) mod timer;
 pub(crate) mod tls;
 
 pub use boot_time::boot_time;

@@ -66,6 +66,8 @@ pub struct Group {
     pause: Range<Duration>,
     /// When an earlier process lost the API server, until this one reaches it.
     inherited_outage: Option<Duration>,
+    /// This host has begun or ceased to be a successor, which changes [`Self::monitored`].
+    pub(super) has_new_role: bool,
 }
 
 impl Group {
@@ -93,6 +95,7 @@ impl Group {
             last_active: Duration::ZERO,
             pause: Range::default(),
             inherited_outage: None,
+            has_new_role: false,
         }
     }
 
@@ -500,7 +503,9 @@ impl Group {
         let seat = self.seats.entry(lease).or_default();
         seat.expires = None;
         let offered_api = seat.offers_api();
+        let was_successor = seat.is_successor;
         let result = step(seat, &self.members);
+        self.has_new_role |= seat.is_successor != was_successor;
         self.inherited_outage.take_if(|_| seat.has_api);
         self.news.extend(seat.has_news().then_some(lease));
         self.requested_checks.extend(std::mem::take(&mut seat.wants_check).then_some(lease));

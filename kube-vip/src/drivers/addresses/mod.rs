@@ -10,6 +10,7 @@ mod entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use kube_vip_base::CowSet;
@@ -25,6 +26,7 @@ use tracing::{info, warn};
 
 use self::entry::Entry;
 use crate::instance::tag;
+use crate::linux::beat;
 use crate::linux::memory::pack;
 use crate::linux::netlink::{NetlinkError, Requests};
 use crate::plan::HeldAddress;
@@ -72,6 +74,8 @@ pub struct Addresses {
     tag: u32,
     /// Addresses expire unless `build` refreshes them.
     limited: bool,
+    /// No lifetime needs to be extended before then.
+    fresh_until: Instant,
     /// Addresses on `lo` get global scope.
     global_scope: bool,
     /// The addresses that this process added, by ifindex and address. The value is whether the kernel kept our marks:
@@ -96,6 +100,7 @@ impl Addresses {
         Self {
             tag: tag(instance),
             limited: false,
+            fresh_until: Instant::now(),
             global_scope: false,
             added: BTreeMap::new(),
             foreign: BTreeSet::new(),
@@ -125,6 +130,7 @@ impl Addresses {
     /// source.
     pub fn limit(&mut self, limited: bool) {
         self.limited = limited;
+        self.fresh_until = Instant::now();
     }
 
     /// Sets whether addresses on `lo` get global scope, which routing daemons need to redistribute them.
@@ -144,6 +150,25 @@ impl Addresses {
             report.errors.push(error.into());
         }
         report
+    }
+
+    /// Like [`Self::build`], if a lifetime may have to be extended.
+    pub(crate) async fn refresh(&mut self, desired: &CowSet<HeldAddress>) -> Vec<AddressError> {
+        let start = Instant::now();
+        if !self.limited || desired.is_empty() || start < self.fresh_until {
+            return Vec::new();
+        }
+
+        let mut report = Report::default();
+        match self.try_build(desired, &mut report).await {
+            Ok(lifetime) if report.errors.is_empty() => {
+                let spare = Duration::from_secs(lifetime.saturating_sub(REFRESH_THRESHOLD).into());
+                self.fresh_until = beat::floor(start) + spare;
+            }
+            Ok(_) => {}
+            Err(error) => report.errors.push(error.into()),
+        }
+        report.errors
     }
 
     /// Removes our addresses that are no longer desired, from all interfaces.
@@ -168,16 +193,18 @@ impl Addresses {
         self.retire(&CowSet::new()).await
     }
 
+    /// Returns the shortest remaining lifetime, up to [`LIFETIME`].
     async fn try_build(
         &mut self,
         desired: &CowSet<HeldAddress>,
         report: &mut Report,
-    ) -> Result<(), NetlinkError> {
+    ) -> Result<u32, NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
         let places = index_entries(&entries);
         let leading = self.interfaces_with_vip_first(&entries);
         let (mut missing, mut interfaces) = (Vec::new(), BTreeMap::new());
+        let mut lifetime = LIFETIME;
         for wanted in desired.iter() {
             let name = wanted.interface.as_str();
             let index = match *interfaces.entry(name).or_insert_with(|| if_nametoindex(name)) {
@@ -198,7 +225,10 @@ impl Addresses {
                     self.record_foreign(wanted, report);
                     continue;
                 }
-                Some(entry) if self.is_up_to_date(entry) && !leading.contains(&index) => continue,
+                Some(entry) if self.is_up_to_date(entry) && !leading.contains(&index) => {
+                    lifetime = lifetime.min(entry.valid_lifetime());
+                    continue;
+                }
                 Some(_) => NLM_F_CREATE | NLM_F_REPLACE,
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
@@ -236,7 +266,7 @@ impl Addresses {
         if !changed.is_empty() {
             self.verify(&list(&requests).await?, changed, report);
         }
-        Ok(())
+        Ok(lifetime)
     }
 
     /// Checks that the added addresses appear in a fresh dump.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kube_vip_base::cadence::RETRY;
 use kube_vip_common::probe::{Kind, Message};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::channels::Channels;
 use super::heartbeat::Channel;
@@ -19,6 +19,7 @@ use super::payload::Payload;
 use super::sockets::Sockets;
 use super::table::Table;
 use super::{Inputs, Results};
+use crate::linux::timer::Timer;
 use crate::plan::Pace;
 
 /// The sleep of a host without peers.
@@ -71,6 +72,7 @@ impl Scheduler {
         own_digest.mark_changed();
         self.set_targets(&targets.borrow_and_update().clone());
 
+        let mut timer = Timer::new();
         let mut last_pass = Instant::now();
         let mut due = last_pass;
         loop {
@@ -115,7 +117,7 @@ impl Scheduler {
                     self.handle_message(from, &message, payload);
                 }
                 () = self.channels.readable(), if pause.is_zero() => self.read_pings(Instant::now()),
-                () = sleep_until(due) => {}
+                () = timer.sleep_until(due) => {}
             }
         }
     }

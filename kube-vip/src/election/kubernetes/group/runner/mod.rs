@@ -26,8 +26,12 @@ use crate::view::{Hop, Link, Mac};
 /// The pause after a forged signature, which bounds the time that a flood can take.
 const FORGERY_PAUSE: Duration = Duration::from_millis(1);
 
-/// Changes of the monitored nodes are applied at most this often.
-const MONITOR_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause after a review of the monitored nodes and links, as a multiple of its duration, and its limit.
+const REVIEW_PAUSE_FACTOR: u32 = 10;
+const MAX_REVIEW_PAUSE: Duration = Duration::from_millis(20);
+
+/// The loser of a conflict has yielded after this long, so that only the winner announces the addresses.
+const YIELD_TIME: Duration = Duration::from_millis(20);
 
 /// A socket's whole queue is read with this many frames, unless they arrive faster. The kernel doubles the reserved room.
 const BACKLOG: usize = 4 * QUEUED_FRAMES;
@@ -57,10 +61,12 @@ impl Runner {
             });
         let mut checker = LinkChecker::default();
         let (mut frame, mut answer) = ([0; FRAME_LEN], [0; ANSWER_LEN]);
-        let mut monitor_due = Some(Duration::ZERO);
+        let mut next_review = Duration::ZERO;
+        let mut needs_review = true;
         loop {
             let wake = self.shared.group.with(|group| group.wake()).min(checker.wake());
-            let wake = wake.min(monitor_due.unwrap_or(Duration::MAX)).min(self.link_watch.wake());
+            let review = if needs_review { next_review } else { Duration::MAX };
+            let wake = wake.min(review).min(self.link_watch.wake());
             let nodes = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
             tokio::select! {
                 Ok((interface, length)) = self.frames.receive(&mut frame) => {
@@ -92,14 +98,23 @@ impl Runner {
             }
             self.check(&mut checker, now, requests).await;
             self.search_links(&mut checker).await;
-            if monitor_due.take_if(|due| *due <= now).is_some() {
-                self.monitor();
-                self.judge_links();
-                self.report_conflicts();
-            } else {
-                monitor_due.get_or_insert(now + MONITOR_INTERVAL);
+
+            needs_review = now < next_review;
+            if !needs_review {
+                next_review = self.review();
             }
         }
+    }
+
+    /// Returns the earliest time of the next review.
+    fn review(&mut self) -> Duration {
+        let start = now();
+        self.monitor();
+        self.judge_links();
+        self.report_conflicts();
+
+        let end = now();
+        end + MAX_REVIEW_PAUSE.min(end.saturating_sub(start) * REVIEW_PAUSE_FACTOR)
     }
 
     fn align_heartbeat(&self) {
@@ -297,7 +312,13 @@ impl Runner {
         if !leases.is_empty() {
             let config = self.shared.config.borrow().clone();
             let contested = self.on_link(&config).filter(|(lease, ..)| leases.contains(lease));
-            let _ = self.connections.contested.try_send(contested.map(|it| *it.1).collect());
+            let addresses = contested.map(|(_, address, _)| *address).collect();
+
+            let sender = self.connections.contested.clone();
+            tokio::spawn(async move {
+                sleep(YIELD_TIME).await;
+                let _ = sender.try_send(addresses);
+            });
         }
     }
 }

@@ -1,0 +1,91 @@
+//! A timer for the heartbeats. Tokio's own wakes the process twice for a deadline more than 64 ms away, first to move
+//! it to a finer level of its timer wheel.
+
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep_until};
+
+use super::poll::poll;
+
+/// Falls back to Tokio's timer if the kernel's is not available.
+pub(crate) struct Timer(Option<KernelTimer>);
+
+struct KernelTimer {
+    timer: TimerFd,
+    expiry: AsyncFd<OwnedFd>,
+    /// The deadline that the kernel is waiting for.
+    armed: Option<Instant>,
+}
+
+impl Timer {
+    pub(crate) fn new() -> Self {
+        Self(KernelTimer::open().ok())
+    }
+
+    /// Cancel safe.
+    pub(crate) async fn sleep_until(&mut self, deadline: Instant) {
+        // Tokio's timer also makes a task yield whose deadlines keep lying in the past.
+        if let Some(timer) = &mut self.0
+            && Instant::now() < deadline
+            && timer.sleep_until(deadline).await.is_ok()
+        {
+            return;
+        }
+        sleep_until(deadline).await;
+    }
+}
+
+impl KernelTimer {
+    fn open() -> io::Result<Self> {
+        let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
+        let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, flags)?;
+        let expiry = poll(timer.as_fd().try_clone_to_owned()?)?;
+        Ok(Self { timer, expiry, armed: None })
+    }
+
+    async fn sleep_until(&mut self, deadline: Instant) -> io::Result<()> {
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Ok(());
+            }
+
+            // Arming also resets the count of expirations (`timerfd_setup`, fs/timerfd.c), so it need not be read.
+            if self.armed != Some(deadline) {
+                self.timer
+                    .set(Expiration::OneShot(remaining.into()), TimerSetTimeFlags::empty())?;
+                self.armed = Some(deadline);
+            }
+            self.expiry.readable().await?.clear_ready();
+            self.armed = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(20);
+
+    #[tokio::test]
+    async fn a_cancelled_deadline_neither_ends_nor_prolongs_the_next_sleep() {
+        let mut timer = Timer(Some(KernelTimer::open().unwrap()));
+        for cancelled in [STEP, 100_000 * STEP] {
+            timer.sleep_until(Instant::now() + cancelled).now_or_never();
+            sleep(2 * STEP).await;
+
+            let deadline = Instant::now() + STEP;
+            timeout(1000 * STEP, timer.sleep_until(deadline)).await.unwrap();
+            assert!(deadline <= Instant::now());
+        }
+    }
+}
