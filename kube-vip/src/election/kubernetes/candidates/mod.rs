@@ -1,5 +1,7 @@
 //! The Lease and etcd election backend, which runs one candidate per Lease.
 
+mod links;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+use self::links::has_local_interface;
 use super::assignment::Assignment;
 use super::candidacy::Key;
 use super::candidate::{Candidate, Guard};
@@ -25,7 +28,7 @@ use super::registry::Registry;
 use super::verified::Verified;
 use super::writer::Writer;
 use super::{Candidacy, ElectionStore, ServiceElection};
-use crate::config::{self, Config, Owner, ServicePorts, Vip};
+use crate::config::{self, Config, ServicePorts};
 use crate::drivers::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::{self, LocalServer};
@@ -33,8 +36,7 @@ use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority,
 use crate::plan::{self, MoveCosts};
 use crate::settings::LinkDownPolicy;
 use crate::sources::links::Links;
-use crate::sources::preflight::primary_name;
-use crate::view::{Probes, VipRole, VipRoles};
+use crate::view::{Probes, VipRoles};
 
 /// Batches bursts of Lease changes: after a main loop iteration, the next change waits this multiple of its duration,
 /// up to a limit.
@@ -380,61 +382,9 @@ impl Election for Candidates {
         // etcd needs the kernel fence, because peers take over as soon as the lease ends. A Kubernetes Lease leaves
         // the owner time to step down.
         let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
-        let able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
-        self.able = able;
+        self.able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.set_links(config, eligibility.links);
-        let mut links: BTreeMap<Option<&LeaseName>, Option<bool>> = BTreeMap::new();
-        let mut interfaces = BTreeMap::<_, BTreeMap<&str, bool>>::new();
-        for vip in elected(config) {
-            let name = config.interface_for(vip);
-            let link = name.map(|name| eligibility.has_carrier(name));
-            interfaces.entry(vip.lease()).or_default().extend(name.map(String::as_str).zip(link));
-            let known = links.entry(vip.lease()).or_default();
-            *known = link.max(*known);
-        }
-        let unservable = eligibility.unservable.iter().filter_map(|vip| config.vips.get(vip));
-        links.extend(unservable.map(|vip| (vip.lease(), None)));
-        // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
-        for client in config.network.dhcp.values() {
-            if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())
-                && self.assignment.own.contains_key(lease)
-            {
-                let name = primary_name(name, eligibility.links).unwrap_or(name);
-                links.entry(Some(lease)).or_insert(Some(eligibility.has_carrier(name)));
-            }
-        }
-        let now = Instant::now();
-        let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
-        let group = self.group().cloned();
-        let detection_time = |name: &&str| {
-            Some(group.as_ref()?.dead_port_detection_time(eligibility.links.get(*name)?.index))
-        };
-
-        for (lease, candidate) in &mut self.candidates {
-            let interfaces = interfaces.remove(&lease.as_ref()).unwrap_or_default();
-            let elapsed = interfaces.keys().filter_map(detection_time).max().unwrap_or_default();
-            let delay = self.failover_delay.saturating_sub(elapsed);
-            let delay = if self.assignment.has_cost(lease) { delay } else { Duration::ZERO };
-            let owns = candidate.owns();
-            candidate.carrier.min_timeout = if owns { delay } else { Duration::ZERO };
-            candidate.carrier.return_delay = if owns { Duration::ZERO } else { delay };
-
-            let has_lost_link = interfaces.len() > 1 && interfaces.values().any(|is_up| !is_up);
-            let is_lost_everywhere = group
-                .as_ref()
-                .is_some_and(|group| group.share_lost_link(lease.as_ref(), has_lost_link));
-            if owns && is_lost_everywhere {
-                candidate.carrier.postpone_handover(now);
-            }
-
-            let link = links.get(&lease.as_ref()).copied();
-            let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));
-            let others = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
-            let lets_own = link.is_some_and(|up| candidate.carrier.may_own(up, others, now));
-            let has_successor = has_peer && owns;
-            let hands_over = candidate.carrier.should_hand_over(&interfaces, has_successor, now);
-            candidate.set_eligible(able && lets_own && !hands_over);
-        }
+        self.follow_carriers(config, &eligibility);
     }
 
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
@@ -526,15 +476,4 @@ fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
         (LeaseName::of_service(&it.name), (Arc::clone(&it.name.name), Arc::clone(&it.uid)))
     };
     services.map(of).collect()
-}
-
-/// Whether this host has an interface for one of the Lease's VIPs, or the Lease has no VIPs yet.
-fn has_local_interface(config: &Config, lease: Option<&LeaseName>) -> bool {
-    let mut hang = elected(config).filter(|vip| vip.lease() == lease).peekable();
-    hang.peek().is_none() || hang.any(|vip| config.interface_for(vip).is_some())
-}
-
-/// The records of VIPs that have one owner at a time.
-fn elected(config: &Config) -> impl Iterator<Item = &Vip> {
-    config.vips.records().filter(|vip| vip.owner != Owner::Everyone)
 }

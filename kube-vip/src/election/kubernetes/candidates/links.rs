@@ -1,0 +1,112 @@
+//! Decides from the state of this host's interfaces for which Leases it campaigns.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::LeaseName;
+use tokio::time::Instant;
+
+use super::Candidates;
+use crate::config::{Config, Owner, Vip};
+use crate::election::Eligibility;
+use crate::election::kubernetes::group::AgentGroup;
+use crate::sources::preflight::primary_name;
+use crate::view::VipRole;
+
+/// The interfaces of one Lease's addresses.
+#[derive(Default)]
+struct LeaseLinks<'a> {
+    /// Whether each has a carrier.
+    interfaces: BTreeMap<&'a str, bool>,
+    /// Whether any has one; `None` if this host cannot serve the Lease at all.
+    has_carrier: Option<bool>,
+}
+
+impl LeaseLinks<'_> {
+    fn without_addresses(has_carrier: bool) -> Self {
+        Self { interfaces: BTreeMap::new(), has_carrier: Some(has_carrier) }
+    }
+}
+
+impl Candidates {
+    pub(super) fn follow_carriers(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
+        let mut by_lease = self.links_by_lease(config, eligibility);
+        let unused = || LeaseLinks::without_addresses(eligibility.has_carrier(&config.interface));
+
+        let now = Instant::now();
+        let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
+        let group = self.group().cloned();
+        let detection_time = |name: &&str| {
+            Some(group.as_ref()?.dead_port_detection_time(eligibility.links.get(*name)?.index))
+        };
+
+        for (lease, candidate) in &mut self.candidates {
+            let LeaseLinks { interfaces, has_carrier } =
+                by_lease.remove(&lease.as_ref()).unwrap_or_else(unused);
+            let owns = candidate.owns();
+
+            let elapsed = interfaces.keys().filter_map(detection_time).max().unwrap_or_default();
+            let delay = self.failover_delay.saturating_sub(elapsed);
+            let delay = if self.assignment.has_cost(lease) { delay } else { Duration::ZERO };
+            candidate.carrier.min_timeout = if owns { delay } else { Duration::ZERO };
+            candidate.carrier.return_delay = if owns { Duration::ZERO } else { delay };
+
+            let has_lost_link = interfaces.len() > 1 && interfaces.values().any(|is_up| !is_up);
+            let is_lost_everywhere = group
+                .as_ref()
+                .is_some_and(|group| group.share_lost_link(lease.as_ref(), has_lost_link));
+            if owns && is_lost_everywhere {
+                candidate.carrier.postpone_handover(now);
+            }
+
+            let has_other_owner = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
+            let carrier = &mut candidate.carrier;
+            let may_own = has_carrier.is_some_and(|up| carrier.may_own(up, has_other_owner, now));
+            let hands_over = carrier.should_hand_over(&interfaces, has_peer && owns, now);
+            candidate.set_eligible(self.able && may_own && !hands_over);
+        }
+    }
+
+    fn links_by_lease<'a>(
+        &self,
+        config: &'a Config,
+        eligibility: &Eligibility<'_>,
+    ) -> BTreeMap<Option<&'a LeaseName>, LeaseLinks<'a>> {
+        let mut by_lease = BTreeMap::<_, LeaseLinks<'_>>::new();
+        for vip in elected(config) {
+            let links = by_lease.entry(vip.lease()).or_default();
+            if let Some(name) = config.interface_for(vip) {
+                let is_up = eligibility.has_carrier(name);
+                links.interfaces.insert(name, is_up);
+                links.has_carrier = links.has_carrier.max(Some(is_up));
+            }
+        }
+
+        for vip in eligibility.unservable.iter().filter_map(|address| config.vips.get(address)) {
+            by_lease.entry(vip.lease()).or_default().has_carrier = None;
+        }
+
+        // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
+        for client in config.network.dhcp.values() {
+            if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())
+                && self.assignment.own.contains_key(lease)
+            {
+                let name = primary_name(name, eligibility.links).unwrap_or(name);
+                let links = LeaseLinks::without_addresses(eligibility.has_carrier(name));
+                by_lease.entry(Some(lease)).or_insert(links);
+            }
+        }
+        by_lease
+    }
+}
+
+/// Whether this host has an interface for one of the Lease's VIPs, or the Lease has no VIPs yet.
+pub(super) fn has_local_interface(config: &Config, lease: Option<&LeaseName>) -> bool {
+    let mut vips = elected(config).filter(|vip| vip.lease() == lease).peekable();
+    vips.peek().is_none() || vips.any(|vip| config.interface_for(vip).is_some())
+}
+
+/// The records of VIPs that have one owner at a time.
+fn elected(config: &Config) -> impl Iterator<Item = &Vip> {
+    config.vips.records().filter(|vip| vip.owner != Owner::Everyone)
+}
