@@ -10,6 +10,7 @@
 //! | `shutdown` | hands over VIPs and restores the host |
 
 mod affinity;
+mod backlog;
 mod clock;
 mod configuration;
 mod conflict_detection;

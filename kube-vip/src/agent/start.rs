@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::backlog::Collector;
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::diagnose;
@@ -89,7 +90,8 @@ pub(super) async fn run(
     signals: &mut Signals,
 ) -> anyhow::Result<()> {
     let Setup { source, keep_on_exit, candidacy, discovery, mut cluster, api } = setup;
-    let Source { name, mut config, ports, mut changes } = source;
+    let Source { name, mut config, ports, changes } = source;
+    let collector = Collector::start(config.clone(), ports.clone(), changes);
     capabilities::check()?;
     preload.resize(&config.limits);
     descriptors::raise_limit();
@@ -159,8 +161,9 @@ pub(super) async fn run(
         }
         sources.start_probes(&view).await;
     }
+    let (backlog, mut changes) = collector.finish().await?;
     let features = features::start(Startup {
-        config: &read,
+        config: &backlog.config,
         changes: &mut changes,
         cluster: cluster.as_ref().map(Cluster::access),
         wake: &sources.features,
@@ -254,6 +257,9 @@ pub(super) async fn run(
         agent.heartbeat.subscribe(),
         Arc::clone(&events.late),
     ));
+    for update in backlog.into_updates() {
+        agent.apply_change(update).await;
+    }
     if has_many {
         agent.prepare().await;
     }

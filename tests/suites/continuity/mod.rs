@@ -66,6 +66,7 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
             ("one of several nodes is silent", silence::several_pods),
             ("a node without programs", restarts::owner_beside_node_without_programs),
             ("changes without an agent", restarts::changes_without_agent),
+            ("changes during a start", restarts::changes_during_start),
             ("session affinity", affinity::silent_node_and_absent_agent),
             ("an absent agent", restarts::absent_agent),
             ("a boot beside a silent node", restarts::boot_beside_silent_node),

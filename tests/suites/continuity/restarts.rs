@@ -102,6 +102,29 @@ pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
+pub(super) fn changes_during_start(cluster: &mut Services) -> Result<()> {
+    let node = other_node(&serve_on_all_nodes(cluster)?);
+    let logged = cluster.agent(node).log().len();
+    cluster.agent(node).restart()?;
+    eventually(TIMEOUT, "the first list", || {
+        ensure!(cluster.agent(node).log()[logged..].contains("has listed Services"));
+        Ok(())
+    })?;
+
+    // The verifier takes longer than these edits. The agent warns of the mistake that it applies.
+    sleep(Duration::from_millis(300));
+    for value in ["first", "second", "third"] {
+        patch(cluster, &annotation("table-size", value))?;
+        sleep(Duration::from_millis(100));
+    }
+
+    cluster.agent(node).wait_ready()?;
+    let log = cluster.agent(node).log();
+    let (start, _) = log[logged..].split_once("ready instance").context("not ready")?;
+    ensure!(start.contains("third"), "the first plan is outdated: {start}");
+    Ok(())
+}
+
 pub(super) fn absent_agent(cluster: &mut Services) -> Result<()> {
     let owner = serve_on_all_nodes(cluster)?;
     let node = other_node(&owner);
