@@ -97,6 +97,8 @@ pub(crate) struct Change {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outage {
     pub fault: Fault,
+    /// The length in the sequence. `span` also covers the restart that may follow.
+    pub length: Millis,
     pub span: Span,
 }
 

@@ -67,7 +67,7 @@ impl Labs {
             FaultKind::BurstUdp4 => self.burst(node, Protocol::Udp, Family::V4)?,
             FaultKind::BurstUdp6 => self.burst(node, Protocol::Udp, Family::V6)?,
         }
-        Ok(Outage { fault, span: Span::new(from, now()) })
+        Ok(Outage { fault, length, span: Span::new(from, now()) })
     }
 
     /// Gives the shared Lease to n1, so that a replay's faults hit the same roles.

@@ -149,7 +149,7 @@ impl Record {
     /// Whether a node is silent in `span`, and fell silent before a rebooted one could get its reports.
     pub(super) fn is_silent_during_boot(&self, span: Span) -> bool {
         for reboot in self.outages.iter().filter(|outage| outage.fault.kind == FaultKind::Reboot) {
-            for Outage { fault, span: silence } in self.link_outages(span) {
+            for Outage { fault, span: silence, .. } in self.link_outages(span) {
                 if fault.kind.silences_node()
                     && fault.node != reboot.fault.node
                     && reboot.span.widen(0, MARGIN).contains(silence.from)
@@ -187,7 +187,7 @@ impl Record {
         outages.sort_by_key(|outage| outage.span.from);
 
         let mut reported = confirmed + MARGIN;
-        for Outage { fault, span } in outages {
+        for Outage { fault, span, .. } in outages {
             if span.from < reported && (fault.kind.stops_agent() || fault.kind.silences_node()) {
                 reported = reported.max(span.to + MARGIN);
             }
@@ -215,6 +215,28 @@ impl Record {
             let is_long = outage.fault.kind.silences_node() && silence >= RESET_AFTER - 500;
             is_long || outage.fault.kind == FaultKind::Reboot
         })
+    }
+
+    /// Whether the owner has rebooted within the failover delay, so that its bare kernel got the traffic in `span`.
+    pub(super) fn has_rebooted_owner(&self, target: Target, span: Span) -> bool {
+        for Outage { fault, length, span: outage } in &self.outages {
+            if fault.kind != FaultKind::Reboot || *length > SLOW_FAILOVER + 1000 {
+                continue;
+            }
+
+            let back = outage.from + *length;
+            let moved = self.address_events.iter().find(|event| {
+                event.address == target.frontend.address
+                    && outage.contains(event.at)
+                    && matches!(event.ownership, Ownership::MovedFrom(node) if node == fault.node)
+            });
+            if let Some(moved) = moved.filter(|event| back < event.at)
+                && Span::new(back, moved.at).overlaps(span)
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether no node should announce the target by BGP at some time in `span`.

@@ -197,7 +197,7 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
         return Class::Listed(Difference::DeadNode);
     }
 
-    if has_lost_its_node(record, interruption) {
+    if has_lost_its_node(record, interruption) || record.has_rebooted_owner(target, span) {
         return Class::Listed(Difference::DeadNode);
     }
     if let Some(difference) = missing_report(record, interruption) {

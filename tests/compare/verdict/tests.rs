@@ -17,7 +17,8 @@ fn record(steps: &str, traffic: Traffic, ours: &str, reference: &str) -> Record 
     }
     let mut outages = Vec::new();
     for step in sequence.faults {
-        outages.push(Outage { fault: step.action, span: Span::new(step.at, step.end()) });
+        let span = Span::new(step.at, step.end());
+        outages.push(Outage { fault: step.action, length: span.length(), span });
     }
 
     Record {
