@@ -86,11 +86,16 @@ fn a_restarted_agent_keeps_the_next_hop_to_a_silent_host() {
 }
 
 #[test]
-fn a_segment_returns_to_a_sender_that_has_its_slot_here() {
-    let mut kernel = Kernel::new(&all_at(At::Peer));
-    for v6 in FAMILIES {
-        let forwarded = from(segment(v6), PEER, 0);
-        kernel.xdp(&forwarded.frame()).transmitted(&sent(segment(v6), PEER, LAST), SECOND_CHANCE);
+fn a_segment_returns_to_a_sender_that_has_or_had_its_slot_here() {
+    let mut kernel = Kernel::new(&all_at(HERE));
+    for desired in [all_at(At::Peer), all_at(HERE)] {
+        kernel.apply(&desired);
+        for v6 in FAMILIES {
+            let forwarded = from(segment(v6), PEER, 0);
+            kernel
+                .xdp(&forwarded.frame())
+                .transmitted(&sent(segment(v6), PEER, LAST), SECOND_CHANCE);
+        }
     }
 }
 
@@ -158,7 +163,7 @@ fn no_reset_is_sent_while_tables_settle() {
     }
     kernel.wind_clock();
     for v6 in FAMILIES {
-        for packet in [from(segment(v6), PEER, LAST), from(segment(v6), PEER, 0)] {
+        for packet in [from(segment(v6), PEER, LAST), from(segment(v6), PEER, 1)] {
             kernel.xdp(&packet.frame()).dropped(&[Reason::Unsettled]);
         }
         // New connections get no second chance.

@@ -1,8 +1,8 @@
 //! Second chance: forwards a segment of an unknown connection to the host that reported it
 //! ([`kube_vip_common::stray`]), or to the next host in the slot's [history](kube_vip_common::history).
 //!
-//! A new flow from a peer that finds no local backend goes to the slot's host. If that is the peer itself, a packet
-//! returns to it once. If no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
+//! A new flow from a peer that finds no local backend goes to the slot's host. As a last resort, a packet returns
+//! to the peer once. If no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
 
 use kube_vip_common::history::{self, History};
 use kube_vip_common::mark;
@@ -110,10 +110,18 @@ fn forward_to_next<F: Family>(
             let here = NODES.get(THIS_NODE.into())?.rank;
             // Ignore the affinity override: the client may have opened connections on its hashed slot.
             let own = pick::node(frontend, hash);
-            // The tables differ, so the sender may have a backend or the connection. Return the packet to it once.
+            // The tables differ or did, so the sender may have a backend or the connection. It may have skipped the
+            // table by which this host returned the SYN, and then does not look for the flow before it forwards.
             let back = || {
-                let is_there = position == 0 && own != THIS_NODE && hop::<F>(ip, own).is_some();
-                is_there.then_some((own, mark::LAST))
+                let History([a, b, c, d]) = history;
+                let node = if own > THIS_NODE {
+                    own
+                } else if chosen.from_agent() && (a | b | c | d) != NO_NODE {
+                    maps::peer(ethernet.src_addr)? as u16
+                } else {
+                    return None;
+                };
+                (position == 0 && hop::<F>(ip, node).is_some()).then_some((node, mark::LAST))
             };
             let next = history.next(position, here, own, place).or_else(back)?;
             count::reason(Reason::SecondChance);

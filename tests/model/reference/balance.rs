@@ -343,10 +343,12 @@ fn second_chance(
             let by_rank = |id: &u32| (node(*id).rank.wrapping_sub(here.rank), *id);
             let Some(next) = candidates.into_iter().filter(reached).min_by_key(by_rank) else {
                 // The sender's table differs; return the packet once, in case it belongs there.
-                if position != 0 || slot.node == THIS {
-                    return None;
-                }
-                return Some(send(host, frame, ip, slot.node, LAST)?.and(Reason::SecondChance));
+                let back = match slot.node {
+                    _ if position != 0 => return None,
+                    0 | THIS => sender.filter(|_| marked(ip).is_some() && slot.past != [0; 4])?,
+                    node => node,
+                };
+                return Some(send(host, frame, ip, back, LAST)?.and(Reason::SecondChance));
             };
             (next, Reason::SecondChance)
         }
