@@ -8,7 +8,7 @@ use std::time::Duration;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::pools::policy::Labels;
 
-use crate::config::{Config, Forwarding, NodeRule, Protocol, Vip};
+use crate::config::{Config, Forwarding, NatSource, NodeRule, Protocol, Vip};
 use crate::election::Placement;
 
 /// The Leases of single Services and pools.
@@ -93,6 +93,11 @@ impl Locality {
         for address in &self.addresses {
             let ports = placement.ports.starting_at(&(*address, 0, Protocol::Tcp));
             for (_, balancer) in ports.take_while(|((it, ..), _)| it == address) {
+                // A Service with policy Cluster may share the address, and works on any node.
+                if balancer.nat_source != NatSource::Nobody {
+                    continue;
+                }
+
                 let is_proxied = !placement.forwards || balancer.forwarding == Forwarding::Bypass;
                 is_required |= is_proxied;
 
