@@ -93,3 +93,21 @@ fn a_selector_change_to_a_host_network_pod_loses_no_request() -> Result<()> {
          8 set label=changed; 2.5+1.5 cut-api n3",
     )
 }
+
+#[test]
+fn a_connection_outlives_the_move_of_its_slot_to_a_node_without_an_agent() -> Result<()> {
+    replay(
+        Mode::Tc,
+        "routed/v4 link/v4; 0 start n3/a blue; 0 set protocol=TCP; 2.5 start n2/a blue; \
+         4.6+9 terminate n2/a; 2+8 freeze-agent n3",
+    )
+}
+
+#[test]
+fn a_shared_address_does_not_follow_the_pods_of_policy_cluster() -> Result<()> {
+    replay(
+        Mode::NoBpfElection,
+        "routed/v4; 0 start n2/a blue; 0 start n1/a green; 0 set externalTrafficPolicy=Local; \
+         0 set neighbour=green; 0 set neighbourAddress=shared; 3+2 unready n2/a",
+    )
+}

@@ -277,7 +277,7 @@ fn an_unknown_connection_is_refused_by_the_kernel() {
         ] {
             let mut kernel = Kernel::new(&desired(everywhere(&backends)));
             for v6 in FAMILIES {
-                let (request, [no_backend, no_flow]) = (ack(v6, SOURCE), reasons);
+                let (request, [no_backend, no_flow]) = (ack(v6, SOURCE).ttl(LAST), reasons);
                 kernel.xdp(&request.frame()).passed(&refused(&request), &[no_flow]);
                 let (leaves, arrives) = kernels_rst(&request);
                 kernel.egress(&leaves.frame()).passed(&arrives.frame(), &[]);
@@ -299,14 +299,14 @@ fn unknown_segments_are_dropped_without_a_closed_port_for_resets() {
     let desired = elsewhere(everywhere(&[At::Pod(1)]));
     kernel.apply_closed(&desired, 0);
     for v6 in FAMILIES {
-        kernel.xdp(&ack(v6, SOURCE).frame()).dropped(&[Reason::Unanswerable]);
+        kernel.xdp(&ack(v6, SOURCE).ttl(LAST).frame()).dropped(&[Reason::Unanswerable]);
     }
     // Nor where this host has no address of the family.
     let mut without = desired;
     without.nodes.get_mut("host").expect("host").addresses = vec![HOST4.into()];
     kernel.apply(&without);
-    kernel.xdp(&ack(true, SOURCE).frame()).dropped(&[Reason::Unanswerable]);
-    let request = ack(false, SOURCE);
+    kernel.xdp(&ack(true, SOURCE).ttl(LAST).frame()).dropped(&[Reason::Unanswerable]);
+    let request = ack(false, SOURCE).ttl(LAST);
     kernel.xdp(&request.frame()).passed(&refused(&request), &[Reason::NoFlowReset]);
 }
 

@@ -216,7 +216,8 @@ fn an_unknown_flow_is_refused_as_forwarded() {
         let outcome = kernel.xdp(&from_peer(&strange).frame());
         outcome.dropped(&[DECAPSULATED, Reason::UnknownFromAgent]);
         // The kernel sends the reset, because the client's MAC address is unknown.
-        let middle = marked(Packet::tcp(v6, (SOURCE, PORT), ACK, b""));
+        let last_hop = 244;
+        let middle = marked(Packet::tcp(v6, (SOURCE, PORT), ACK, b"")).ttl(last_hop);
         let refused =
             stripped(&middle).between(client(v6), host(v6)).ports(SOURCE, CLOSED).ttl(64).frame();
         let outcome = kernel.xdp(&from_peer(&middle).frame());

@@ -67,7 +67,7 @@ fn a_stray_is_forwarded_to_its_host() {
         }
         // Never forward past the last hop or back to the sender.
         refused(&mut kernel, &from(&packet, PEER, LAST));
-        refused(&mut kernel, &from(&packet, THIRD, 0));
+        refused(&mut kernel, &from(&packet, THIRD, 2));
         // The entry matches only that connection.
         refused(&mut kernel, &tcp_from(v6, SOURCE + 1, ACK, b"hello").frame());
         // A new SYN ignores the stray entry.

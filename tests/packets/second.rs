@@ -86,15 +86,16 @@ fn a_restarted_agent_keeps_the_next_hop_to_a_silent_host() {
 }
 
 #[test]
-fn a_segment_returns_to_a_sender_that_has_or_had_its_slot_here() {
+fn a_segment_without_another_candidate_returns_to_its_sender() {
     let mut kernel = Kernel::new(&all_at(HERE));
-    for desired in [all_at(At::Peer), all_at(HERE)] {
-        kernel.apply(&desired);
+    for at in [HERE, At::Peer, HERE] {
+        kernel.apply(&all_at(at));
         for v6 in FAMILIES {
-            let forwarded = from(segment(v6), PEER, 0);
-            kernel
-                .xdp(&forwarded.frame())
-                .transmitted(&sent(segment(v6), PEER, LAST), SECOND_CHANCE);
+            let returned = sent(segment(v6), PEER, LAST - 1);
+            for position in [0, 1] {
+                let forwarded = from(segment(v6), PEER, position);
+                kernel.xdp(&forwarded.frame()).transmitted(&returned, SECOND_CHANCE);
+            }
         }
     }
 }
@@ -102,7 +103,7 @@ fn a_segment_returns_to_a_sender_that_has_or_had_its_slot_here() {
 #[test]
 fn a_host_without_its_agent_resets_no_segment_that_is_passing_through() {
     let mut kernel = Kernel::new(&all_at(HERE));
-    let frames = FAMILIES.map(|v6| from(segment(v6), PEER, 1).frame());
+    let frames = FAMILIES.map(|v6| from(segment(v6), PEER, 2).frame());
 
     // The agent's last heartbeat comes after the table has settled.
     kernel.set_clock(Duration::from_nanos(boot_time()).as_secs() as u32 + 4);
@@ -163,7 +164,7 @@ fn no_reset_is_sent_while_tables_settle() {
     }
     kernel.wind_clock();
     for v6 in FAMILIES {
-        for packet in [from(segment(v6), PEER, LAST), from(segment(v6), PEER, 1)] {
+        for packet in [from(segment(v6), PEER, LAST), from(segment(v6), PEER, 2)] {
             kernel.xdp(&packet.frame()).dropped(&[Reason::Unsettled]);
         }
         // New connections get no second chance.

@@ -6,15 +6,15 @@
 
 use kube_vip_common::history::{self, History};
 use kube_vip_common::mark;
-use kube_vip_common::node::{Hop, LINK, NAT, THIS_NODE};
+use kube_vip_common::node::{Hop, LINK, NAT, THIS_NODE, is_tunnelled};
 use kube_vip_common::stats::Reason;
 use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
 use super::forward::{Target, is_client_of};
 use super::{
-    Chosen, Refusal, TunnelTarget, Verdict, balance, flooded, forward, is_for_other_host, pick,
-    transport,
+    Action, Chosen, Refusal, TunnelTarget, Verdict, balance, flooded, forward, is_for_other_host,
+    is_unicast, pick, transport, turn,
 };
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
@@ -29,6 +29,10 @@ pub(super) const NO_NODE: u16 = 0;
 
 /// Rank of a sender that is not a peer.
 pub(super) const NO_RANK: u32 = u32::MAX;
+
+/// The position of a segment that goes back to its sender, which may then try one more host. A sender that only
+/// routes it lowers the position by one, which still allows no second return.
+const RETURNED: u8 = mark::LAST - 1;
 
 /// `None` if the headers cannot be parsed.
 #[inline(always)]
@@ -76,7 +80,10 @@ fn forward_to_next<F: Family>(
 ) -> Option<Verdict> {
     // New flows ignore stray reports and slot history.
     let stray_node = if begins { NO_NODE } else { stray_node::<F>(ip, ports) };
-    if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
+    // Either host may have missed a table, so the sender may have the connection or know its host.
+    let may_return = !begins && chosen.position.is_some_and(|position| position <= 1);
+    let has_no_candidate = chosen.slot.node() == THIS_NODE && !chosen.slot.has_history();
+    if stray_node == NO_NODE && has_no_candidate && !may_return {
         return None;
     }
     // During an upgrade the flow may be local but not yet copied, and another host would reset it.
@@ -110,20 +117,18 @@ fn forward_to_next<F: Family>(
             let here = NODES.get(THIS_NODE.into())?.rank;
             // Ignore the affinity override: the client may have opened connections on its hashed slot.
             let own = pick::node(frontend, hash);
-            // The tables differ or did, so the sender may have a backend or the connection. It may have skipped the
-            // table by which this host returned the SYN, and then does not look for the flow before it forwards.
-            let back = || {
-                let History([a, b, c, d]) = history;
-                let node = if own > THIS_NODE {
-                    own
-                } else if chosen.from_agent() && (a | b | c | d) != NO_NODE {
-                    maps::peer(ethernet.src_addr)? as u16
-                } else {
-                    return None;
-                };
-                (position == 0 && hop::<F>(ip, node).is_some()).then_some((node, mark::LAST))
+            let next = match history.next(position, here, own, place) {
+                Some(next) => next,
+                None if may_return => {
+                    let sender = maps::peer(ethernet.src_addr)? as u16;
+                    let verdict = send_back::<F>(ctx, ethernet, ip, sender, RETURNED)?;
+                    count::reason(Reason::SecondChance);
+                    return Some(verdict);
+                }
+                // The tables differ, so the sender may still have a backend.
+                None if begins && position == 0 && hop::<F>(ip, own).is_some() => (own, mark::LAST),
+                None => return None,
             };
-            let next = history.next(position, here, own, place).or_else(back)?;
             count::reason(Reason::SecondChance);
             next
         }
@@ -165,6 +170,28 @@ pub(super) fn send<F: Family>(
         LINK => forward::towards::<F>(ctx, ethernet, ip, hop, position),
         _ => Verdict::tunnel(TunnelTarget { target: Target::via(node, Slot::NONE), position }),
     })
+}
+
+/// Like [`send`], for the peer that has sent the packet.
+#[inline(always)]
+pub(super) fn send_back<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    sender: u16,
+    position: u8,
+) -> Option<Verdict> {
+    let shares_link = is_unicast(ethernet)
+        && !is_tunnelled(&ethernet.src_addr)
+        && hop::<F>(ip, sender).is_some_and(|(hop, _)| hop.way == LINK);
+    if !shares_link {
+        return send::<F>(ctx, ethernet, ip, sender, position);
+    }
+
+    // The sender's next hop may be on another link, where its reverse path filter would reject the client.
+    turn(ethernet);
+    F::set_ttl(ctx, ip, mark::ttl(position));
+    Some(Verdict::done(Action::Transmit))
 }
 
 /// The host that reported the connection as a stray, or [`NO_NODE`]. Not an `Option`, whose uninitialised payload

@@ -19,13 +19,13 @@ use kube_vip_common::frontend::Frontend;
 use kube_vip_common::history::History;
 use kube_vip_common::mark::{self, LAST};
 use kube_vip_common::nat::idle;
-use kube_vip_common::node::{LINK, THIS_NODE, is_tunnelled};
+use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::second_chance::{NO_NODE, NO_RANK, hop, send};
+use super::second_chance::{NO_NODE, NO_RANK, hop, send, send_back};
 use super::verdict::{KIND, NAT_OPEN};
-use super::{Action, Chosen, Verdict, balance, is_for_other_host, is_unicast, locate, pick, turn};
+use super::{Chosen, Verdict, balance, is_for_other_host, locate, pick};
 use crate::count;
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
@@ -108,25 +108,13 @@ fn handle<F: Family>(
     if needs_nat {
         step.position = LAST;
     }
-    let verdict = if is_return(position, step.position) && shares_link::<F>(ethernet, ip, step.node)
-    {
-        // The sender's next hop may be on another link, where its reverse path filter would reject the client.
-        turn(ethernet);
-        F::set_ttl(ctx, ip, mark::ttl(step.position));
-        Verdict::done(Action::Transmit)
+    let verdict = if is_return(position, step.position) {
+        send_back::<F>(ctx, ethernet, ip, step.node, step.position)?
     } else {
         send::<F>(ctx, ethernet, ip, step.node, step.position)?
     };
     count::reason(step.reason);
     Some(verdict)
-}
-
-/// Whether a frame can go back to its sender the way it came.
-#[inline(always)]
-fn shares_link<F: Family>(ethernet: &EthHdr, ip: &F::Header, sender: u16) -> bool {
-    is_unicast(ethernet)
-        && !is_tunnelled(&ethernet.src_addr)
-        && hop::<F>(ip, sender).is_some_and(|(hop, _)| hop.way == LINK)
 }
 
 /// This host was visited in vain. It passes the datagram on if it knows the session's host, and otherwise returns it.

@@ -126,7 +126,7 @@ pub(super) fn handle(
         }
         let position = position.unwrap_or(onward(ip));
         let reported = host.is.strays.get(&flow(ip, &transport)).copied();
-        if let Some(end) = second_chance(host, frame, ip, slot, reported, position) {
+        if let Some(end) = second_chance(host, frame, ip, slot, reported, position, false) {
             return end;
         }
         if settling {
@@ -156,7 +156,7 @@ pub(super) fn handle(
         if elsewhere {
             let only = Slot { past: [0; 4], ..tables };
             let position = position.unwrap_or_default();
-            if let Some(end) = second_chance(host, frame, ip, only, None, position) {
+            if let Some(end) = second_chance(host, frame, ip, only, None, position, true) {
                 return end;
             }
         }
@@ -312,10 +312,12 @@ fn second_chance(
     slot: Slot,
     reported: Option<u32>,
     position: u8,
+    begins: bool,
 ) -> Option<Action> {
     // Only the low byte is the node id.
     let reported = reported.map(|id| id & 0xff).filter(|id| *id != 0);
-    if slot.node == THIS && slot.past == [0; 4] && reported.is_none() {
+    let may_return = !begins && super::position(host, frame.from, ip).is_some_and(|at| at <= 1);
+    if slot.node == THIS && slot.past == [0; 4] && reported.is_none() && !may_return {
         return None;
     }
     if host.is_anothers(frame.to) {
@@ -343,12 +345,13 @@ fn second_chance(
             let by_rank = |id: &u32| (node(*id).rank.wrapping_sub(here.rank), *id);
             let Some(next) = candidates.into_iter().filter(reached).min_by_key(by_rank) else {
                 // The sender's table differs; return the packet once, in case it belongs there.
-                let back = match slot.node {
-                    _ if position != 0 => return None,
-                    0 | THIS => sender.filter(|_| marked(ip).is_some() && slot.past != [0; 4])?,
-                    node => node,
-                };
-                return Some(send(host, frame, ip, back, LAST)?.and(Reason::SecondChance));
+                if may_return {
+                    return visit::send_back(host, frame, ip, sender?, LAST - 1);
+                }
+                if !begins || position != 0 {
+                    return None;
+                }
+                return Some(send(host, frame, ip, slot.node, LAST)?.and(Reason::SecondChance));
             };
             (next, Reason::SecondChance)
         }

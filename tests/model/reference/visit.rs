@@ -2,7 +2,7 @@
 
 use kube_vip_common::stats::Reason;
 
-use super::balance::{can_reach, flow, onward, send};
+use super::balance::{FIRST, can_reach, flow, onward, send};
 use super::host::{Host, Slot, tunnelled};
 use super::packet::{Frame, Ip, Transport, UDP};
 use super::{Action, LAST, Verdict, position};
@@ -30,16 +30,7 @@ pub(super) fn before_delivery(
     let visit = if position == 0 { 3 } else { 6 };
     let (node, position, reason) = match (position, reporter) {
         (3, Some(reporter)) => (reporter, 6, Reason::StrayLed),
-        (3 | 6, _) if shares_link(host, frame, ip, sender) => {
-            let mut ip = ip.clone();
-            ip.change(|ip| ip.ttl -= 1);
-            return Some(Action::Changed(
-                Verdict::Transmit,
-                frame.returned(ip.bytes()),
-                vec![Reason::SecondChance],
-            ));
-        }
-        (3 | 6, _) => (sender, position - 1, Reason::SecondChance),
+        (3 | 6, _) => return send_back(host, frame, ip, sender, position - 1),
         _ if !has_local_backend && can_reach(host, ip, slot.node) => {
             (slot.node, visit - 1, Reason::SecondChance)
         }
@@ -81,4 +72,21 @@ pub(super) fn before_nat(
     }
     let previous = slot.past.into_iter().find(|node| can_reach(host, ip, *node))?;
     Some(send(host, frame, ip, previous, LAST)?.and(Reason::SecondChance))
+}
+
+/// Returns a packet to its sender, on the same link if possible.
+pub(super) fn send_back(
+    host: &mut Host,
+    frame: &Frame,
+    ip: &Ip,
+    sender: u32,
+    position: u8,
+) -> Option<Action> {
+    if !shares_link(host, frame, ip, sender) {
+        return Some(send(host, frame, ip, sender, position)?.and(Reason::SecondChance));
+    }
+
+    let mut ip = ip.clone();
+    ip.change(|ip| ip.ttl = FIRST + position);
+    Some(Action::Changed(Verdict::Transmit, frame.returned(ip.bytes()), vec![Reason::SecondChance]))
 }
