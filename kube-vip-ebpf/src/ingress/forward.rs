@@ -99,7 +99,11 @@ pub(super) fn handle<F: Family>(
 /// Whether the client runs on `node`, so that a backend's reply there would bypass the egress program.
 #[inline(always)]
 pub(super) fn is_client_of<F: Family>(ip: &F::Header, node: &Node) -> bool {
-    let client = F::source(ip);
+    is_address_of::<F>(F::source(ip), node)
+}
+
+#[inline(always)]
+pub(super) fn is_address_of<F: Family>(client: F::Bytes, node: &Node) -> bool {
     client == F::of_node(node) || F::is_pod_of(node, client)
 }
 

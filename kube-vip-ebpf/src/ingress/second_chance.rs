@@ -4,6 +4,7 @@
 //! A new flow from a peer that finds no local backend goes to the slot's host. As a last resort, a packet returns
 //! to the peer once. If no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
 
+use kube_vip_common::address::Address;
 use kube_vip_common::history::{self, History};
 use kube_vip_common::mark;
 use kube_vip_common::node::{Hop, LINK, NAT, THIS_NODE, is_tunnelled};
@@ -11,12 +12,13 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
-use super::forward::{Target, is_client_of};
+use super::forward::{Target, is_address_of};
 use super::{
     Action, Chosen, Refusal, TunnelTarget, Verdict, balance, flooded, forward, is_for_other_host,
     is_unicast, pick, transport, turn,
 };
-use crate::family::{Family, Ports};
+use crate::family::{Family, Ports, V4, V6};
+use crate::frame::numbers;
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
 use crate::packet::Packet;
@@ -43,6 +45,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, chosen, begins) {
         return Some(verdict);
     }
+    if !begins && let Some(verdict) = return_to_sender::<F>(ctx, ethernet, ip, chosen) {
+        return Some(verdict);
+    }
     Some(chosen.refuse(match chosen.from_agent() {
         // Drop instead of resetting, since a retransmission may succeed. A new flow gets here only while tables
         // differ.
@@ -54,6 +59,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         true => Refusal::Closed(Reason::NoFlowReset),
         false => Refusal::Reset(Reason::NoFlowReset),
     }))
+}
+
+/// Either host may have missed a table, so the sender may have the connection or know its host.
+#[inline(always)]
+fn return_to_sender<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    chosen: Chosen,
+) -> Option<Verdict> {
+    if chosen.position? > 1 || maps::takes_over() || is_for_other_host(ctx, ethernet) {
+        return None;
+    }
+
+    let sender = maps::peer(ethernet.src_addr)? as u16;
+    let verdict = send_back::<F>(ctx, ethernet, ip, sender, RETURNED)?;
+    count::reason(Reason::SecondChance);
+    Some(verdict)
 }
 
 /// Whether flow state may be incomplete: after a table change or failover, or during an upgrade or partition.
@@ -80,10 +103,7 @@ fn forward_to_next<F: Family>(
 ) -> Option<Verdict> {
     // New flows ignore stray reports and slot history.
     let stray_node = if begins { NO_NODE } else { stray_node::<F>(ip, ports) };
-    // Either host may have missed a table, so the sender may have the connection or know its host.
-    let may_return = !begins && chosen.position.is_some_and(|position| position <= 1);
-    let has_no_candidate = chosen.slot.node() == THIS_NODE && !chosen.slot.has_history();
-    if stray_node == NO_NODE && has_no_candidate && !may_return {
+    if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
         return None;
     }
     // During an upgrade the flow may be local but not yet copied, and another host would reset it.
@@ -98,10 +118,7 @@ fn forward_to_next<F: Family>(
         Some(sender) => NODES.get(sender)?.rank,
         None => NO_RANK,
     };
-    let place = |node: u16| {
-        let known = hop::<F>(ip, node).map(|(_, rank)| rank);
-        known.filter(|rank| *rank != sender)
-    };
+    let place = |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender);
     // A packet directly from a client starts at the initial position.
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
     let stray_node = if place(stray_node).is_some() { stray_node } else { NO_NODE };
@@ -117,18 +134,12 @@ fn forward_to_next<F: Family>(
             let here = NODES.get(THIS_NODE.into())?.rank;
             // Ignore the affinity override: the client may have opened connections on its hashed slot.
             let own = pick::node(frontend, hash);
-            let next = match history.next(position, here, own, place) {
-                Some(next) => next,
-                None if may_return => {
-                    let sender = maps::peer(ethernet.src_addr)? as u16;
-                    let verdict = send_back::<F>(ctx, ethernet, ip, sender, RETURNED)?;
-                    count::reason(Reason::SecondChance);
-                    return Some(verdict);
-                }
-                // The tables differ, so the sender may still have a backend.
-                None if begins && position == 0 && hop::<F>(ip, own).is_some() => (own, mark::LAST),
-                None => return None,
+            // The tables differ, so the sender may still have a backend. Return the packet to it once.
+            let back = || {
+                let is_there = begins && position == 0 && hop::<F>(ip, own).is_some();
+                is_there.then_some((own, mark::LAST))
             };
+            let next = history.next(position, here, own, place).or_else(back)?;
             count::reason(Reason::SecondChance);
             next
         }
@@ -205,8 +216,41 @@ fn stray_node<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
 /// A node's next hop and rank. `None` if it is unreachable or needs NAT, as the client's own host does.
 #[inline(always)]
 pub(super) fn hop<F: Family>(ip: &F::Header, node: u16) -> Option<(&'static Hop, u32)> {
+    hop_for_client::<F>(F::source(ip), node)
+}
+
+#[inline(always)]
+fn hop_for_client<F: Family>(client: F::Bytes, node: u16) -> Option<(&'static Hop, u32)> {
     let node = NODES.get(node.into())?;
     let hop = F::hop(node);
-    let reached = hop.ifindex != 0 && hop.way != NAT && !is_client_of::<F>(ip, node);
+    let reached = hop.ifindex != 0 && hop.way != NAT && !is_address_of::<F>(client, node);
     reached.then_some((hop, node.rank))
+}
+
+/// The rank that [`hop`] returns. It calls global functions, which the verifier checks once and not for each candidate.
+#[inline(always)]
+pub(super) fn reachable_rank<F: Family>(ip: &F::Header, node: u16) -> Option<u32> {
+    let [high, low] = numbers(&F::address(F::source(ip)).octets);
+    let rank = if F::IS_V4 { rank4(low, node.into()) } else { rank6(high, low, node.into()) };
+    (rank != NO_RANK).then_some(rank)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn rank4(low: u64, node: u32) -> u32 {
+    rank_for_client::<V4>(0, low, node)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn rank6(high: u64, low: u64, node: u32) -> u32 {
+    rank_for_client::<V6>(high, low, node)
+}
+
+#[inline(always)]
+fn rank_for_client<F: Family>(high: u64, low: u64, node: u32) -> u32 {
+    let mut client = Address::default();
+    client.octets[..8].copy_from_slice(&high.to_ne_bytes());
+    client.octets[8..].copy_from_slice(&low.to_ne_bytes());
+    hop_for_client::<F>(F::bytes(&client), node as u16).map_or(NO_RANK, |(_, rank)| rank)
 }

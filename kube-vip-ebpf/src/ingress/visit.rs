@@ -23,7 +23,7 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::second_chance::{NO_NODE, NO_RANK, hop, send, send_back};
+use super::second_chance::{NO_NODE, NO_RANK, reachable_rank, send, send_back};
 use super::verdict::{KIND, NAT_OPEN};
 use super::{Chosen, Verdict, balance, is_for_other_host, locate, pick};
 use crate::count;
@@ -199,7 +199,7 @@ fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
 
 #[inline(always)]
 fn can_visit<F: Family>(ip: &F::Header, node: u16, visited: u32) -> bool {
-    node > THIS_NODE && hop::<F>(ip, node).is_some_and(|(_, rank)| rank != visited)
+    node > THIS_NODE && reachable_rank::<F>(ip, node).is_some_and(|rank| rank != visited)
 }
 
 #[inline(always)]
