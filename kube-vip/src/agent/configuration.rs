@@ -50,7 +50,7 @@ impl Agent {
             && plan::follow(&state.view, &mut state.desired, &changed);
         if !follows {
             state.desired.dataplane.frontends = applied;
-            let mut ports = state.view.ports.clone();
+            let mut ports = self.next_ports.as_ref().unwrap_or(&state.view.ports).clone();
             ports.extend(changed);
             self.set_next_ports(state, &ports);
             return false;

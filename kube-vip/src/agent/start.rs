@@ -162,8 +162,11 @@ pub(super) async fn run(
         sources.start_probes(&view).await;
     }
     let (backlog, mut changes) = collector.finish().await?;
+    // The backlog is not validated yet, and a changed instance name will be refused.
+    let mut newest = backlog.config.clone();
+    newest.instance.clone_from(&config.instance);
     let features = features::start(Startup {
-        config: &backlog.config,
+        config: &newest,
         changes: &mut changes,
         cluster: cluster.as_ref().map(Cluster::access),
         wake: &sources.features,
