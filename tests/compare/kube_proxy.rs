@@ -104,6 +104,25 @@ fn a_connection_outlives_the_move_of_its_slot_to_a_node_without_an_agent() -> Re
 }
 
 #[test]
+fn a_udp_session_outlives_the_move_of_its_slot_to_a_node_without_an_agent() -> Result<()> {
+    replay(
+        Mode::Tc,
+        "routed/v4 link/v4; 0 start n3/a blue; 2.5 start n2/a blue; 15.5+9 terminate n2/a; \
+         2+20 freeze-agent n3",
+    )
+}
+
+#[test]
+fn fixed_ports_recover_from_a_type_change_under_a_frozen_owner() -> Result<()> {
+    replay(
+        Mode::Tc,
+        "routed/v4; 0 start n3/a blue; 5.7 set nodes=kubernetes.io/hostname!=n1; \
+         12.3+0.5 set type=ClusterIP; 14.4 start n2/a blue; 17.6 start n1/b blue; \
+         30 set label=changed; 6.2+1.6 silence n3; 12.1+13 freeze-agent n2",
+    )
+}
+
+#[test]
 fn a_shared_address_does_not_follow_the_pods_of_policy_cluster() -> Result<()> {
     replay(
         Mode::NoBpfElection,

@@ -119,6 +119,17 @@ pub(crate) fn establish(kernel: &mut Kernel, v6: bool, at: At) {
 }
 
 #[test]
+fn a_client_reuses_the_port_of_a_translated_connection() {
+    for v6 in FAMILIES {
+        let mut kernel = super::nat::kernel();
+        assert_eq!(kernel.run_xdp(&syn(v6).frame()).0, Verdict::Transmit);
+
+        kernel.apply(&super::nat::owner(&[At::Pod(1)]));
+        establish(&mut kernel, v6, At::Pod(1));
+    }
+}
+
+#[test]
 fn a_connection_continues_when_its_port_returns_with_other_backends() {
     let here = At::Pod(1);
     for v6 in FAMILIES {

@@ -168,6 +168,25 @@ fn long_after_a_move_only_reported_sessions_leave() {
 }
 
 #[test]
+fn after_a_move_the_owner_forwards_a_session_to_its_reporter() {
+    let mut kernel = after_moves(&[At::Peer, THERE]);
+    let peer = kernel.node(&moved(&[HERE]), "peer");
+    let records = kernel.records();
+    for v6 in FAMILIES {
+        kernel.xdp(&datagram(v6).frame()).transmitted(&to(v6, THIRD, 0), &[]);
+
+        let client = (client(v6), SOURCE).into();
+        let flow = Flow { client, vip: (vip(v6), PORT).into(), protocol: UDP };
+        records.put_strays(&[Recorded { flow, since: 0 }], peer).unwrap();
+        kernel.xdp(&datagram(v6).frame()).transmitted(&to(v6, PEER, 0), &[Reason::StrayLed]);
+
+        // The reporter has rebooted, and its kernel routes the datagram back.
+        let returned = datagram(v6).link(PEER, HOST).ttl(239).frame();
+        kernel.xdp(&returned).transmitted(&to(v6, THIRD, 0), &[]);
+    }
+}
+
+#[test]
 fn unanswered_and_translated_sessions_stay_when_their_slot_moves() {
     for (old, new) in [(HERE, At::Peer), (At::Plain(50), At::Peer), (At::Plain(50), HERE)] {
         let mut kernel = after_moves(&[old]);

@@ -71,6 +71,9 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
             return if is_ongoing { Verdict::stray(chosen) } else { Verdict::open(chosen) };
         }
     }
+    if slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
+        return Verdict::resume(chosen);
+    }
     forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)
 }
 

@@ -114,6 +114,9 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
     }
     if ports.protocol == protocol::UDP {
         *endpoint.stamp() = maps::clock();
+    } else if F::translation(flow).is_some() {
+        // This earlier connection from the same port would get the handshake's last ACK.
+        F::nat_remove(flow);
     }
     F::half().insert(flow, endpoint, 0).ok()
 }

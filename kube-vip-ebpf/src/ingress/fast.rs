@@ -19,6 +19,7 @@ use super::forward::Target;
 use super::transport::Transport;
 use super::{
     Action, Chosen, TunnelTarget, Verdict, agent, capture, deliver, forward, loops, pick, trace,
+    visit,
 };
 use crate::family::{self, Family, Ports, Record, V4, V6, protocol};
 use crate::frame::{self, Both, Cursor, is_same_mac};
@@ -140,7 +141,13 @@ fn forward<F: Family>(
     frontend: &Frontend,
     slot: Slot,
 ) -> Option<Verdict> {
-    if slot.was_here() || F::ttl(ip) <= DELIVERED_TTL {
+    if slot.has_history() {
+        cold_path();
+        if slot.was_here() || is_udp::<F>(ip) && visit::may_know_better(frontend) {
+            return decline();
+        }
+    }
+    if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
     let node = expected!(maps::node(slot));

@@ -1,7 +1,7 @@
 //! Finds a datagram's session on this host when the table of established flows has not delivered it. The session may
 //! be unconfirmed, kept alive only by replies, left to the service proxy, or translated by NAT.
 
-use super::{Chosen, Verdict, deliver, forward, nat, transport};
+use super::{Chosen, Verdict, deliver, forward, nat, transport, visit};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
 use crate::packet::{Packet, length};
@@ -33,6 +33,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     if chosen.is_ours() {
         return Some(Verdict::open(chosen));
+    }
+    if let Some(verdict) = visit::to_reporter::<F>(ctx, ethernet, ip, transport.ports, chosen) {
+        return Some(verdict);
     }
     Some(forward::handle::<F>(ctx, ethernet, ip, chosen, false))
 }

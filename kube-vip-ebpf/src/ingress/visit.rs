@@ -17,7 +17,7 @@
 
 use kube_vip_common::frontend::Frontend;
 use kube_vip_common::history::History;
-use kube_vip_common::mark::{self, LAST};
+use kube_vip_common::mark::{self, DELIVERED_TTL, LAST};
 use kube_vip_common::nat::idle;
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
@@ -25,7 +25,7 @@ use network_types::eth::EthHdr;
 
 use super::second_chance::{NO_NODE, NO_RANK, reachable_rank, send, send_back};
 use super::verdict::{KIND, NAT_OPEN};
-use super::{Chosen, Verdict, balance, is_for_other_host, locate, pick};
+use super::{Chosen, Verdict, balance, is_for_other_host, locate, loops, pick};
 use crate::count;
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
@@ -184,6 +184,46 @@ fn searches_history(frontend: Frontend, chosen: Chosen, needs_nat: bool) -> bool
     // A visit keeps a new flow from its NAT backend, or from being refused.
     let seconds = if needs_nat || !chosen.slot.is_some() { 0 } else { SEARCH_SECONDS };
     pick::has_changed_within(seconds, frontend)
+}
+
+/// Whether the hosts of moved slots may lack the reports that this one has, as they do without an agent.
+#[inline(always)]
+pub(super) fn may_know_better(frontend: &Frontend) -> bool {
+    recently_moved(frontend.id, frontend.slots) != 0
+}
+
+// A global function, so that the verifier walks it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn recently_moved(id: u32, slots: u32) -> u32 {
+    let frontend = Frontend { id, slots, seed: 0, flags: 0, interval: 0 };
+    let has_moved = maps::lacks_reports() || pick::has_changed_within(SEARCH_SECONDS, frontend);
+    u32::from(has_moved && maps::replicates())
+}
+
+/// Forwards a client's datagram to the host that has reported its session, if that is not the slot's host.
+#[inline(always)]
+pub(super) fn to_reporter<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    ports: Ports,
+    chosen: Chosen,
+) -> Option<Verdict> {
+    // A datagram that a peer has routed back must not circle.
+    let may_have_returned = F::ttl(ip) <= DELIVERED_TTL || loops::is_near_mark(F::ttl(ip));
+    if may_have_returned || !maps::replicates() {
+        return None;
+    }
+
+    let reporter = reporter::<F>(ip, ports);
+    if reporter <= THIS_NODE || reporter == chosen.slot.node() || is_for_other_host(ctx, ethernet) {
+        return None;
+    }
+
+    let verdict = send::<F>(ctx, ethernet, ip, reporter, 0)?;
+    count::reason(Reason::StrayLed);
+    Some(verdict)
 }
 
 /// The host that has reported the session, or [`NO_NODE`]. Keeps the report from expiring.

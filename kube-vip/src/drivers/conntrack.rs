@@ -16,7 +16,7 @@ use crate::config::{Protocol, ServicePorts, TransportAddr};
 use crate::linux::netfilter::{self, Filter};
 use crate::plan::Desired;
 
-/// The proxy's rules follow the Service's status, so a new UDP port is swept this many seconds later.
+/// The proxy's rules follow the Service's status, so a new port is swept this many seconds later.
 const SWEEP_SECONDS: [u32; 6] = [1, 2, 3, 4, 6, 10];
 
 /// A host that regains an address within this time is no new owner, and still has its connections.
@@ -25,7 +25,7 @@ const RETURN_TIME: Duration = Duration::from_secs(15);
 #[derive(Default)]
 pub(crate) struct Conntrack {
     ports: ServicePorts,
-    /// The UDP ports that have recently come to this host's proxy, each with its age in seconds.
+    /// The ports that have recently come to this host's proxy, each with its age in seconds.
     new_ports: BTreeMap<SocketAddr, u32>,
     sweep: Option<JoinHandle<()>>,
     /// When this host gave up each address.
@@ -40,6 +40,7 @@ impl Driver for Conntrack {
         let delegated = newly_delegated_ports(transition);
         if !delegated.is_empty() {
             block_in_place(|| delete_untranslated(&delegated));
+            self.new_ports.extend(delegated.into_iter().map(|port| (port, 0)));
         }
 
         for held in transition.from.addresses.difference(&transition.to.addresses) {
@@ -141,7 +142,9 @@ fn newly_delegated_ports(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
 fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     let result = Filter::open().and_then(|filter| {
         filter.delete_connections(|flow| {
-            !flow.is_replied && flow.server == flow.target && ports.contains(&flow.target)
+            // A UDP entry has replies if this host has routed its datagrams to an earlier owner.
+            let is_open = flow.is_replied && flow.protocol != Protocol::Udp as u8;
+            !is_open && flow.server == flow.target && ports.contains(&flow.target)
         })
     });
     if let Err(error) = result {

@@ -531,6 +531,9 @@ fn begin(host: &mut Host, backend: Endpoint, flow: Tuple) -> Option<(Endpoint, b
         }
         if ours(host.has.half.entry(reply).or_insert(vip)) {
             host.has.not_direct(&reply);
+            if flow.protocol != UDP {
+                host.has.translations.remove(&flow);
+            }
             host.has.half.insert(flow, endpoint);
             return Some((endpoint, client_port != 0 && seeks));
         }
