@@ -36,6 +36,10 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Retry delay after a peer was unreachable or not ready.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// In a large cluster, a host that owns nothing doubles that delay up to this factor. Peers reject it until they have
+/// read its key, and the handshakes would otherwise take the CPU time that they need for that.
+const MAX_BACKOFF: u32 = 32;
+
 /// Retry delay after a protocol version mismatch.
 const INCOMPATIBLE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -59,6 +63,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
     let mut refresh = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
+    let mut backoff = 1;
     loop {
         if let Some(message) = message.take()
             && let Err(pause) = sender.send_message(message).await
@@ -67,12 +72,17 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
             sender.outbox.mark_unreachable();
             sleep(pause).await;
             let factor = sender.pace.borrow_and_update().usual_factor();
-            sender.wait_before_connect(RETRY_DELAY * (factor - 1)).await;
+            sender.wait_before_connect(RETRY_DELAY * (factor - 1) * backoff).await;
+
+            let is_attentive = sender.pace.borrow().is_attentive();
+            backoff = if is_attentive { 1 } else { MAX_BACKOFF.min(2 * backoff) };
         }
         if !sender.outbox.is_reachable() {
             message = Some(Message::Greeting);
             continue;
         }
+
+        backoff = 1;
         if Instant::now() >= refresh {
             refresh = Instant::now() + REFRESH_INTERVAL;
             if sender.shared.snapshot().owns_any() {
@@ -114,11 +124,15 @@ struct PeerSender {
 }
 
 impl PeerSender {
-    /// Waits before connecting, unless stray flows need the peer.
-    async fn wait_before_connect(&self, time: Duration) {
+    /// Waits before connecting, unless stray flows need the peer or this host becomes an owner.
+    async fn wait_before_connect(&mut self, time: Duration) {
         let deadline = Instant::now() + time;
+        let was_attentive = self.pace.borrow().is_attentive();
         while !self.outbox.has_strays() && Instant::now() < deadline {
-            let _ = timeout_at(deadline, self.outbox.work.notified()).await;
+            tokio::select! {
+                _ = timeout_at(deadline, self.outbox.work.notified()) => {}
+                Ok(_) = self.pace.wait_for(Pace::is_attentive), if !was_attentive => return,
+            }
         }
     }
 
