@@ -123,6 +123,14 @@ fn fixed_ports_recover_from_a_type_change_under_a_frozen_owner() -> Result<()> {
 }
 
 #[test]
+fn a_port_that_returns_keeps_the_connections_of_kube_proxy() -> Result<()> {
+    replay(
+        Mode::Tc,
+        "routed/v4; 0 start n1/host blue; 5.6+6.7 set ignore=true; 18 set label=changed",
+    )
+}
+
+#[test]
 fn a_shared_address_does_not_follow_the_pods_of_policy_cluster() -> Result<()> {
     replay(
         Mode::NoBpfElection,

@@ -1,7 +1,8 @@
 //! Keeps the connections that the service proxy accepted before this host balanced their port.
 //!
-//! That happens under Go kube-vip, without eBPF, and for a port that appears while no agent runs. Each connection gets
-//! the records that it would have from a delegated port, so its packets still reach conntrack unchanged.
+//! That happens under Go kube-vip, without eBPF, for a port that appears while no agent runs, and for one that returns.
+//! Each connection gets the records that it would have from a delegated port, so its packets still reach conntrack
+//! unchanged.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
+use super::removed_ports::RemovedPorts;
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::clock;
 use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
@@ -35,12 +37,14 @@ impl Adoption {
         tables: &FlowTables,
         desired: &DataPlane,
         new_ports: impl Iterator<Item = TransportAddr>,
+        removed: &RemovedPorts,
     ) -> Result<(), SysError> {
         let is_starting =
             self.first_update.get_or_insert_with(Instant::now).elapsed() < STARTUP_TIME;
         let has_service_proxy = desired.clients.leaves_udp;
-        if is_starting && has_service_proxy {
-            self.ports = adopt(tables, desired, &new_ports.collect())?;
+        if has_service_proxy {
+            let ports = new_ports.filter(|port| is_starting || removed.was_deleted(port));
+            self.ports = adopt(tables, desired, &ports.collect())?;
         }
         Ok(())
     }

@@ -367,7 +367,7 @@ impl MapSync {
 
         let changed = delta.changed.iter().map(|(port, _)| *port);
         let new_ports = changed.filter(|port| !self.ports.contains_key(port));
-        self.adoption.begin(&maps.flow_tables, desired, new_ports)?;
+        self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.removed_ports)?;
 
         let mut here = local_backends(&delta.changed);
         here.extend(&self.adoption.ports);
