@@ -21,7 +21,8 @@ jobs:
           - "kernels::cards -- --ignored"
           - "kernels::ipvs -- --ignored"
           - "kernels::arm -- --ignored"
-          - "install:: -- --ignored"
+          - "kernels::platforms -- --ignored"
+          - "--test install -- --ignored"
           - "cluster::install -- --ignored"
     container:
       image: rust:1.95.0-bookworm
@@ -32,7 +33,7 @@ jobs:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
       - run: rustup component add clippy rustfmt
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
+      - run: apt-get update && apt-get install -y kmod && modprobe -a br_netfilter binfmt_misc
       - run: cargo xtask test ${{ matrix.arguments }}
       - if: always()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
@@ -57,3 +58,52 @@ jobs:
         with:
           name: logs-compare
           path: target/xtask/tests
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged --init
+      volumes: ["/lib/modules:/lib/modules:ro"]
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD"
+      - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
+      - name: Build the last release
+        run: |
+          git worktree add ../released "$(git describe --tags --abbrev=0 --match 'v*' || echo b106e8d0)"
+          cd ../released
+          cargo xtask build
+          echo "KUBE_VIP_RELEASED=$PWD/target/debug/kube-vip" >>"$GITHUB_ENV"
+      - run: cargo xtask test outage::mixed -- --ignored
+      - run: cargo xtask test services::sessions -- --ignored
+  mutants:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged --init
+      volumes: ["/lib/modules:/lib/modules:ro"]
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+      - run: git config --global --add safe.directory "$PWD"
+      - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
+      - run: cargo xtask mutants
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: rust:1.95.0-bookworm
+    env:
+      RUSTC_BOOTSTRAP: 1
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+      - run: cargo install cargo-fuzz --version 0.13.1 --locked
+      - run: for name in $(cargo fuzz list); do cargo fuzz run "$name" -- -max_total_time=180; done
+      - if: failure()
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        with:
+          name: crashes
+          path: fuzz/artifacts

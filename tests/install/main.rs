@@ -2,3 +2,4 @@
 
 mod container;
 mod install;
+mod roots;

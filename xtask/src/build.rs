@@ -30,7 +30,12 @@ pub(crate) struct Args {
 
 /// Static linking, for any distribution or an empty image, and no unwind tables, since panics abort. These flags need
 /// an explicit `--target`, or they would also apply to build scripts and proc macros.
-const RELEASE_FLAGS: [&str; 2] = ["-Ctarget-feature=+crt-static", "-Cforce-unwind-tables=no"];
+const RELEASE_FLAGS: [&str; 2] = [STATIC, "-Cforce-unwind-tables=no"];
+
+pub(crate) const STATIC: &str = "-Ctarget-feature=+crt-static";
+
+/// Sets the default image of the agent's manifests, at compile time.
+const PUBLISHED_IMAGE: &str = "KUBE_VIP_PUBLISHED_IMAGE";
 
 /// Flags that shrink the binary, by architecture.
 const SIZE_FLAGS: [(&str, &[&str]); 2] = [
@@ -115,10 +120,15 @@ pub(crate) fn program(
 }
 
 /// Builds the release agent for a target triple, optionally with a cross linker, and returns its path.
-pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
+pub(crate) fn agent_for(
+    target: &str,
+    linker: Option<&str>,
+    image: Option<&str>,
+) -> Result<PathBuf> {
     let step = Step::start(&format!("building kube-vip for {target}"), "release profile");
     let mut cargo = cargo("rustc");
     cargo.args(["--package", "kube-vip", "--bin", "kube-vip"]);
+    cargo.envs(image.map(|image| (PUBLISHED_IMAGE, image)));
     add_release_flags(&mut cargo, target, linker);
     child::stream(&mut cargo, &format!("building kube-vip for {target}"))?;
     let path = paths::target().join(target).join("release/kube-vip");
@@ -158,6 +168,7 @@ pub(crate) fn cargo(command: &str) -> Command {
         .arg("--target-dir")
         .arg(paths::target())
         .env_remove("CARGO_BUILD_TARGET")
+        .env_remove(PUBLISHED_IMAGE)
         .env_remove("KUBE_VIP_EBPF_OBJECT");
     cargo
 }

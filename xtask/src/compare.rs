@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
-use crate::build::{self, Profile};
+use crate::build;
 use crate::programs::Notes;
 use crate::progress::Step;
 use crate::setup::{self, Need};
@@ -163,7 +163,7 @@ fn agent(args: &Args) -> Result<PathBuf> {
     let tools = setup::ensure(&[Need::Toolchain, Need::Linker], args.toolchain)?;
     build_ebpf::ensure(args.toolchain)?;
     let Some(name) = &args.sabotage else {
-        return build::agent(Profile::Debug, &build::AS_TESTS);
+        return crate::static_agent::build();
     };
 
     let all = mutation::all(SABOTAGE)?;

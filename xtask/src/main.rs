@@ -32,6 +32,7 @@ mod paths;
 mod privilege;
 mod programs;
 mod progress;
+mod publish;
 mod relay;
 mod retry;
 mod runner;
@@ -41,6 +42,7 @@ mod seed;
 mod semver;
 mod setup;
 mod stack;
+mod static_agent;
 mod store;
 mod strip;
 mod test;
@@ -66,6 +68,7 @@ enum Command {
     Build(build::Args),
     Image(image::Args),
     Package(package::Args),
+    Publish(publish::Args),
     Demo(demo::Args),
     Test(test::Args),
     Mutants(mutants::Args),
@@ -85,6 +88,7 @@ fn main() -> ExitCode {
         Command::Build(args) => build::run(&args).map(|()| true),
         Command::Image(args) => image::run(&args).map(|()| true),
         Command::Package(args) => package::run(&args).map(|()| true),
+        Command::Publish(args) => publish::run(&args).map(|()| true),
         Command::Demo(args) => demo::run(args).map(|()| true),
         Command::Test(args) => test::run(&args.restore_separator(std::env::args_os())),
         Command::Mutants(args) => mutants::run(&args),

@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 use std::panic::resume_unwind;
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::build::{self, Profile};
+use crate::build;
 use crate::kubernetes::{self, Release};
 use crate::programs::{Notes, Program};
 use crate::progress::Step;
@@ -17,7 +18,7 @@ use crate::setup::{self, Need, Tools};
 use crate::toolchain::ToolchainArgs;
 use crate::{
     build_ebpf, checkers, clusters, kernels, lint, mutation, paths, privilege, saved, seed,
-    test_targets,
+    static_agent, test_targets,
 };
 
 /// The packages whose tests make namespaces or load programs.
@@ -51,6 +52,7 @@ const UPGRADES: &str =
   cargo xtask test cluster::install -- --ignored
                                              image, chart and kustomize bases in a cluster (root)
   cargo xtask test cluster::                 all kubeadm cluster tests (root)
+  cargo xtask test --agent FILE guides::     a suite against another binary (root)
   cargo xtask test -p kube-vip-tests         one package (root)
   cargo xtask test arp -- --nocapture        arguments after -- go to the test runner
   cargo xtask test --packets 20000000 -p kube-vip-model
@@ -80,6 +82,12 @@ pub(crate) struct Args {
     /// Number of packets for the differential test against the reference model (default: 300,000)
     #[arg(long, value_name = "N")]
     packets: Option<u64>,
+    /// Run the lab's tests and the guides against this binary, such as a release
+    #[arg(long, value_name = "FILE", value_parser = existing_path)]
+    agent: Option<PathBuf>,
+    /// Test the release files in this directory, instead of building them
+    #[arg(long, value_name = "DIRECTORY", value_parser = existing_path)]
+    files: Option<PathBuf>,
     /// Arguments for `cargo test`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "CARGO TEST ARGS")]
     arguments: Vec<String>,
@@ -112,6 +120,10 @@ impl Args {
     }
 }
 
+fn existing_path(text: &str) -> Result<PathBuf> {
+    std::fs::canonicalize(text).context("no such file or directory")
+}
+
 /// Variables of the test programs' environment.
 type Variables = Vec<(&'static str, OsString)>;
 
@@ -133,7 +145,11 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let mut programs = programs?;
     if let Some((tools, mut variables)) = installed.transpose()? {
         // These run cargo in the same target directory, so they cannot overlap it.
-        variables.extend(kernels::release::ensure_for(&args.arguments, args.toolchain)?);
+        variables.extend(kernels::release::ensure_for(
+            &args.arguments,
+            args.files.as_deref(),
+            args.toolchain,
+        )?);
         variables.extend(agents(args, &tools)?);
         programs.iter_mut().for_each(|program| program.add_variables(&variables));
     }
@@ -237,15 +253,19 @@ fn peers(args: &Args) -> Result<Variables> {
 
 /// Builds the agents that the lab runs.
 fn agents(args: &Args, tools: &Tools) -> Result<Variables> {
-    let usual = || build::agent(Profile::Debug, &build::AS_TESTS);
-    let mut variables = vec![("KUBE_VIP_BIN", usual()?.into())];
+    let mut variables = Variables::new();
     if !args.skips_long_tests() && needs_other_layout(&args.arguments) {
         let step = Step::start("building an agent with another map layout", OTHER_LAYOUT);
         let other = mutation::build_variant(tools, OTHER_LAYOUT)?;
         variables.push(("KUBE_VIP_OTHER_BIN", other.into()));
         step.done("built");
-        usual()?;
     }
+
+    let agent = match &args.agent {
+        Some(path) => path.clone(),
+        None => static_agent::build()?,
+    };
+    variables.push(("KUBE_VIP_BIN", agent.into()));
     Ok(variables)
 }
 

@@ -1,7 +1,10 @@
 //! Normalises container image references.
 
-/// The default image, built as described in manifests/README.md.
-pub const DEFAULT_IMAGE: &str = concat!("kube-vip:", env!("CARGO_PKG_VERSION"));
+/// The image that was published with this build, or else the one that `cargo xtask image` writes.
+pub const DEFAULT_IMAGE: &str = match option_env!("KUBE_VIP_PUBLISHED_IMAGE") {
+    Some(image) => image,
+    None => concat!("kube-vip:", env!("CARGO_PKG_VERSION")),
+};
 
 /// Adds the default registry and this version's tag if missing, like Go kube-vip: `foo/bar` becomes
 /// `index.docker.io/foo/bar:0.1.0`.

@@ -49,7 +49,10 @@ impl Sample {
                 flags.clone().or_sample().add_to(&mut given, false);
                 output::print(given.render()?)
             }
-            Action::Manifest => output::print(MANIFEST),
+            Action::Manifest => {
+                let unpublished = concat!("kube-vip:", env!("CARGO_PKG_VERSION"));
+                output::print(MANIFEST.replace(unpublished, crate::manifest::DEFAULT_IMAGE))
+            }
         }
     }
 }

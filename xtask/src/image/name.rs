@@ -9,12 +9,12 @@ const REGISTRY: &str = "docker.io";
 
 /// A fully qualified image reference: registry, path and tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Name(String);
+pub(crate) struct Name(String);
 
 impl Name {
     /// Expands `kube-vip` to `docker.io/library/kube-vip:VERSION`, because the kubelet looks images up by their full
     /// name.
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
         // The first component is a registry if it has a dot or a port.
         let is_registry = |word: &str| word.contains(['.', ':']) || word == "localhost";
         let (registry, rest) = match text.split_once('/') {
@@ -25,12 +25,20 @@ impl Name {
         let (path, tag) = rest.split_once(':').unwrap_or((rest, env!("CARGO_PKG_VERSION")));
         ensure!(
             is_host(registry) && path.split('/').all(is_path_part) && is_tag(tag),
-            "--name: invalid image name {text:?}: expected lower case before the tag, e.g. \
+            "invalid image name {text:?}: expected lower case before the tag, e.g. \
              registry.local/kube-vip:v1"
         );
         let library = if registry == REGISTRY && !path.contains('/') { "library/" } else { "" };
         Ok(Self(format!("{registry}/{library}{path}:{tag}")))
     }
+}
+
+/// Parses an image name without a tag. Upper case is allowed, because the name may be that of a Git repository.
+pub(crate) fn repository(text: &str) -> Result<String> {
+    let Name(name) = Name::parse(&text.to_lowercase())?;
+    let has_tag = text.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    ensure!(!has_tag, "expected an image name without a tag, e.g. registry.local/kube-vip");
+    Ok(name.trim_end_matches(concat!(":", env!("CARGO_PKG_VERSION"))).to_owned())
 }
 
 impl fmt::Display for Name {

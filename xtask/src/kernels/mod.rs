@@ -60,11 +60,12 @@ const KERNELS: [Kernel; 4] = [
 ];
 
 /// Name prefixes of the tests that need kernels.
-const TESTS: [&str; 7] = [
+const TESTS: [&str; 8] = [
     "kernels::cards::",
     "kernels::confined::",
     "kernels::host::",
     "kernels::ipvs::",
+    "kernels::platforms::",
     "kernels::stacked::",
     "kernels::verifier::",
     "kernels::vlan::",

@@ -1,17 +1,22 @@
 //! Prepares the tests of release files: the files themselves, and the Debian systems that run them.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use anyhow::Result;
 
 use super::{Kernel, PROGRAM, Store, Tools, are_needed};
 use crate::package::{self, target::Target};
+use crate::publish::Registry;
 use crate::setup::Need;
 use crate::toolchain::ToolchainArgs;
 use crate::{clusters, paths};
 
 /// Environment variable for the directory of release files.
 const VARIABLE: &str = "KUBE_VIP_PACKAGE";
+
+/// The tests' nodes find any registry in the lab.
+const REPOSITORY: &str = "registry.example/team/kube-vip";
 
 const RELEASE: &str = "trixie";
 
@@ -24,7 +29,35 @@ struct Group {
     tools: &'static [Tools],
 }
 
-const GROUPS: [Group; 5] = [
+const GROUPS: [Group; 7] = [
+    Group {
+        program: "install",
+        prefix: "roots::amd64",
+        target: Target::Amd64,
+        kernels: &[],
+        tools: &[
+            with_nss("nss-11-amd64", "bullseye", "amd64"),
+            with_nss("nss-12-amd64", "bookworm", "amd64"),
+            with_nss("nss-13-amd64", "trixie", "amd64"),
+        ],
+    },
+    Group {
+        program: "install",
+        prefix: "roots::arm64",
+        target: Target::Arm64,
+        kernels: &[],
+        tools: &[
+            with_nss("nss-11-arm64", "bullseye", "arm64"),
+            with_nss("nss-12-arm64", "bookworm", "arm64"),
+            with_nss("nss-13-arm64", "trixie", "arm64"),
+            Tools {
+                name: "qemu-user",
+                release: RELEASE,
+                architecture: "amd64",
+                packages: &["qemu-user"],
+            },
+        ],
+    },
     Group {
         program: "install",
         prefix: "install::",
@@ -42,7 +75,12 @@ const GROUPS: [Group; 5] = [
         prefix: "cluster::install::",
         target: Target::Amd64,
         kernels: &[],
-        tools: &[],
+        tools: &[Tools {
+            name: "registry",
+            release: "bookworm",
+            architecture: "amd64",
+            packages: &["docker-registry"],
+        }],
     },
     Group {
         program: PROGRAM,
@@ -70,13 +108,20 @@ const GROUPS: [Group; 5] = [
     },
 ];
 
+const fn with_nss(name: &'static str, release: &'static str, architecture: &'static str) -> Tools {
+    let packages = &["libc-bin", "libnss-mdns", "libnss-myhostname", "libnss-systemd"];
+    Tools { name, release, architecture, packages }
+}
+
 const fn busybox(name: &'static str, architecture: &'static str) -> Tools {
     Tools { name, release: RELEASE, architecture, packages: &["busybox-static"] }
 }
 
-/// Prepares the groups that these arguments of `cargo test` select; returns their environment.
+/// Prepares the groups that these arguments of `cargo test` select; returns their environment. The release files
+/// are built unless they are `given`.
 pub(crate) fn ensure_for(
     arguments: &[String],
+    given: Option<&Path>,
     toolchain: ToolchainArgs,
 ) -> Result<Vec<(&'static str, OsString)>> {
     let (mut variables, mut targets) = (Vec::new(), Vec::new());
@@ -88,14 +133,22 @@ pub(crate) fn ensure_for(
             super::setup(&[Need::Kbuild], toolchain)?;
             package::target::prepare(&[group.target])?;
         }
+        if group.program == "cluster" {
+            Registry::ensure_skopeo()?;
+            variables.push(("KUBE_VIP_XTASK", std::env::current_exe()?.into()));
+        }
         variables.push((super::VARIABLE, Store::with(group.kernels, group.tools)?.into()));
-        targets.push(group.target);
+        if !targets.contains(&group.target) {
+            targets.push(group.target);
+        }
     }
-    targets.dedup();
-    if !targets.is_empty() {
+
+    if let Some(directory) = given {
+        variables.push((VARIABLE, directory.into()));
+    } else if !targets.is_empty() {
         // A complete release in target/package must survive a test of one architecture.
         let directory = paths::target().join("xtask/package");
-        package::make(&targets, &directory, toolchain)?;
+        package::make(&targets, &directory, Some(REPOSITORY), toolchain)?;
         variables.push((VARIABLE, directory.into()));
     }
     Ok(variables)
@@ -122,7 +175,7 @@ mod tests {
             ),
             ("kernels::arm::armv7_serves -- --include-ignored", "kernels::arm::armv7"),
             ("install:: -- --ignored", "install::"),
-            ("--test install -- --ignored", "install::"),
+            ("--test install -- --ignored", "roots::amd64 roots::arm64 install::"),
             ("cluster::install -- --ignored", "cluster::install::"),
             ("", ""),
             ("cluster::", ""),

@@ -16,9 +16,19 @@ pub(super) const UNIT: &str = "manifests/kube-vip.service";
 pub(super) const KUBECTL_PLUGIN: &str = "usr/bin/kubectl-vip";
 
 /// Subcommands with a man page. The empty name is the main page.
-const MAN_PAGES: [&str; 11] = [
-    "", "start", "manager", "status", "explain", "manifest", "cleanup", "check", "doctor", "top",
+const MAN_PAGES: [&str; 12] = [
+    "",
+    "start",
+    "manager",
+    "status",
+    "explain",
+    "manifest",
+    "cleanup",
+    "check",
+    "doctor",
+    "top",
     "capture",
+    "uninstall",
 ];
 
 pub(super) struct File {

@@ -6,6 +6,7 @@ mod manifests;
 mod program;
 mod rpm;
 mod sbom;
+mod tag;
 pub(crate) mod target;
 
 use std::fmt::Write as _;
@@ -18,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 use self::content::Content;
 use self::target::Target;
 use crate::build::{self, Profile};
+use crate::image::name::{self, Name};
 use crate::image::{self, origin};
 use crate::progress::{Step, size};
 use crate::toolchain::ToolchainArgs;
@@ -44,19 +46,34 @@ pub(crate) struct Args {
     /// Build only this architecture
     #[arg(long, value_enum)]
     only: Option<Target>,
+    /// Where the image will be published; the binaries, the chart and the kustomize bases then name it
+    #[arg(long, value_name = "NAME", value_parser = name::repository)]
+    repository: Option<String>,
+    /// Fail unless this Git tag names the version of the sources
+    #[arg(long)]
+    tag: Option<String>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
+    if let Some(tag) = &args.tag {
+        tag::check(tag)?;
+    }
+
     let targets = Target::ALL.into_iter().filter(|it| args.only.is_none_or(|only| only == *it));
     let targets: Vec<Target> = targets.collect();
     let directory = paths::target().join("package");
-    make(&targets, &directory, args.toolchain)?;
+    make(&targets, &directory, args.repository.as_deref(), args.toolchain)?;
     println!("{}", directory.display());
     Ok(())
 }
 
 /// Replaces the content of `directory` with the release files for `targets`.
-pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArgs) -> Result<()> {
+pub(crate) fn make(
+    targets: &[Target],
+    directory: &Path,
+    repository: Option<&str>,
+    toolchain: ToolchainArgs,
+) -> Result<()> {
     target::prepare(targets)?;
     build_ebpf::ensure_agent_object(toolchain)?;
     let origin = origin::find()?;
@@ -65,13 +82,11 @@ pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArg
     fs::create_dir_all(directory)
         .with_context(|| format!("failed to create {}", directory.display()))?;
 
-    let texts = content::texts(&native_agent(targets)?)?;
+    let published = repository.map(|repository| format!("{repository}:{VERSION}"));
+    let texts = content::texts(&native_agent(targets, published.as_deref())?)?;
     let mut agents = Vec::new();
     for &target in targets {
-        let path = target.build()?;
-        let agent =
-            fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-        program::check(&agent, target).with_context(|| format!("the program for {target}"))?;
+        let agent = checked_agent(target, published.as_deref())?;
         let step = Step::start(&format!("packing for {target}"), "program, deb and rpm");
         let content = Content::new(&agent, &texts);
         let files = [
@@ -94,11 +109,12 @@ pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArg
         agents.push((target.image(), agent));
     }
     let step = Step::start("packing the image and the SBOM", "all architectures");
-    let image = image::multi_arch(&agents, &origin)?;
+    let image =
+        image::multi_arch(&Name::parse(repository.unwrap_or("kube-vip"))?, &agents, &origin)?;
     write(&directory.join(format!("kube-vip-{VERSION}-image.tar")), &image, false)?;
     let bill = sbom::generate(origin.created)?;
     write(&directory.join(format!("kube-vip-{VERSION}.cdx.json")), bill.as_bytes(), false)?;
-    for (name, bytes) in manifests::pack(origin.created)? {
+    for (name, bytes) in manifests::pack(repository, origin.created)? {
         write(&directory.join(name), &bytes, false)?;
     }
     write(&directory.join("SHA256SUMS"), sums(directory)?.as_bytes(), false)?;
@@ -106,11 +122,19 @@ pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArg
     Ok(())
 }
 
+/// Builds the release agent, and returns its bytes.
+pub(crate) fn checked_agent(target: Target, published: Option<&str>) -> Result<Vec<u8>> {
+    let path = target.build(published)?;
+    let agent = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    program::check(&agent, target).with_context(|| format!("the program for {target}"))?;
+    Ok(agent)
+}
+
 /// An agent that runs on this machine, without an extra build if the release has one.
-fn native_agent(targets: &[Target]) -> Result<PathBuf> {
+fn native_agent(targets: &[Target], published: Option<&str>) -> Result<PathBuf> {
     for target in targets {
         if target.is_here()? {
-            return target.build();
+            return target.build(published);
         }
     }
     build::agent(Profile::Debug, &build::AS_TESTS)

@@ -52,7 +52,7 @@ impl Target {
     }
 
     /// The OCI architecture and variant.
-    pub(super) fn image(self) -> (&'static str, Option<&'static str>) {
+    pub(crate) fn image(self) -> (&'static str, Option<&'static str>) {
         match self {
             Self::Amd64 => ("amd64", None),
             Self::Arm64 => ("arm64", Some("v8")),
@@ -84,9 +84,9 @@ impl Target {
         Ok((!self.is_here()?).then(|| self.compiler().0))
     }
 
-    /// Builds the release program and returns its path.
-    pub(crate) fn build(self) -> Result<PathBuf> {
-        build::agent_for(self.triple(), self.linker()?)
+    /// Builds the release program and returns its path. Its manifests name the `published` image.
+    pub(crate) fn build(self, published: Option<&str>) -> Result<PathBuf> {
+        build::agent_for(self.triple(), self.linker()?, published)
     }
 }
 
