@@ -5,12 +5,17 @@
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::process::{Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 /// The sources that glibc has built in since 2.34.
 const BUILT_IN: [&str; 2] = ["files", "dns"];
 
 /// The exit status of `getent` for an unknown key; see getent(1).
 const NOT_FOUND: i32 = 2;
+
+/// A module may wait for its daemon for ever. This allows for two silent name servers; see resolv.conf(5).
+const GETENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The addresses of a host name or IP literal, in the order of preference.
 ///
@@ -88,8 +93,21 @@ fn parse_addresses(text: &str) -> Vec<IpAddr> {
 
 /// `None` if the key is unknown.
 fn getent(database: &str, key: &str) -> io::Result<Option<String>> {
-    let output =
-        Command::new("getent").args(["--", database, key]).stdin(Stdio::null()).output()?;
+    let mut command = Command::new("getent");
+    command.args(["--", database, key]).stdin(Stdio::null());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+
+    let started = Instant::now();
+    while child.try_wait()?.is_none() {
+        if started.elapsed() > GETENT_TIMEOUT {
+            child.kill()?;
+            child.wait()?;
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        sleep(started.elapsed() / 4 + Duration::from_millis(1));
+    }
+
+    let output = child.wait_with_output()?;
     match output.status.code() {
         Some(0) => Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned())),
         Some(NOT_FOUND) => Ok(None),

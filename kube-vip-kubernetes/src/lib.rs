@@ -36,6 +36,8 @@ pub mod secrets;
 pub mod service_labels;
 pub mod services;
 pub mod store;
+#[doc(hidden)]
+pub mod uninstall;
 mod write_conflict;
 
 pub use campaign::Action;

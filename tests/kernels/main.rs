@@ -8,6 +8,7 @@ mod kernels {
     mod host;
     mod ipvs;
     mod pages;
+    mod platforms;
     mod stacked;
     mod verifier;
     mod vlan;

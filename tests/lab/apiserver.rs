@@ -39,6 +39,9 @@ pub(crate) const PORT: u16 = 6443;
 const POLICY: &str = "audit.yaml";
 const AUDIT: &str = "audit.log";
 
+/// While this file exists there, anonymous requests get 401.
+const NO_ANONYMOUS: &str = "no-anonymous";
+
 const AUDIT_POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -163,6 +166,12 @@ impl ApiServer {
     pub fn restart(&mut self) -> Result<()> {
         self.relaunch()?;
         self.wait_ready()
+    }
+
+    /// Restarts the server as k3s, RKE2, k0s and Talos run it.
+    pub fn refuse_anonymous_requests(&mut self) -> Result<()> {
+        fs::write(self.credentials.file(NO_ANONYMOUS), "")?;
+        self.restart()
     }
 
     /// Restarts the server without waiting for it.
@@ -374,6 +383,9 @@ fn run(host: &Host, address: IpAddr, credentials: &Credentials, etcd: &str) -> R
         server.args(["--authorization-mode=RBAC", "--enable-priority-and-fairness=false"]);
     } else {
         server.arg("--authorization-mode=Node,RBAC");
+    }
+    if credentials.file(NO_ANONYMOUS).exists() {
+        server.arg("--anonymous-auth=false");
     }
     if credentials.file(POLICY).exists() {
         server.arg(format!("--audit-policy-file={}", file(POLICY)));

@@ -19,7 +19,7 @@ const OWN_FILES: &str = "
     mount --rbind /run/lib /var/lib";
 
 /// A shell on a lab host, with a copy of `manifests/` and the documented programs in `PATH`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reader {
     host: Host,
     setup: String,

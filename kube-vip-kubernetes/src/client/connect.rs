@@ -18,7 +18,7 @@ use super::kubeconfig::{
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// A DNS name that every API server certificate contains.
-const SERVER_NAME: &str = "kubernetes";
+pub(super) const SERVER_NAME: &str = "kubernetes";
 
 /// The User-Agent. The part before the slash becomes the field [`MANAGER`](super::MANAGER) of writes.
 const AGENT: &str = concat!("kube-vip/", env!("CARGO_PKG_VERSION"));

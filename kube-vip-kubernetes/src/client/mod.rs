@@ -7,6 +7,7 @@ mod connect;
 mod fallback_credentials;
 mod http2;
 mod kubeconfig;
+mod readiness;
 mod response_limit;
 mod shared;
 mod timeouts;
@@ -24,6 +25,8 @@ pub(crate) use fallback_credentials::NotConfigured;
 pub use kubeconfig::{
     ClientOptions, CredentialSources, Credentials, KubeContext, NoCredentials, Server,
 };
+#[doc(hidden)]
+pub use readiness::Readiness;
 pub(crate) use response_limit::ResponseTooLarge;
 
 type Response = http::Response<Box<kube::client::DynBody>>;

@@ -26,6 +26,7 @@ mod secret;
 mod start;
 mod status;
 mod top;
+mod uninstall;
 mod version;
 
 use std::path::Path;
@@ -75,6 +76,7 @@ enum Command {
     Move(move_vip::Move),
     Drain(drain::Drain),
     Cleanup(cleanup::Cleanup),
+    Uninstall(uninstall::Uninstall),
     Sample(sample::Sample),
     Secret(secret::SecretCommand),
     Version(version::Version),
@@ -86,6 +88,7 @@ enum Command {
 pub fn main() -> ExitCode {
     crate::linux::memory::use_single_arena();
     crate::linux::nss::forbid_modules();
+    crate::linux::locked_memory::raise_limit();
 
     let is_plugin =
         std::env::args_os().next().is_some_and(|it| Path::new(&it).ends_with(kubectl::NAME));
@@ -117,6 +120,7 @@ fn run() -> anyhow::Result<()> {
         Command::Move(command) => command.run(),
         Command::Drain(command) => command.run(),
         Command::Cleanup(command) => command.run(),
+        Command::Uninstall(command) => command.run(),
         Command::Sample(command) => command.run(),
         Command::Secret(command) => command.run(),
         Command::Version(command) => command.run(),

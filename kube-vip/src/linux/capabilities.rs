@@ -29,19 +29,21 @@ pub(crate) fn check() -> anyhow::Result<()> {
     }
     // Capabilities apply only within their user namespace, and a security profile may still deny the call.
     if let Err(error) = Socket::new(Domain::PACKET, Type::RAW, None) {
-        let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-        let remedy = match is_initial_user_namespace(&users) {
-            true => FORBIDDEN,
-            false => {
-                "this container runs in a user namespace, which has no privileges in the \
-                 host's network (in a manifest: remove hostUsers: false)"
-            }
+        let remedy = if is_in_user_namespace() {
+            "this container runs in a user namespace, which has no privileges in the host's \
+             network (in a manifest: remove hostUsers: false)"
+        } else {
+            FORBIDDEN
         };
         anyhow::bail!(
             "failed to open a packet socket despite capability NET_RAW ({error}): {remedy}"
         );
     }
     Ok(())
+}
+
+pub(crate) fn is_in_user_namespace() -> bool {
+    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !is_initial_user_namespace(&map))
 }
 
 /// Whether `/proc/self/uid_map` is the identity mapping of the initial user namespace (`user_namespaces(7)`).

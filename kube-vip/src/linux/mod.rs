@@ -6,6 +6,7 @@ pub(crate) mod capabilities;
 pub(crate) mod command;
 pub(crate) mod descriptors;
 pub(crate) mod frames;
+pub(crate) mod locked_memory;
 pub(crate) mod memory;
 pub(crate) mod netfilter;
 pub mod netlink;

@@ -16,6 +16,9 @@ pub(crate) struct PeerAnnotation {
     pub(crate) leases: u32,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) addresses: Vec<IpAddr>,
+    /// The Node's InternalIPs, as they were before the kubelet reported a VIP instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) internal: Vec<IpAddr>,
     /// The key that signs its claims to Leases; `None` if it sends none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) claims: Option<String>,
@@ -41,4 +44,10 @@ pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     let cards = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
     let mut cards = cards.filter_map(|card| serde_json::from_str::<PeerAnnotation>(card).ok());
     Some(cards.next()?.addresses)
+}
+
+/// See [`PeerAnnotation::internal`]; empty without a valid annotation.
+pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
+    let Some(text) = node.peers.get(SERVICES_PEER) else { return Vec::new() };
+    serde_json::from_str::<PeerAnnotation>(text).map(|parsed| parsed.internal).unwrap_or_default()
 }

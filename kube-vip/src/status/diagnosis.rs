@@ -58,6 +58,9 @@ pub(crate) fn diagnose(status: &Status) -> Vec<Finding> {
     found
 }
 
+pub(crate) const KERNEL_REMEDY: &str =
+    "use Linux 5.10 or newer with CONFIG_DEBUG_INFO_BTF, and allow bpf(2) in the security profile";
+
 /// Splits a warning of the form "problem; remedy".
 pub(crate) fn from_warning(warning: &str) -> Finding {
     let topic = if warning.starts_with("firewall rule") { Topic::Firewall } else { Topic::Other };
@@ -70,7 +73,7 @@ fn data_plane(status: &Status, found: &mut Vec<Finding>) {
     let reason = plane.reason.as_deref().unwrap_or_default();
     let (topic, fix) = match &plane.remedy {
         Some(remedy) => (Topic::Capabilities, remedy.as_str()),
-        None => (Topic::Kernel, "use Linux 5.10 or newer with BTF, and restart the agent"),
+        None => (Topic::Kernel, KERNEL_REMEDY),
     };
     match plane.kind {
         DataPlaneKind::Nftables => {

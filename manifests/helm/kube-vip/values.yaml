@@ -3,7 +3,6 @@
 profile: ""
 
 image:
-  # None is published: `cargo xtask image` makes one.
   repository: kube-vip
   # Default: the chart's appVersion.
   tag: ""
@@ -35,7 +34,7 @@ env:
   vip_subnet: by-profile # go: "32"
   # Leave the eBPF programs to the next container, so that an update breaks no connection.
   vip_keeponexit: by-profile # standard: "true"
-  prometheus_server: ":2112"
+  prometheus_server: by-profile # ":2112"; standard: ":2113" if installed beside a control plane's agents
 # Variables with a source: `vip_nodename: {fieldRef: {fieldPath: spec.nodeName}}`.
 envValueFrom: {}
 envFrom: []
@@ -87,6 +86,12 @@ volumeMounts: []
 minReadySeconds: 10
 updateStrategy:
   type: RollingUpdate
+
+# A Job that removes the programs, rules and addresses from the nodes during `helm uninstall`.
+uninstallHook:
+  enabled: true
+  # How long it waits for the nodes.
+  timeoutSeconds: 120
 
 podMonitor:
   enabled: false

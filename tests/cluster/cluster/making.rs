@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::shared::{NODES, alone, on_cluster};
 use crate::rig::{ElectionMethod, Site};
@@ -16,8 +16,32 @@ fn the_readme_creates_the_first_node() -> Result<()> {
         let mut site = Site::new()?;
         site.init(ElectionMethod::Lease)?;
         site.wait_ready(&NODES[..1])?;
-        use_kubectl_plugin(&site)
+        use_kubectl_plugin(&site)?;
+        install_and_remove_chart(&site)
+            .with_context(|| site.state("-n kube-system jobs", "kube-vip"))
     })
+}
+
+/// The chart's agents come and go beside the control plane's.
+fn install_and_remove_chart(site: &Site) -> Result<()> {
+    let node = site.node("n1");
+    let helm = format!("'{}' -n kube-system", lab::kubernetes_program("helm")?.display());
+    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../manifests/helm/kube-vip");
+    let state = "ls /sys/fs/bpf/kube-vip; bpftool net show dev eth0; nft list tables | sed -n '/kube-vip/p'";
+    let found = node.shell(state)?;
+
+    node.shell(&format!("{helm} install kube-vip '{chart}'"))?;
+    lab::eventually(Duration::from_mins(3), "the chart's agent", || {
+        node.shell("sleep 1; curl -sf --noproxy '*' localhost:2113/readyz; ls /sys/fs/bpf/kube-vip/default")
+    })?;
+
+    node.shell(&format!("{helm} uninstall kube-vip"))?;
+    lab::eventually(6 * lab::TIMEOUT, "the node as it was found", || {
+        let left = node.shell(state)?;
+        ensure!(left == found, "found:\n{found}\nleft:\n{left}");
+        Ok(())
+    })?;
+    site.reaches_address("n1")
 }
 
 fn use_kubectl_plugin(site: &Site) -> Result<()> {

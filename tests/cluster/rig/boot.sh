@@ -83,6 +83,8 @@ version = 2
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "$PAUSE"
   restrict_oom_score_adj = true
+  # A test's registry on the client stands in for any other.
+  registry.mirrors."*".endpoint = ["http://$network.201:5000"]
 EOF
 
 export PATH="$PROGRAMS:$PATH"

@@ -56,10 +56,15 @@ impl Site {
 
 #[test]
 fn each_distribution_gets_its_control_planes_address() -> Result<()> {
-    let site = Site::new()?;
+    let mut site = Site::new()?;
     site.admin.apply(DEFAULT_ACCOUNT)?;
     site.reader.types("mkdir -p /etc/kubernetes/manifests")?;
     for (heading, directory) in DISTRIBUTIONS {
+        // The later ones do so too.
+        if heading == "## k3s" {
+            site.server.refuse_anonymous_requests()?;
+        }
+
         site.follow(heading)?;
         let manifests = match directory {
             Some(directory) => site
@@ -83,7 +88,45 @@ fn each_distribution_gets_its_control_planes_address() -> Result<()> {
             site.server.answers(site.lab.host("c1"), VIPS[0])
         });
         reached.with_context(|| format!("{heading}: {}", agent.log()))?;
+        if heading == "## k3s" {
+            lose_etcd(&site, &agent)?;
+        }
         ensure!(agent.stop()?.success(), "{heading}: the agent exited with an error");
     }
-    site.follow("## A running cluster").map(drop)
+
+    site.follow("## A running cluster")?;
+    add_chart(&site)
+}
+
+/// The API server keeps answering anonymous requests with 401.
+fn lose_etcd(site: &Site, agent: &Agent) -> Result<()> {
+    let node = site.lab.host("n1");
+    let rule = "type filter hook output priority 0; tcp dport 2379 reject with tcp reset";
+    let count = |text: &str| agent.log().matches(text).count();
+
+    for (command, message) in [
+        (format!("table ip etcd {{ chain out {{ {rule}; }}; }}"), "backend is down"),
+        ("delete table ip etcd".to_owned(), "backend is up"),
+    ] {
+        let before = count(message);
+        node.run(&["nft", &command])?;
+        eventually(TIMEOUT, message, || {
+            ensure!(count(message) > before, "{}", agent.log());
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// The chart's agents take neither the service account nor the metrics port of the control plane's.
+fn add_chart(site: &Site) -> Result<()> {
+    for verb in ["install", "upgrade"] {
+        site.reader
+            .types(&format!("helm {verb} kube-vip manifests/helm/kube-vip -n kube-system"))?;
+        let agents = site.admin.get("/apis/apps/v1/namespaces/kube-system/daemonsets/kube-vip")?;
+        let pod = &agents["spec"]["template"]["spec"];
+        ensure!(pod["serviceAccountName"] == "kube-vip-chart", "{pod}");
+        ensure!(pod.to_string().contains(":2113") && !pod.to_string().contains("2112"), "{pod}");
+    }
+    Ok(())
 }

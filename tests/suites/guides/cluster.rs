@@ -1,5 +1,8 @@
 //! A terminal for a lab cluster. It stands in for the kubelets and the workload controllers.
 
+use std::thread;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use lab::{Agent, Lab, Reader, Services, Web, container};
 use serde_json::{Value, json};
@@ -38,7 +41,7 @@ impl Cluster {
     /// Starts, replaces or stops the agents, as their DaemonSet says.
     fn roll_out(&mut self) -> Result<()> {
         let mut daemon_set = self.services.admin.get(DAEMON_SETS)?["items"][0].clone();
-        if daemon_set.is_null() {
+        if daemon_set.is_null() || !daemon_set["metadata"]["deletionTimestamp"].is_null() {
             return self.services.agents.drain(..).try_for_each(|mut agent| agent.stop().map(drop));
         }
         daemon_set["kind"] = "DaemonSet".into();
@@ -54,7 +57,24 @@ impl Cluster {
         self.services.admin.set_status(&format!("{DAEMON_SETS}/{name}"), &status)
     }
 
-    fn replace_agent(&mut self, node: &str, daemon_set: &Value) -> Result<()> {
+    /// Runs a command that waits for its own rollout.
+    fn run_with_rollouts(&mut self, command: &str) -> Result<String> {
+        let administrator = self.administrator.clone();
+        thread::scope(|scope| {
+            let running = scope.spawn(|| administrator.types(command));
+            while !running.is_finished() {
+                thread::sleep(Duration::from_millis(200));
+
+                // The DaemonSet may be deleted at any point.
+                let _ = self.roll_out();
+            }
+
+            self.roll_out()?;
+            running.join().expect("the command has panicked")
+        })
+    }
+
+    pub(super) fn replace_agent(&mut self, node: &str, daemon_set: &Value) -> Result<()> {
         let services = &mut self.services;
         if let Some(index) = services.agents.iter().position(|agent| agent.host().name() == node) {
             services.agents.remove(index).stop()?;
@@ -87,6 +107,10 @@ impl Terminal for Cluster {
             // `doctor` exits with 1 if it finds an error.
             return self.node.types(&format!("{inside} || [ $? = 1 ]"));
         }
+        if command.starts_with("kube-vip uninstall ") {
+            return self.run_with_rollouts(command);
+        }
+
         let output = self.administrator.types(command)?;
         if output.contains("deployment.apps/web created") {
             self.start_web_pod()?;

@@ -21,7 +21,7 @@ const METALLB: &str = "
 {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration,
   metadata: {name: metallb-webhook-configuration}}";
 
-fn on_one_link() -> Result<Lab> {
+pub(super) fn on_one_link() -> Result<Lab> {
     Lab::new(&Topology::bridge(2, 1)?.and("x1")?)
 }
 

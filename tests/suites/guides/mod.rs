@@ -5,6 +5,7 @@
 mod cluster;
 mod hosts;
 mod kubernetes;
+mod platforms;
 
 use std::time::Duration;
 

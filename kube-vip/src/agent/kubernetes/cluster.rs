@@ -21,6 +21,7 @@ use crate::election::kubernetes::group::{AgentGroup, GroupTasks, Membership};
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
 use crate::features::{ClusterAccess, PoolInputs};
 use crate::settings::{Manager, ManagerOptions};
+use crate::sources::health::api_server;
 use crate::sources::kubernetes::{self, Publisher};
 use crate::status::api::Reporter;
 
@@ -49,6 +50,7 @@ pub(crate) struct Cluster {
 /// The API client configuration is invalid, or the settings do not fit this host.
 pub(crate) async fn join(manager: Manager, options: ManagerOptions) -> anyhow::Result<Setup> {
     let server = saved::enable(api::access(&manager), &manager).await;
+    api_server::use_credentials(&server);
     let mut candidacy = candidacy(&manager, &server).await?;
     let plane = manager.control_plane.as_ref();
     if plane

@@ -70,6 +70,7 @@ fn without_features(state: &State) -> Status {
             && stale.is_none()
             && lease_error(state).is_none()
             && forwarding_error(state).is_none()
+            && balancer_error(state).is_none()
             && feature_error(state).is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
@@ -149,6 +150,7 @@ fn unready(state: &State) -> Option<String> {
         .or_else(|| lease_error(state))
         .or_else(|| forwarding_error(state))
         .or_else(|| (!state.ready).then(|| "the agent is starting".to_owned()))
+        .or_else(|| balancer_error(state))
         .or_else(|| feature_error(state))
         .or_else(|| state.drivers.announce_error())
         .or_else(|| api::staleness(state.api.as_ref()?))
@@ -160,6 +162,14 @@ fn no_service_proxy(state: &State) -> Option<String> {
     let view = &state.view;
     let is_missing = view.forwards.is_some() && !view.has_service_proxy && !view.ports.is_empty();
     is_missing.then(|| text.to_owned())
+}
+
+/// Without eBPF, the service proxy has the Services. Nothing stands in for the other load balancers.
+fn balancer_error(state: &State) -> Option<String> {
+    let dataplane = &state.drivers.dataplane;
+    let Balancer::Nobody(reason) = dataplane.balancer() else { return None };
+    let is_needed = dataplane.has_rules() && !state.desired.dataplane.frontends.is_empty();
+    is_needed.then(|| format!("nothing balances: {reason}"))
 }
 
 fn feature_error(state: &State) -> Option<String> {

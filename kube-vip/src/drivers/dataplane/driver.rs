@@ -33,7 +33,6 @@ use super::fence_kind::FenceMechanism;
 use super::nftables::driver::NftDataPlane;
 use super::nftables::{self, FenceHook, LocalClientRules};
 use crate::config::{Config, Limits, LocalClients, ServicePorts, TransportAddr};
-use crate::linux::capabilities;
 use crate::plan::{DataPlane, OpenFlows};
 use crate::view::Link;
 
@@ -123,14 +122,9 @@ impl Driver {
                 Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
             }
             Err(error) => {
-                let mut reason = chain(&error);
-                if let Some(missing) = capabilities::missing_for_ebpf() {
-                    debug!("{reason}");
-                    missing.clone_into(&mut reason);
-                } else if ["(os error 1)", "(os error 13)"].iter().any(|it| reason.contains(it)) {
-                    reason = format!("{}: {reason}", capabilities::FORBIDDEN);
-                }
-                Self::without_ebpf(instance, reason)
+                let error = chain(&error);
+                debug!("{error}");
+                Self::without_ebpf(instance, remedy::explain(error))
             }
         }
     }

@@ -32,7 +32,7 @@ pub use ebpf::maps::Maps;
 pub use ebpf::object::{Hook, LoadError, Object, event};
 pub use ebpf::preload::{PreloadTask, PreloadedPrograms};
 pub use ebpf::records::{Flow, Key, Link, Put, Recorded, Records, ReplicationMaps, Translation};
-pub(crate) use ebpf::remedy::find as remedy;
+pub(crate) use ebpf::remedy::{explain as explain_load_error, find as remedy};
 pub use ebpf::snapshot::{FrontendSnapshot, MapSnapshot, Uplink};
 pub use ebpf::sync::{Changes, MapSync, SyncError, server};
 pub use ebpf::sys::{SysError, poll};

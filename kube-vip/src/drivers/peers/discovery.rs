@@ -91,12 +91,18 @@ impl Discovery {
             mesh = self.listen(keys.as_ref(), &receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
-        let card = self.annotation(&mesh, claim_key.clone());
+        let mut card = self.annotation(&mesh, claim_key.clone());
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
         let annotation =
             Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
         loop {
             let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
+            let current = self.annotation(&mesh, claim_key.clone());
+            if current != card {
+                card.clone_from(&current);
+                annotation.set(current);
+            }
+
             // The key identifies this agent, whichever of its addresses the API shows.
             let shown = known.get(&self.node).and_then(|it| it.peers.get(self.key));
             let is_own = |text: &&String| {
@@ -106,7 +112,7 @@ impl Discovery {
             post.send_replace(Some(mesh.post()));
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
-                Ok(()) = self.addresses.changed() => annotation.set(self.annotation(&mesh, claim_key.clone())),
+                Ok(()) = self.addresses.changed() => {}
                 _ = &mut ended => break,
             }
         }
@@ -114,9 +120,17 @@ impl Discovery {
     }
 
     fn annotation(&self, mesh: &Mesh, claims: Option<String>) -> String {
-        let (port, leases, addresses) = (self.port, self.leases, self.addresses.borrow().clone());
-        serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses, claims })
-            .expect("the annotation serializes to JSON")
+        let nodes = self.nodes.borrow();
+        let node = nodes.as_ref().and_then(|nodes| nodes.get(&self.node));
+        let annotation = PeerAnnotation {
+            port: self.port,
+            key: mesh.key(),
+            leases: self.leases,
+            addresses: self.addresses.borrow().clone(),
+            internal: node.map(|node| node.addresses.clone()).unwrap_or_default(),
+            claims,
+        };
+        serde_json::to_string(&annotation).expect("the annotation serializes to JSON")
     }
 
     /// The discovered peers. Empty until the API shows this agent's `own` annotation, without which peers would
@@ -262,7 +276,14 @@ mod tests {
         };
         assert_eq!([leases(""), leases(r#","leases":8"#)], [Some(1), Some(8)]);
         assert_eq!(services_leases(&Node::default()), None);
-        let card = PeerAnnotation { claims: None, port: 1, key, leases: 1, addresses: Vec::new() };
+        let card = PeerAnnotation {
+            claims: None,
+            port: 1,
+            key,
+            leases: 1,
+            addresses: Vec::new(),
+            internal: Vec::new(),
+        };
         assert!(!serde_json::to_string(&card).unwrap().contains("leases"));
     }
 }

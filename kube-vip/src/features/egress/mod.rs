@@ -5,7 +5,7 @@
 mod claims;
 mod conntrack;
 mod feature;
-mod fragmentable;
+mod ingress_relay;
 mod leftovers;
 mod nat;
 pub(crate) mod pods;
@@ -21,6 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube_vip_kubernetes::services::Families;
 use kube_vip_kubernetes::store::Store;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -29,7 +30,7 @@ use self::claims::Request;
 pub(super) use self::feature::EgressFeature;
 use self::table::{Tables, write_ingress};
 use super::interface::{Registration, register};
-use crate::linux::netfilter::{Filter, Hook, NetfilterError};
+use crate::linux::netfilter::{Family, Filter, Hook, NetfilterError};
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::plan::egress::{EgressPlan, Nat, Relay};
 use crate::view::EgressPorts;
@@ -149,19 +150,38 @@ impl Egress {
         if !is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             || self.relay_tables.are_lost(filter)
         {
-            self.relay_tables.write(filter, |out| relay::write(out, &plan.relays, policy))?;
+            self.write_relays(filter, &plan.relays, policy)?;
             self.relays = Some((plan.relays.clone(), policy.clone()));
-            if let Err(error) =
-                write_ingress(filter, &self.relay_tables.name, &policy.devices, |out| {
-                    fragmentable::write(out, &plan.relays, policy);
-                })
-            {
-                warn!(
-                    "egress: large replies may not reach other nodes' Pods: {error}; the kernel needs nft_fwd_netdev and nft_dup_netdev"
-                );
-            }
         }
         Ok(())
+    }
+
+    fn write_relays(
+        &mut self,
+        filter: &Filter,
+        relays: &BTreeMap<IpAddr, Relay>,
+        policy: &Policy,
+    ) -> Result<(), NetfilterError> {
+        let has_dup = Families {
+            ipv4: relays.is_empty() || !filter.lacks_dup(Family::Ipv4),
+            ipv6: relays.is_empty() || !filter.lacks_dup(Family::Ipv6),
+        };
+        self.relay_tables.write(filter, |out| {
+            out.has_dup = if out.v4 { has_dup.ipv4 } else { has_dup.ipv6 };
+            relay::write(out, relays, policy);
+        })?;
+
+        let result = write_ingress(filter, &self.relay_tables.name, &policy.devices, |out| {
+            ingress_relay::write(out, relays, policy, has_dup);
+        });
+        if let Err(error) = &result {
+            let lost = if has_dup.ipv4 { "large replies may" } else { "replies do" };
+            warn!(
+                "egress: {lost} not reach other nodes' Pods: {error}; the kernel needs \
+                 nft_fwd_netdev and nft_dup_netdev"
+            );
+        }
+        if has_dup.ipv4 { Ok(()) } else { result }
     }
 
     /// Lets the source NAT expire, unless its tunnels end with the agent. The rules of strict Services stay.

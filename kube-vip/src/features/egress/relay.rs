@@ -27,7 +27,8 @@ use crate::plan::egress::policy::{FixedPorts, ListedPort, MAX_FIXED_PORT, Policy
 
 const PORTLESS: &str = "portless";
 
-const WITH_PORTS: [u8; 3] = [Protocol::Tcp as u8, Protocol::Udp as u8, Protocol::Sctp as u8];
+pub(super) const WITH_PORTS: [u8; 3] =
+    [Protocol::Tcp as u8, Protocol::Udp as u8, Protocol::Sctp as u8];
 
 const FIXED_PORTS: [[u8; 2]; 2] = [[0, 0], MAX_FIXED_PORT.to_be_bytes()];
 
@@ -41,11 +42,19 @@ const KNOWN: [u8; 4] = 6_u32.to_ne_bytes();
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
+pub(super) const IS_SYN: [Expression<'_>; 5] = [
+    Load(Meta::Transport, One),
+    equals(&[Protocol::Tcp as u8]),
+    transport(13, 1),
+    Mask(One, &[SYN | ACK]),
+    equals(&[SYN]),
+];
+
 /// The numbers of RFC 792 or RFC 4443.
-struct Icmp {
-    protocol: u8,
-    echo_reply: u8,
-    errors: &'static [u8],
+pub(super) struct Icmp {
+    pub(super) protocol: u8,
+    pub(super) echo_reply: u8,
+    pub(super) errors: &'static [u8],
 }
 
 const ICMP4: Icmp = Icmp { protocol: 1, echo_reply: 0, errors: &[3, 11, 12] };
@@ -66,17 +75,7 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
                     Do(Accept),
                 ],
             );
-            out.add(
-                ENTRY,
-                &[
-                    Load(Meta::Transport, One),
-                    equals(&[Protocol::Tcp as u8]),
-                    transport(13, 1),
-                    Mask(One, &[SYN | ACK]),
-                    equals(&[SYN]),
-                    Do(Accept),
-                ],
-            );
+            out.join(ENTRY, &[&IS_SYN, &[Do(Accept)]]);
             out.add(
                 ENTRY,
                 &[Load(Meta::InputInterface, One), equals(&LOOPBACK.to_ne_bytes()), Do(Accept)],
@@ -86,10 +85,14 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
     }
 }
 
+pub(super) fn icmp(out: &Writer<'_>) -> Icmp {
+    if out.v4 { ICMP4 } else { ICMP6 }
+}
+
 fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts) {
     let [chain, ports, echo, errors, others] =
         &["vip", "ports", "echo", "errors", "others"].map(|it| chain_name(it, vip));
-    let icmp = if out.v4 { ICMP4 } else { ICMP6 };
+    let icmp = icmp(out);
     let protocol = Load(Meta::Transport, One);
     out.add(ENTRY, &[out.destination(), equals(&octets(vip)), Do(Goto(chain))]);
     for number in WITH_PORTS {
@@ -127,7 +130,7 @@ pub(super) fn by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &
 }
 
 /// An error quotes the packet's headers from its eighth byte (RFC 792, RFC 4443 §3).
-fn by_quoted_port(
+pub(super) fn by_quoted_port(
     out: &mut Writer<'_>,
     chain: &str,
     icmp: &Icmp,
@@ -149,7 +152,7 @@ fn by_quoted_port(
             if out.declare(target) {
                 by_block(out, target, offset, relay);
                 to_node(out, target, &port_within(offset, &FIXED_PORTS), fixed.holder);
-                out.add(target, &[Do(Drop)]);
+                to_node(out, target, &[], None);
             }
             out.join(
                 chain,
@@ -176,9 +179,15 @@ fn drop_usable(out: &mut Writer<'_>, chain: &str, offset: u32) {
 
 /// Relays the matching packets, or drops them if there is no node.
 fn to_node(out: &mut Writer<'_>, chain: &str, matches: &[Expression<'_>], node: Option<IpAddr>) {
-    let Some(node) = node else { return out.join(chain, &[matches, &[Count, Do(Drop)]]) };
+    let Some(node) = node else {
+        if out.follows_conntrack() {
+            out.join(chain, &[matches, &[Count, Do(Drop)]]);
+        }
+        return;
+    };
+
     let target = &chain_name("node", node);
-    if out.declare(target) {
+    if out.declare(target) && out.follows_conntrack() {
         // `nf_dup_ipv4` decrements the TTL without checking it.
         out.add(target, &[header(ttl_offset(out), 1), Compare(One, AtMost, &[1]), Do(Drop)]);
         out.add(target, &[Put(One, &RELAYED_PRIORITY.to_ne_bytes()), SetPriority(One)]);
@@ -218,6 +227,9 @@ pub(super) fn only_once(out: &Writer<'_>) -> [Expression<'static>; 4] {
 }
 
 fn duplicate<'a>(out: &mut Writer<'_>, chain: &str, nodes: impl IntoIterator<Item = &'a IpAddr>) {
+    if !out.has_dup {
+        return;
+    }
     for node in nodes {
         out.add(chain, &[Put(One, &octets(*node)), Duplicate(One)]);
     }

@@ -28,6 +28,8 @@ pub(super) struct Writer<'a> {
     table: Table<'a>,
     chains: BTreeSet<String>,
     pub(super) v4: bool,
+    /// The kernel has `dup` for this table's IP family.
+    pub(super) has_dup: bool,
 }
 
 impl Tables {
@@ -89,8 +91,13 @@ impl Tables {
             }
             expiry::refresh(&mut batch, table, self.lifetime);
             old.iter().for_each(|chain| batch.empty_chain(table, chain));
-            let mut writer =
-                Writer { batch, table, chains: BTreeSet::new(), v4: table.family == Family::Ipv4 };
+            let mut writer = Writer {
+                batch,
+                table,
+                chains: BTreeSet::new(),
+                v4: table.family == Family::Ipv4,
+                has_dup: false,
+            };
             rules(&mut writer);
             let Writer { mut batch, chains, .. } = writer;
             if !chains.is_empty() {
@@ -115,7 +122,8 @@ pub(super) fn write_ingress(
     rules: impl FnOnce(&mut Writer<'_>),
 ) -> Result<(), NetfilterError> {
     let table = Table { family: Family::Device, name };
-    let mut writer = Writer { batch: Batch::new(), table, chains: BTreeSet::new(), v4: true };
+    let mut writer =
+        Writer { batch: Batch::new(), table, chains: BTreeSet::new(), v4: true, has_dup: false };
     if filter.has(table).unwrap_or(false) {
         writer.batch.delete_table(table);
     } else if devices.is_empty() {
@@ -166,6 +174,10 @@ impl Writer<'_> {
         self.batch.add_rule(self.table, chain, rule);
     }
 
+    pub(super) fn follows_conntrack(&self) -> bool {
+        self.table.family != Family::Device
+    }
+
     pub(super) fn source(&self) -> Expression<'static> {
         if self.v4 { header(12, 4) } else { header(8, 16) }
     }
@@ -179,7 +191,7 @@ pub(super) fn header(offset: u32, length: u32) -> Expression<'static> {
     Expression::Packet { offset, length, to: Register::One }
 }
 
-pub(super) fn transport(offset: u32, length: u32) -> Expression<'static> {
+pub(super) const fn transport(offset: u32, length: u32) -> Expression<'static> {
     Expression::Segment { offset, length, to: Register::One }
 }
 

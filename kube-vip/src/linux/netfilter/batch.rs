@@ -117,11 +117,14 @@ pub(crate) struct Batch {
     /// The offset of the last message.
     last: usize,
     sets: u32,
+    /// Where a new transaction may begin: the offset of the message before it, and its own.
+    splits: Vec<(usize, usize)>,
 }
 
 impl Batch {
     pub(crate) fn new() -> Self {
-        let mut batch = Self { bytes: Vec::with_capacity(4096), last: 0, sets: 0 };
+        let mut batch =
+            Self { bytes: Vec::with_capacity(4096), last: 0, sets: 0, splits: Vec::new() };
         batch.write(BEGIN, 0, 0, NF_TABLES, |_| ());
         batch
     }
@@ -278,6 +281,31 @@ impl Batch {
         })
     }
 
+    /// Lets [`Self::into_parts`] begin a new transaction here. An anonymous set must stay with its rule.
+    pub(crate) fn allow_split(&mut self) {
+        self.splits.push((self.last, self.bytes.len()));
+    }
+
+    /// Divides the changes into transactions that fit into the default socket buffer of 208 KiB.
+    pub(crate) fn into_parts(mut self) -> Vec<Self> {
+        const MIN_PART_BYTES: usize = 64 << 10;
+
+        self.allow_split();
+        let mut parts = Vec::new();
+        let mut start = Self::new().bytes.len();
+        for (last, end) in self.splits {
+            let is_rest = end == self.bytes.len() && end > start;
+            if is_rest || end - start >= MIN_PART_BYTES {
+                let mut part = Self::new();
+                part.last = part.bytes.len() + last - start;
+                part.bytes.extend(&self.bytes[start..end]);
+                parts.push(part);
+                start = end;
+            }
+        }
+        parts
+    }
+
     /// Returns the encoded batch. Only the last change requests an acknowledgement, which covers all of them.
     pub(super) fn finish(mut self) -> Vec<u8> {
         // `NLM_F_ACK` is in the low byte of the 16-bit flags.
@@ -328,7 +356,7 @@ pub(super) fn request(
     family: u8,
     content: impl FnOnce(&mut Attributes<'_>),
 ) -> Vec<u8> {
-    let mut alone = Batch { bytes: Vec::new(), last: 0, sets: 0 };
+    let mut alone = Batch { bytes: Vec::new(), last: 0, sets: 0, splits: Vec::new() };
     alone.write(kind, flags, family, 0, content);
     alone.bytes
 }

@@ -1,9 +1,7 @@
 //! Extracts the destinations that a firewall rule matches from its expressions.
 //!
-//! Only single addresses count: a prefix that contains a VIP usually contains its backends too. A port or protocol
-//! condition that is not understood matches everything.
+//! A port or protocol condition that is not understood matches everything.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
@@ -80,12 +78,13 @@ impl Destinations {
         Some(Self { action, conditions: conditions.collect() })
     }
 
-    pub(crate) fn addresses(&self) -> BTreeSet<IpAddr> {
-        let mut addresses = BTreeSet::new();
+    /// The addresses and ranges that the rule names.
+    pub(crate) fn addresses(&self) -> Vec<RangeInclusive<IpAddr>> {
+        let mut addresses = Vec::new();
         for (layout, values) in &self.conditions {
-            for field in layout.iter().filter(|it| it.1.is_address()) {
+            for field in layout.iter().filter(|(_, field)| field.is_address()) {
                 addresses
-                    .extend(values.iter().filter_map(|it| single_address(&range(it, *field)?)));
+                    .extend(values.iter().filter_map(|bounds| ip_range(&range(bounds, *field)?)));
             }
         }
         addresses
@@ -94,7 +93,9 @@ impl Destinations {
     pub(crate) fn matches(&self, address: IpAddr, protocol: u8, port: u16) -> bool {
         let holds = |bounds: &Bounds, field: &(usize, Field)| {
             range(bounds, *field).is_none_or(|range| match field.1 {
-                Field::Address4 | Field::Address6 => single_address(&range) == Some(address),
+                Field::Address4 | Field::Address6 => {
+                    ip_range(&range).is_some_and(|range| range.contains(&address))
+                }
                 Field::Port => range.contains(&&port.to_be_bytes()[..]),
                 Field::Protocol => range.contains(&&[protocol][..]),
             })
@@ -132,8 +133,11 @@ fn range((first, last): &Bounds, (at, field): (usize, Field)) -> Option<RangeInc
     Some(first.get(at..end)?..=last.get(at..end)?)
 }
 
-fn single_address(range: &RangeInclusive<&[u8]>) -> Option<IpAddr> {
-    let bytes = Some(*range.start()).filter(|first| first == range.end())?;
+fn ip_range(range: &RangeInclusive<&[u8]>) -> Option<RangeInclusive<IpAddr>> {
+    Some(ip_address(range.start())?..=ip_address(range.end())?)
+}
+
+fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
@@ -295,8 +299,8 @@ pub fn rule(bytes: &[u8]) {
     let elements: Rc<[Bounds]> = join_intervals(read_elements(bytes).collect()).into();
     let expressions = find(bytes, 4).unwrap_or(bytes);
     if let Some(rule) = Destinations::read(expressions, true, |_| Rc::clone(&elements)) {
-        for address in rule.addresses() {
-            rule.matches(address, 6, 80);
+        for range in rule.addresses() {
+            rule.matches(*range.start(), 6, 80);
         }
     }
 }

@@ -169,8 +169,9 @@ pub(crate) enum Expression<'r> {
     /// Sets the packet's firewall mark.
     SetMark(Register),
     SetPriority(Register),
-    /// Sends an IPv4 packet to a neighbour. Valid only in netdev tables.
+    /// Sends a packet to a neighbour. Valid only in netdev tables.
     Forward {
+        v4: bool,
         address: Register,
         interface: Register,
     },
@@ -302,8 +303,10 @@ impl Expression<'_> {
             Self::SetMark(from) => put("meta", &|it| {
                 it.u32(2, Meta::Mark as u32).u32(3, from.number());
             }),
-            Self::Forward { address, interface } => put("fwd", &|it| {
-                it.u32(1, interface.number()).u32(2, address.number()).u32(3, IPV4);
+            Self::Forward { v4, address, interface } => put("fwd", &|it| {
+                it.u32(1, interface.number())
+                    .u32(2, address.number())
+                    .u32(3, if v4 { IPV4 } else { IPV6 });
             }),
             Self::SetPriority(from) => put("meta", &|it| {
                 it.u32(2, Meta::Priority as u32).u32(3, from.number());

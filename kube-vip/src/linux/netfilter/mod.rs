@@ -11,6 +11,7 @@ pub(crate) mod expiry;
 mod expression;
 mod keys;
 mod legacy;
+mod modules;
 mod ruleset;
 mod socket;
 mod trace;

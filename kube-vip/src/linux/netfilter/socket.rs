@@ -2,7 +2,10 @@
 
 use std::io;
 
-use nix::sys::socket::{setsockopt, sockopt::SndBufForce};
+use nix::sys::socket::{
+    setsockopt,
+    sockopt::{SndBuf, SndBufForce},
+};
 use rtnetlink::sys::Socket;
 
 use super::{Batch, Table};
@@ -41,8 +44,11 @@ impl Filter {
     pub(crate) fn open() -> Result<Self, NetfilterError> {
         let mut socket = Socket::new(NETFILTER).map_err(NetfilterError::Reach)?;
         socket.bind_auto().map_err(NetfilterError::Reach)?;
-        // A batch is one datagram. If the buffer cannot grow, sending a large batch fails later.
-        let _ = setsockopt(&socket, SndBufForce, &MAX_BATCH_BYTES);
+
+        // A batch is one datagram. In a user namespace, `net.core.wmem_max` limits it.
+        if setsockopt(&socket, SndBufForce, &MAX_BATCH_BYTES).is_err() {
+            let _ = setsockopt(&socket, SndBuf, &MAX_BATCH_BYTES);
+        }
         Ok(Self(socket))
     }
 

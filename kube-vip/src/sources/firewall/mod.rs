@@ -163,14 +163,32 @@ fn named_frontend<'a>(
     rule: &Destinations,
     balanced: &'a Balanced,
 ) -> Option<(&'a TransportAddr, &'a Arc<Frontend>)> {
-    rule.addresses().into_iter().find_map(|vip| {
-        let ports = balanced.frontends.starting_at(&(vip, 0, Protocol::Tcp));
-        let mut ports = ports.take_while(|(port, _)| port.0 == vip);
-        // A delegated port's packets reach netfilter unchanged.
-        ports.find(|(port, it)| {
-            !it.host_address && it.delegated.is_none() && rule.matches(vip, port.2 as u8, port.1)
-        })
-    })
+    for range in rule.addresses() {
+        // A rule that accepts a whole network is seldom meant for a VIP.
+        let is_single = range.start() == range.end();
+        if !is_single && rule.action == Action::Accept {
+            continue;
+        }
+
+        let ports = balanced.frontends.starting_at(&(*range.start(), 0, Protocol::Tcp));
+        for (port, frontend) in ports.take_while(|((vip, ..), _)| range.contains(vip)) {
+            let (vip, number, protocol) = *port;
+
+            // A delegated port's packets reach netfilter unchanged.
+            let is_translated = !frontend.host_address && frontend.delegated.is_none();
+            if !is_translated || !rule.matches(vip, protocol as u8, number) {
+                continue;
+            }
+
+            let backends = frontend.served_by();
+            let covers_backends =
+                backends.keys().all(|backend| rule.matches(backend.ip(), protocol as u8, number));
+            if is_single || !covers_backends {
+                return Some((port, frontend));
+            }
+        }
+    }
+    None
 }
 
 fn remedy(action: Action, protocol: Protocol, frontend: &Frontend) -> String {

@@ -18,7 +18,12 @@ fn nft(input: &str) {
 }
 
 fn balanced() -> Balanced {
-    let frontend = |vip: &str| ((vip.parse().unwrap(), 443, Protocol::Tcp), Arc::default());
+    let mut served = Frontend::default();
+    let backend = crate::plan::Backend::new(None, 1, ForwardingPath::Here);
+    served.backends.insert(([10, 244, 0, 5], 443).into(), backend);
+
+    let frontend =
+        |vip: &str| ((vip.parse().unwrap(), 443, Protocol::Tcp), Arc::new(served.clone()));
     Balanced { frontends: ["10.0.0.64", "fd00::64"].map(frontend).into(), by_nftables: false }
 }
 
@@ -50,6 +55,11 @@ fn nftables_rules_that_name_a_balanced_port_are_found() {
         (true, "ip daddr != 10.0.0.64 drop"),
         (true, "ip daddr 10.0.0.64 tcp dport != 22 drop"),
         (true, "ct original ip daddr 10.0.0.64 accept"),
+        (true, "ip daddr { 10.0.0.11, 10.0.0.63-10.0.0.66 } ct state new drop"),
+        (true, "ip daddr != { 10.0.0.11, 10.0.0.63-10.0.0.66 } accept"),
+        (true, "ip daddr 10.0.0.63-10.0.0.66 drop"),
+        (false, "ip daddr 10.0.0.65-10.0.0.70 drop"),
+        (false, "ip daddr { 10.0.0.0/8, 192.168.0.0/16 } drop"),
         (false, "ip daddr 10.0.0.64 tcp dport 22 accept"),
         (false, "ip daddr 10.0.0.64 tcp dport { 22, 400-442, 444-65535 } accept"),
         (false, "ip daddr 10.0.0.64 tcp dport 1000-2000 accept"),

@@ -35,12 +35,13 @@ pub(super) fn request(
     [&lines[..], &test.headers].concat().join("\r\n") + "\r\n\r\n"
 }
 
+/// Returns the status of a healthy response.
 pub(super) async fn perform(
     stream: &mut Stream,
     request: &str,
     probe: &HttpProbe,
     test: &HttpTest,
-) -> io::Result<()> {
+) -> io::Result<u16> {
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     let mut response = Vec::new();
@@ -49,15 +50,16 @@ pub(super) async fn perform(
     let is_healthy = |status| {
         test.statuses.iter().chain([&probe.status]).any(|it| (it.0..=it.1).contains(&status))
     };
-    match status(&response) {
-        Some(status) if is_healthy(status) => {}
+    let status = match status(&response) {
+        Some(status) if is_healthy(status) => status,
         Some(status) => return Err(io::Error::other(format!("status {status}"))),
         None if response.is_empty() => {
             return Err(io::Error::other("connection closed without a response"));
         }
         None => return Err(io::Error::other("invalid HTTP response")),
-    }
-    let Some(pattern) = &test.body else { return Ok(()) };
+    };
+
+    let Some(pattern) = &test.body else { return Ok(status) };
     let regex = compile(pattern)?;
     read_until(stream, &mut response, |it| {
         body(it).is_some_and(|(body, is_whole)| is_whole || regex.is_match(&body))
@@ -67,7 +69,7 @@ pub(super) async fn perform(
         let verb = if pattern.is_forbidden { "matches" } else { "does not match" };
         return Err(io::Error::other(format!("the body {verb} {}", quote(&pattern.regex))));
     }
-    Ok(())
+    Ok(status)
 }
 
 /// The body so far, and whether it is known to be whole (§6.3, §7.1).

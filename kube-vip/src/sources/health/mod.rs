@@ -7,6 +7,7 @@
 //! A `held` check is for API servers. It starts as up, and keeps its connection open between probes. It probes early
 //! when the server closes the connection, and marks the backend down as soon as a connection is refused.
 
+pub(crate) mod api_server;
 mod databases;
 mod dialogue;
 mod http;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
+use kube_vip_kubernetes::client::Readiness;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
@@ -13,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::{databases, dialogue, http, processes};
+use super::{api_server, databases, dialogue, http, processes};
 use crate::config::{HttpProbe, HttpTest, Probe, Test, Trust};
 use crate::linux::{command, proxy_protocol, tls};
 use crate::view::{Check, Health};
@@ -46,13 +47,14 @@ pub(crate) struct Prober {
     check: Check,
     tls: Option<tls::Settings>,
     held: Option<Stream>,
+    api_server: Option<Readiness>,
 }
 
 impl Prober {
     pub(crate) fn new(check: &Check) -> Self {
         let for_hello = (check.how.test() == Some(&Test::TlsHello)).then_some(Trust::Anybody);
         let tls = check.how.trust().cloned().or(for_hello).map(tls::Settings::new);
-        Self { check: check.clone(), tls, held: None }
+        Self { check: check.clone(), tls, held: None, api_server: api_server::readiness(check) }
     }
 
     /// Whether the last probe's connection is still open.
@@ -92,7 +94,8 @@ impl Prober {
         };
         let (check, mut stage, mut stream) = (&self.check, Health::CONNECT.to_owned(), None);
         let (started, limit) = (Instant::now(), check.how.timeout);
-        let result = timeout(limit, perform(check, tls, &mut stage, &mut stream)).await;
+        let probe = perform(check, tls, self.api_server.as_mut(), &mut stage, &mut stream);
+        let result = timeout(limit, probe).await;
         if let Some(stream) = stream.take_if(|_| !check.how.held && result.is_ok()) {
             tokio::spawn(timeout(CLOSE_TIMEOUT, close(stream)));
         }
@@ -121,6 +124,7 @@ impl Prober {
 async fn perform(
     check: &Check,
     tls: Option<TlsConnector>,
+    api_server: Option<&mut Readiness>,
     stage: &mut String,
     used: &mut Option<Stream>,
 ) -> io::Result<()> {
@@ -153,7 +157,13 @@ async fn perform(
         (Probe::Http(probe), test) => {
             *stage = "http".into();
             let test = if let Some(Test::Http(test)) = test { test } else { &HttpTest::default() };
-            http::perform(stream, &http::request(probe, test, address, how.held), probe, test).await
+            let request = http::request(probe, test, address, how.held);
+            let status = http::perform(stream, &request, probe, test).await?;
+            match api_server {
+                // A check of another server should not carry this large future.
+                Some(server) => Box::pin(api_server::confirm(server, status)).await,
+                None => Ok(()),
+            }
         }
         (_, Some(Test::Dialogue(steps))) => {
             *stage = "send".into();

@@ -18,6 +18,7 @@ use crate::config::{
 use crate::instance;
 use crate::settings::{Balancer, ControlPlane, ElectionBackend, Manager, Raft};
 use crate::sources::dns::Names;
+use crate::sources::health::api_server::readyz;
 
 /// The name of this source in messages.
 pub(super) const NAME: &str = "Kubernetes";
@@ -133,16 +134,6 @@ fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<
     let given = raft.into_iter().flat_map(|raft| &raft.peers);
     let all = known.chain(given.filter(|peer| !nodes.contains_key(&peer.id)).cloned());
     all.filter(|peer| peer.id != manager.node && !peer.addresses.is_empty()).collect()
-}
-
-/// The default API server probe. 401 and 403 count as healthy, since anonymous access may be disabled.
-fn readyz() -> HttpProbe {
-    HttpProbe {
-        path: "/readyz".to_owned(),
-        host: None,
-        status: (200, 499),
-        tls: Some(Trust::Anybody),
-    }
 }
 
 /// The local API server's health check. Needed if the VIP is not balanced, or if this node's route depends on it.

@@ -18,6 +18,7 @@ mod link_addresses;
 mod mistaken_edits;
 mod network;
 mod node;
+mod node_addresses;
 mod node_name;
 mod own_links;
 mod placement;

@@ -20,6 +20,7 @@ use super::claims::{AdmissionInputs, Claims};
 use super::control_plane::{self, Host, NAME};
 use super::feature_steps::{FeatureSteps, Publisher};
 use super::link_addresses::{self, LinkAddresses};
+use super::node_addresses::LocalNode;
 use super::pools::Pools;
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
@@ -124,7 +125,13 @@ pub(crate) async fn follow_with_features(
             services.interface = None;
         }
     }
-    let mut following = ClusterWatches::start(server, &manager);
+
+    let local = LocalNode {
+        name: manager.node.clone(),
+        interface: interface.clone(),
+        links: links.clone(),
+    };
+    let mut following = ClusterWatches::start(server, &manager, local);
     let mut node = Node {
         claims: Claims::start(server, &manager, following.nodes()),
         server: server.clone(),

@@ -17,6 +17,7 @@ use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::node_addresses::{self, LocalNode};
 use super::pools::{self, Pools};
 use super::routing;
 use crate::settings::{ControlPlane, DnsMode, Manager};
@@ -37,6 +38,8 @@ type OptionalWatch<T> = Option<watch::Receiver<Option<T>>>;
 /// All watches that the configuration depends on.
 pub(super) struct ClusterWatches {
     nodes: OptionalWatch<Nodes>,
+    /// The Nodes before [`node_addresses`] has corrected them.
+    reported_nodes: OptionalWatch<Nodes>,
     services: OptionalWatch<Services>,
     slices: OptionalWatch<Slices>,
     own_node: OptionalWatch<Option<OwnNode>>,
@@ -107,7 +110,7 @@ impl<'a> Snapshot<'a> {
 
 impl ClusterWatches {
     /// Starts the watches that the settings need.
-    pub(super) fn start(server: &Access, manager: &Manager) -> Self {
+    pub(super) fn start(server: &Access, manager: &Manager, local: LocalNode) -> Self {
         let balances = |plane: &ControlPlane| plane.balancer.is_some();
         let which = match (&manager.services, &manager.control_plane) {
             (Some(_), _) => Some(NodeFilter::All),
@@ -116,7 +119,7 @@ impl ClusterWatches {
         };
         let services = manager.services.as_ref().map(|services| services.namespace.as_deref());
         let (wanted, to_find) = watch::channel(Wanted::new());
-        let nodes = which.map(|which| nodes::follow(server.clone(), which));
+        let reported_nodes = which.map(|which| nodes::follow(server.clone(), which));
         let sources = manager.services.as_ref().map(pools::sources).unwrap_or_default();
         let followed = services.map(|namespace| {
             let services =
@@ -125,6 +128,12 @@ impl ClusterWatches {
             (services, slices)
         });
         let (services, slices) = followed.unzip();
+        let nodes = match (reported_nodes.clone(), &services) {
+            (Some(nodes), Some(services)) => {
+                Some(node_addresses::follow(nodes, services.clone(), local))
+            }
+            (nodes, _) => nodes,
+        };
         let secret = manager.bgp.as_ref().and_then(|bgp| bgp.secret.as_ref()).map(|text| {
             let own = own_namespace().unwrap_or_else(|| "kube-system".to_owned());
             let (namespace, name) = text.split_once('/').unwrap_or((&own, text));
@@ -132,6 +141,7 @@ impl ClusterWatches {
         });
         Self {
             nodes,
+            reported_nodes,
             services,
             slices,
             own_node: routing::may_route(manager)
@@ -191,6 +201,10 @@ impl ClusterWatches {
         }
         if !is_listed {
             if server.saved().restore().await && (self.is_needed || self.has_services()) {
+                if self.reported_nodes.as_ref().is_some_and(|nodes| nodes.borrow().is_some()) {
+                    listed(&mut self.nodes).await;
+                }
+
                 // Earlier versions saved no policy.
                 self.needs_policy &= timeout(STARTUP_TIMEOUT, self.policy_listed()).await.is_ok()
                     || !server.saved().is_in_use();

@@ -17,17 +17,17 @@ pub(super) fn programs(subject: &Subject) -> Option<Finding> {
     if let Err(error) = capabilities::check() {
         return Some(Topic::Capabilities.error(format!("{error:#}"), "run this with sudo"));
     }
-    if let Some((missing, fix)) = capabilities::missing_for_ebpf().zip(dataplane::remedy()) {
-        return Some(
-            Topic::Capabilities
-                .warning(format!("nftables would balance instead of eBPF: {missing}"), fix),
-        );
-    }
+
     let limits =
         Limits { flows: 1024, half_open: 1024, nat: 1024, ipv6: false, ..subject.config.limits };
     let error = anyhow::Error::from(Object::load_for(Hook::Tc, &limits, None).err()?);
-    let fix = "use Linux 5.10 or newer with CONFIG_DEBUG_INFO_BTF, and allow bpf(2) in the security profile";
-    Some(Topic::Kernel.warning(format!("nftables would balance instead of eBPF: {error:#}"), fix))
+
+    let cause = dataplane::explain_load_error(format!("{error:#}"));
+    let evidence = format!("nftables would balance instead of eBPF: {cause}");
+    if let Some(fix) = dataplane::remedy() {
+        return Some(Topic::Capabilities.warning(evidence, fix));
+    }
+    Some(Topic::Kernel.warning(evidence, diagnosis::KERNEL_REMEDY))
 }
 
 pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Finding>> {

@@ -4,6 +4,7 @@ standard:
   env:
     vip_leaderelection: "true"
     vip_keeponexit: "true"
+    prometheus_server: ":2112"
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 1Gi}
@@ -18,6 +19,7 @@ go:
     lb_enable: "true"
     lb_port: "6443"
     vip_subnet: "32"
+    prometheus_server: ":2112"
   tolerations:
   - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
 {{- end }}
@@ -55,6 +57,19 @@ Arguments: root context, namespace, name.
     {{- $implied := ternary "go" "standard" (empty (dig "labels" "helm.sh/chart" "" $metadata)) }}
     {{- dig "annotations" "kube-vip.io/chart-profile" $implied $metadata }}
   {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+Non-empty if this release was installed beside the control plane's agents, which have the service account `kube-vip`
+and port 2112. Arguments as above.
+*/}}
+{{- define "kube-vip.isBesideControlPlane" -}}
+{{- if (first .).Release.IsUpgrade }}
+  {{- dig "metadata" "annotations" "kube-vip.io/beside-control-plane" "" (lookup "apps/v1" "DaemonSet" (index . 1) (index . 2)) }}
+{{- else }}
+  {{- $lease := lookup "coordination.k8s.io/v1" "Lease" "kube-system" "plndr-cp-lock" }}
+  {{- if or (dig "spec" "holderIdentity" "" $lease) (lookup "v1" "ServiceAccount" "kube-system" "kube-vip") }}true{{ end }}
 {{- end }}
 {{- end }}
 
@@ -110,6 +125,15 @@ The values as JSON, with the profile applied, and with `names`, `namespace` and 
     {{- $namespace = .Release.Namespace }}
   {{- end }}
   {{- $names = dict "main" $name "cluster" (printf "%s-%s" $namespace $name) "account" (include "kube-vip.serviceAccountName" .) }}
+  {{- if and $values.rbac.create (include "kube-vip.isBesideControlPlane" (list . $namespace $name)) }}
+    {{- $_ := set $values.annotations "kube-vip.io/beside-control-plane" "true" }}
+    {{- if and (eq $names.account "kube-vip") (not $values.serviceAccount.name) }}
+      {{- $_ := set $names "account" "kube-vip-chart" }}
+    {{- end }}
+    {{- if eq (toString (.Values.env).prometheus_server) "by-profile" }}
+      {{- $_ := set $values.env "prometheus_server" ":2113" }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 
 {{- $args := list }}

@@ -48,8 +48,9 @@ impl Helm {
         Ok(release)
     }
 
+    /// No kubelet would run the hook here.
     pub(super) fn uninstall(&self) -> Result<()> {
-        self.shell.types("helm uninstall lb -n kube-system").map(drop)
+        self.shell.types("helm uninstall lb --no-hooks -n kube-system").map(drop)
     }
 }
 

@@ -140,7 +140,7 @@ fn the_chart_accepts_our_values_and_those_of_go_kube_vip() -> Result<()> {
     });
     reached.with_context(|| second.log())?;
     expect_holder(&server, LEASE, &second)?;
-    reader.types("helm uninstall kube-vip --namespace kube-system").map(drop)
+    reader.types("helm uninstall kube-vip --no-hooks --namespace kube-system").map(drop)
 }
 
 #[test]

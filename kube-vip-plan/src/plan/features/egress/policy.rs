@@ -19,7 +19,7 @@ pub struct Policy {
     pub ports: BTreeMap<IpAddr, FixedPorts>,
     /// The firewall mark that routes a packet into each VIP's tunnel.
     pub marks: BTreeMap<IpAddr, u8>,
-    /// The interface that leads to each node that IPv4 replies are relayed to.
+    /// The interface that leads to each node that replies are relayed to.
     pub neighbours: BTreeMap<IpAddr, u32>,
     /// The destination and source of frames to each resolved neighbour.
     pub macs: BTreeMap<IpAddr, [Mac; 2]>,
@@ -49,7 +49,7 @@ impl Policy {
     pub fn of(view: &View, desired: &Desired) -> Self {
         let mark = |vip: &IpAddr| Some((*vip, view.config.features.tunnels.get(vip)?.mark));
         let (mut neighbours, mut indexes) = (BTreeMap::new(), BTreeSet::new());
-        for (vip, relay) in desired.egress.relays.iter().filter(|(vip, _)| vip.is_ipv4()) {
+        for (vip, relay) in &desired.egress.relays {
             for node in relay.nodes.keys() {
                 if let Some(Hop::Neighbour { interface, .. } | Hop::Unresolved { interface }) =
                     view.hops.get(node)

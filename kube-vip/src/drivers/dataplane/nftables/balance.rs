@@ -246,6 +246,7 @@ impl<'n> Version<'n> {
         batch.add_set(table, Set { name: FRONTENDS, map: true, ..set });
         for (address, port, protocol) in balanced.elsewhere.iter().filter(|it| self.has(it.0)) {
             let key = key(*address, *port, *protocol);
+            batch.allow_split();
             batch.add_element(
                 table,
                 ELSEWHERE,
@@ -263,9 +264,11 @@ impl<'n> Version<'n> {
             }
         }
         for (server, number) in &backends {
+            batch.allow_split();
             self.backend(batch, &format!("backend-{number}"), *server);
         }
         for (number, (port, spread)) in frontends.iter().enumerate() {
+            batch.allow_split();
             let (chain, key) = (format!("frontend-{number}"), key(port.0, port.1, port.2));
             let to = |it: &Entry| format!("backend-{}", backends[&(it.address, it.port, port.2)]);
             match &spread.sources {

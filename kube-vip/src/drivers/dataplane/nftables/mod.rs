@@ -22,6 +22,7 @@ mod rules;
 mod tunnels;
 pub(super) mod untranslated;
 
+use std::cell::OnceCell;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -135,6 +136,7 @@ impl NftFence {
             built: None,
             balanced: None,
             refused: None,
+            missing_modules: OnceCell::new(),
         };
         let of_thread = Arc::clone(&shared);
         std::thread::Builder::new()
@@ -349,6 +351,8 @@ struct Writer {
     balanced: Option<Arc<BalancerSpec>>,
     /// The load balancing rules that the kernel rejected, with the error.
     refused: Option<(Arc<BalancerSpec>, String)>,
+    /// Looked for once, because that delays the renewal of leases.
+    missing_modules: OnceCell<Vec<&'static str>>,
 }
 
 impl Writer {
@@ -396,12 +400,54 @@ impl Writer {
         if let Some(wanted) = balanced {
             let mut batch = Batch::new();
             self.add_balancer(&mut batch, spec, balanced, terms, now);
-            match self.filter.change(batch) {
+
+            let mut result = self.filter.change(batch);
+            if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
+                result = self.write_balancer_in_parts(spec, wanted, terms, now);
+            }
+            match result {
                 Ok(()) => self.balanced = Some(Arc::clone(wanted)),
-                Err(error) => self.refused = Some((Arc::clone(wanted), error.to_string())),
+                Err(error) => self.refused = Some((Arc::clone(wanted), self.explain(&error))),
             }
         }
         Ok(())
+    }
+
+    /// For rules that exceed the socket's buffer. A copy balances while the tables are incomplete: without a NAT chain,
+    /// the kernel would reset even the open connections.
+    fn write_balancer_in_parts(
+        &self,
+        spec: &FenceSpec,
+        wanted: &Arc<BalancerSpec>,
+        terms: &Terms,
+        now: ClockReading,
+    ) -> Result<(), NetfilterError> {
+        let copy = copy_name(&self.balance);
+        let mut batch = Batch::new();
+        balance::replace_all(
+            &mut batch,
+            &copy,
+            (wanted, &wanted.restrict(spec)),
+            terms,
+            false,
+            now,
+        );
+        batch.allow_split();
+        self.add_balancer(&mut batch, spec, Some(wanted), terms, now);
+        let result = batch.into_parts().into_iter().try_for_each(|part| self.filter.change(part));
+
+        let mut removal = Batch::new();
+        balance::remove(&mut removal, &copy);
+        result.and(self.filter.change(removal))
+    }
+
+    /// Names the kernel modules whose absence has caused an error, if any.
+    fn explain(&self, error: &NetfilterError) -> String {
+        let missing = self.missing_modules.get_or_init(|| self.filter.missing_nat_modules());
+        if missing.is_empty() {
+            return error.to_string();
+        }
+        format!("these kernel modules are missing: {}", missing.join(", "))
     }
 
     /// Replaces the fence tables, using the best options that the kernel supports.
@@ -486,8 +532,10 @@ fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterE
     let guard = guard::name(name);
     let trace = format!("{name}.{TRACE}");
     // Remove the load balancer first, and the fence last.
-    for table in
-        [balance, &guard, &trace].into_iter().flat_map(balance::tables).chain(rules::tables(name))
+    for table in [balance, &copy_name(balance), &guard, &trace]
+        .into_iter()
+        .flat_map(balance::tables)
+        .chain(rules::tables(name))
     {
         if filter.has(table)? {
             let mut batch = Batch::new();
@@ -497,6 +545,10 @@ fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterE
         }
     }
     Ok(found)
+}
+
+fn copy_name(tables: &str) -> String {
+    format!("{tables}.copy")
 }
 
 const TRACE: &str = "trace";

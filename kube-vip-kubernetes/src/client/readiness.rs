@@ -1,0 +1,55 @@
+//! Asks one API server for `/readyz` with this process's credentials.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use http::{Request, StatusCode};
+use kube::Client;
+use kube::client::Body;
+
+use super::connect::SERVER_NAME;
+use super::{Access, transport};
+
+/// A connection to one API server. The credentials are sent only if the cluster's CA has signed its certificate.
+pub struct Readiness {
+    access: Access,
+    address: SocketAddr,
+    client: Option<Client>,
+}
+
+impl Readiness {
+    pub fn new(access: Access, address: SocketAddr) -> Self {
+        Self { access, address, client: None }
+    }
+
+    /// The status of `/readyz`; `None` if the server could not be asked.
+    pub async fn status(&mut self) -> Option<StatusCode> {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => self.connect().await?,
+        };
+
+        let request = Request::get("/readyz").body(Body::empty()).ok()?;
+        let response = client.send(request).await.ok()?;
+        let status = response.status();
+
+        // The server logs a response that is abandoned.
+        let _ = response.into_body().collect_bytes().await;
+        if status.is_success() {
+            self.client = Some(client);
+        }
+        Some(status)
+    }
+
+    async fn connect(&self) -> Option<Client> {
+        let mut config = self.access.look().await.ok()?;
+        if config.accept_invalid_certs {
+            return None;
+        }
+
+        config.cluster_url = format!("https://{}", self.address).parse().ok()?;
+        config.tls_server_name = Some(SERVER_NAME.to_owned());
+        config.proxy_url = None;
+        Some(transport::builder(config, Arc::default()).ok()?.build())
+    }
+}

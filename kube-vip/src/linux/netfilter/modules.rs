@@ -1,0 +1,50 @@
+//! Finds the nftables modules that this kernel lacks. It reports each of them only as "no such file".
+
+use super::Register::{One, Word};
+use super::{Batch, ConntrackKey, Expression, Family, Filter, Hook, RejectWith, Table};
+
+const CHAIN: &str = "probe";
+
+impl Filter {
+    /// The missing ones of the modules that balancing by NAT needs.
+    pub(crate) fn missing_nat_modules(&self) -> Vec<&'static str> {
+        let translate = Expression::Translate { v4: true, address: One, port: Word(4) };
+        let hash = Expression::Hash { from: One, length: 4, seed: 1, slots: 2 };
+        let probes = [
+            ("nft_chain_nat", Some(Hook::TranslateArriving), None),
+            ("nft_nat", None, Some(translate)),
+            ("nft_masq", None, Some(Expression::Masquerade)),
+            ("nft_ct", None, Some(Expression::Track(ConntrackKey::State, One))),
+            ("nft_hash", None, Some(hash)),
+            ("nft_counter", None, Some(Expression::Count)),
+            ("nft_reject_ipv4", None, Some(Expression::Refuse(RejectWith::Reset))),
+        ];
+
+        let mut missing = Vec::new();
+        for (module, hook, expression) in probes {
+            if self.lacks(Family::Ipv4, hook, expression) {
+                missing.push(module);
+            }
+        }
+        missing
+    }
+
+    /// Whether `nft_dup_ipv4` or `nft_dup_ipv6` is missing, as on Talos.
+    pub(crate) fn lacks_dup(&self, family: Family) -> bool {
+        self.lacks(family, None, Some(Expression::Duplicate(One)))
+    }
+
+    /// Tries a rule in a table that the same transaction deletes.
+    fn lacks(&self, family: Family, hook: Option<Hook<'_>>, last: Option<Expression<'_>>) -> bool {
+        let table = Table { family, name: "kube-vip.probe" };
+        let mut rule = vec![Expression::Put(One, &[0; 16]), Expression::Put(Word(4), &[0; 4])];
+        rule.extend(last);
+
+        let mut batch = Batch::new();
+        batch.add_table(table, false);
+        batch.add_chain(table, CHAIN, hook);
+        batch.add_rule(table, CHAIN, &rule);
+        batch.delete_table(table);
+        self.change(batch).is_err_and(|error| error.errno() == Some(libc::ENOENT))
+    }
+}

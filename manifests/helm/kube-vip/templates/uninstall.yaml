@@ -1,0 +1,86 @@
+{{- $values := include "kube-vip.values" . | fromJson }}
+{{- $hook := $values.uninstallHook | default dict }}
+{{- $isNeeded := include "kube-vip.enabled" (list $values "vip_keeponexit" "keepOnExit") }}
+{{- /* `lookup` finds nothing for `helm template`, whose output is applied with its hooks. */}}
+{{- if and $isNeeded (dig "enabled" true $hook) $values.rbac.create (lookup "v1" "Namespace" "" "kube-system") }}
+{{- $name := printf "%s-uninstall" ($values.names.main | trunc 53) }}
+{{- $timeout := dig "timeoutSeconds" 120 $hook | int }}
+{{- $annotations := dict "helm.sh/hook" "pre-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $metadata := dict "name" $name "namespace" $values.namespace "labels" (include "kube-vip.labels" . | fromYaml) "annotations" $annotations }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+rules:
+- apiGroups: [apps]
+  resources: [daemonsets]
+  resourceNames: [{{ quote $values.names.main }}]
+  verbs: [get, patch, delete]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ $name }}
+subjects:
+- kind: ServiceAccount
+  name: {{ $name }}
+  namespace: {{ $values.namespace }}
+{{- $_ := set $annotations "helm.sh/hook-weight" "1" }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+spec:
+  activeDeadlineSeconds: {{ add $timeout 60 }}
+  backoffLimit: 2
+  ttlSecondsAfterFinished: 600
+  template:
+    spec:
+      hostNetwork: true
+      restartPolicy: Never
+      serviceAccountName: {{ $name }}
+      {{- range $key := list "imagePullSecrets" "hostAliases" "nodeSelector" "affinity" }}
+      {{- if get $values $key }}
+      {{- pick $values $key | toYaml | nindent 6 }}
+      {{- end }}
+      {{- end }}
+      # A dead node has a NoExecute taint.
+      tolerations:
+      - {operator: Exists, effect: NoSchedule}
+      - {key: CriticalAddonsOnly, operator: Exists}
+      containers:
+      - name: uninstall
+        image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        args:
+        - uninstall
+        - {{ quote $values.names.main }}
+        - --namespace={{ $values.namespace }}
+        - --timeout={{ $timeout }}
+        - --helm-hook={{ .Release.Name }}
+        {{- with pick $values.env "KUBERNETES_SERVICE_HOST" "KUBERNETES_SERVICE_PORT" }}
+        env:
+        {{- range $variable, $value := . }}
+        - {name: {{ $variable }}, value: {{ quote $value }}}
+        {{- end }}
+        {{- end }}
+        resources:
+          requests: {cpu: 10m, memory: 32Mi}
+          limits: {memory: 128Mi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities: {drop: [ALL]}
+          readOnlyRootFilesystem: true
+          runAsNonRoot: true
+          runAsUser: 65534
+{{- end }}
