@@ -378,6 +378,8 @@ mod tests {
     #[test]
     fn packages_named_by_the_developer_replace_the_workspace() {
         let args = |unit, words: &str| Args {
+            agent: None,
+            files: None,
             toolchain: ToolchainArgs::default(),
             unit,
             random: None,

@@ -45,6 +45,11 @@ const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 pub trait Wanted: Clone + Eq + Send + Sync + 'static {
     fn name(&self) -> &Name;
 
+    /// The Service's UID. `None` matches any Service of that name.
+    fn uid(&self) -> Option<&str> {
+        None
+    }
+
     /// The node that owns the Service's addresses. `None` leaves the annotation unchanged.
     fn host(&self) -> Option<Symbol>;
 
@@ -309,6 +314,12 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     let name = wanted.name();
     let api: Api<FullService> = Api::namespaced(client, &name.namespace);
     let mut object = api.get(&name.name).await?;
+
+    // A recreated Service would take the address in its status for its own.
+    if wanted.uid().is_some() && wanted.uid() != object.metadata.uid.as_deref() {
+        return Ok(());
+    }
+
     annotate(&mut object, wanted);
     let own = object.annotations().get("kube-vip.io/loadbalancerIPs");
     if !is_record || own.is_some_and(|text| !text.trim().is_empty()) {

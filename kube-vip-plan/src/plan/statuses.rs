@@ -47,6 +47,10 @@ impl Wanted for Status {
         &self.service.name
     }
 
+    fn uid(&self) -> Option<&str> {
+        Some(&self.service.uid)
+    }
+
     fn host(&self) -> Option<Symbol> {
         self.host
     }

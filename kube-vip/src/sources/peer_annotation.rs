@@ -16,7 +16,7 @@ pub(crate) struct PeerAnnotation {
     pub(crate) leases: u32,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) addresses: Vec<IpAddr>,
-    /// The Node's InternalIPs, as they were before the kubelet reported a VIP instead.
+    /// The Node's internal addresses, as they were before the kubelet reported a VIP instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) internal: Vec<IpAddr>,
     /// The key that signs its claims to Leases; `None` if it sends none.

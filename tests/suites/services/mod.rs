@@ -24,6 +24,7 @@ pub(crate) mod rolling_update;
 pub(crate) mod sessions;
 pub(crate) mod shards;
 mod slices;
+mod statuses;
 mod switches;
 pub(crate) mod tenants;
 mod workloads;

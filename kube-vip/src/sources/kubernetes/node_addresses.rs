@@ -1,4 +1,4 @@
-//! Keeps a node's own address while its kubelet reports a Service's as the InternalIP.
+//! Keeps a node's own address while its kubelet reports a Service's as the `InternalIP`.
 //!
 //! On Talos, the kubelet gets the node's lowest address. Refusing that VIP would remove it from the node, upon which
 //! the kubelet would report the old address again, and so on.
