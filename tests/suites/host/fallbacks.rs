@@ -253,9 +253,10 @@ fn without_a_fence_the_address_expires_after_a_crash() -> Result<()> {
     let config = Config::of(&lab, node, &web(&lab)).to_string();
     let launch = without(&BPF_CAPABILITIES).environment("KUBE_VIP_FENCE", "none");
     let mut agent = Agent::start_as(node, &config, &launch)?;
-    agent.wait_until("held", held)?;
+    agent.wait_until("held", |status| status["vips"][0]["held"] == true)?;
     // Longer than the address would live without the agent.
     std::thread::sleep(std::time::Duration::from_secs(18));
+    ensure!(agent.status()?["ready"] == false, "ready, although nothing balances");
     held_by_the_kernel(&lab, &agent, "capability BPF", "none")?;
     let fence = agent.status()?["fence"].clone();
     ensure!(fence["strength"] == "lifetime", "{fence}");
