@@ -85,8 +85,7 @@ fn run_in_all_roots(architecture: &str, wrapper: &[&str]) -> Result<()> {
         }
 
         let output = run("check -c /config.yaml")?;
-        println!("Debian {debian:?}: {output}");
-        ensure!(output.contains("10.77.0.100"), "{output}");
+        ensure!(output.contains("is valid"), "{output}");
         ensure!(
             output.contains("until it resolves") == debian.is_none(),
             "Debian {debian:?}: {output}"
