@@ -126,7 +126,10 @@ fn fixed_ports_recover_from_a_type_change_under_a_frozen_owner() -> Result<()> {
 fn a_port_that_returns_keeps_the_connections_of_kube_proxy() -> Result<()> {
     replay(
         Mode::Tc,
-        "routed/v4; 0 start n1/host blue; 5.6+6.7 set ignore=true; 18 set label=changed",
+        "routed/v4; 0 start n1/host blue; 2.8 start n1/c blue; \
+         5+5.6 set ipFamilyPolicy=RequireDualStack; 5.6+6 set ignore=true; 8.2 start n1/host blue; \
+         9.1 set loadBalancerSourceRanges=all; 12.2 start n3/c blue; 12.8 scale 2; \
+         18 set label=changed",
     )
 }
 
