@@ -23,7 +23,7 @@ use crate::saved::{SavedState, Storage};
 /// credentials and addresses can change. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    options: ClientOptions,
+    pub(super) options: ClientOptions,
     requests: Requests,
     freshness: Freshness,
     saved: SavedState,

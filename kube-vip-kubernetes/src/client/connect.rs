@@ -1,6 +1,6 @@
 //! Loads the client configuration from a kubeconfig or the Pod's service account.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::kubeconfig::{
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// A DNS name that every API server certificate contains.
-pub(super) const SERVER_NAME: &str = "kubernetes";
+const SERVER_NAME: &str = "kubernetes";
 
 /// The User-Agent. The part before the slash becomes the field [`MANAGER`](super::MANAGER) of writes.
 const AGENT: &str = concat!("kube-vip/", env!("CARGO_PKG_VERSION"));
@@ -49,6 +49,17 @@ pub async fn connect(options: &ClientOptions) -> Result<Config, ConnectError> {
 pub(super) async fn connect_as_super_admin(options: &ClientOptions) -> Option<Config> {
     let context = options.context(&discover(options)).ok()?.with_super_admin()?;
     load(options, context).await.ok()
+}
+
+/// Like [`connect`], for the server at `address`. Resolves no name, so a dead name server cannot delay it.
+pub(super) async fn connect_to(options: &ClientOptions, address: SocketAddr) -> Option<Config> {
+    let mut context = options.context(&discover(options)).ok()?;
+    context.server = Server::At(address.to_string());
+
+    let mut config = load(options, context).await.ok()?;
+    config.tls_server_name = Some(SERVER_NAME.to_owned());
+    config.proxy_url = None;
+    Some(config)
 }
 
 async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, ConnectError> {

@@ -7,7 +7,7 @@ use http::{Request, StatusCode};
 use kube::Client;
 use kube::client::Body;
 
-use super::connect::SERVER_NAME;
+use super::connect::connect_to;
 use super::{Access, transport};
 
 /// A connection to one API server. The credentials are sent only if the cluster's CA has signed its certificate.
@@ -42,14 +42,10 @@ impl Readiness {
     }
 
     async fn connect(&self) -> Option<Client> {
-        let mut config = self.access.look().await.ok()?;
+        let config = connect_to(&self.access.options, self.address).await?;
         if config.accept_invalid_certs {
             return None;
         }
-
-        config.cluster_url = format!("https://{}", self.address).parse().ok()?;
-        config.tls_server_name = Some(SERVER_NAME.to_owned());
-        config.proxy_url = None;
         Some(transport::builder(config, Arc::default()).ok()?.build())
     }
 }
