@@ -21,8 +21,8 @@ mod local_clients;
 mod rules;
 mod tunnels;
 pub(super) mod untranslated;
+mod writer;
 
-use std::cell::OnceCell;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,7 +30,8 @@ use std::time::Duration;
 use kube_vip_common::lease::Lease;
 use tracing::{info, warn};
 
-use self::rules::{ClockReading, FenceOptions, Terms};
+use self::rules::{ClockReading, Terms};
+use self::writer::Writer;
 use crate::linux::boot_time;
 use crate::linux::netfilter::{Batch, Filter, NetfilterError};
 
@@ -123,21 +124,12 @@ impl NftFence {
         if is_hook_forced("none") {
             return Err(NetfilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
         }
-        let filter = Filter::open()?;
+        let writer = Writer::open(instance)?;
         let shared = Arc::new(Shared {
             state: Mutex::default(),
             requested: Condvar::new(),
             done: Condvar::new(),
         });
-        let writer = Writer {
-            filter,
-            name: name(instance),
-            balance: balance::name(instance),
-            built: None,
-            balanced: None,
-            refused: None,
-            missing_modules: OnceCell::new(),
-        };
         let of_thread = Arc::clone(&shared);
         std::thread::Builder::new()
             .name("nftables".to_owned())
@@ -337,183 +329,6 @@ fn run(mut writer: Writer, shared: &Shared) {
         if closing {
             return;
         }
-    }
-}
-
-struct Writer {
-    filter: Filter,
-    name: String,
-    /// The name of the load balancing tables.
-    balance: String,
-    /// The inputs and options of the installed fence.
-    built: Option<(FenceSpec, FenceOptions)>,
-    /// The inputs of the installed load balancing rules.
-    balanced: Option<Arc<BalancerSpec>>,
-    /// The load balancing rules that the kernel rejected, with the error.
-    refused: Option<(Arc<BalancerSpec>, String)>,
-    /// Looked for once, because that delays the renewal of leases.
-    missing_modules: OnceCell<Vec<&'static str>>,
-}
-
-impl Writer {
-    /// Ends the leases, which are sorted, without rewriting the others. Returns whether that worked.
-    fn end(&self, spec: &FenceSpec, leases: &[u32]) -> bool {
-        let Some((_, options)) = self.built.as_ref().filter(|(built, _)| built == spec) else {
-            return false;
-        };
-        let mut batch = Batch::new();
-        for part in rules::parts(&self.name, spec, options.fence_hook) {
-            rules::end(&mut batch, part, spec, leases);
-        }
-        if let Some(spec) = self.balanced.as_ref().map(|it| it.restrict(spec)) {
-            for part in balance::parts(&self.balance) {
-                rules::end(&mut batch, part, &spec, leases);
-            }
-        }
-        spec.vips.values().any(|it| leases.binary_search(it).is_ok())
-            && self.filter.change(batch).is_ok()
-    }
-
-    fn write(
-        &mut self,
-        spec: &FenceSpec,
-        balanced: Option<&Arc<BalancerSpec>>,
-        terms: &Terms,
-    ) -> Result<(), NetfilterError> {
-        let now = ClockReading::now();
-        let refused = self.refused.as_ref().map(|(refused, _)| refused);
-        let balanced = balanced.filter(|balanced| refused != Some(balanced));
-        if let Some((built, options)) = &self.built
-            && built == spec
-        {
-            let mut batch = Batch::new();
-            rules::terms(&mut batch, &self.name, spec, terms, options.fence_hook, now);
-            self.add_balancer(&mut batch, spec, balanced, terms, now);
-            if self.filter.change(batch).is_ok() {
-                self.balanced = balanced.cloned();
-                return Ok(());
-            }
-        }
-        self.fence(spec, terms, now)?;
-        // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
-        self.balanced = None;
-        if let Some(wanted) = balanced {
-            let mut batch = Batch::new();
-            self.add_balancer(&mut batch, spec, balanced, terms, now);
-
-            let mut result = self.filter.change(batch);
-            if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
-                result = self.write_balancer_in_parts(spec, wanted, terms, now);
-            }
-            match result {
-                Ok(()) => self.balanced = Some(Arc::clone(wanted)),
-                Err(error) => self.refused = Some((Arc::clone(wanted), self.explain(&error))),
-            }
-        }
-        Ok(())
-    }
-
-    /// For rules that exceed the socket's buffer. A copy balances while the tables are incomplete: without a NAT chain,
-    /// the kernel would reset even the open connections.
-    fn write_balancer_in_parts(
-        &self,
-        spec: &FenceSpec,
-        wanted: &Arc<BalancerSpec>,
-        terms: &Terms,
-        now: ClockReading,
-    ) -> Result<(), NetfilterError> {
-        let copy = copy_name(&self.balance);
-        let mut batch = Batch::new();
-        balance::replace_all(
-            &mut batch,
-            &copy,
-            (wanted, &wanted.restrict(spec)),
-            terms,
-            false,
-            now,
-        );
-        batch.allow_split();
-        self.add_balancer(&mut batch, spec, Some(wanted), terms, now);
-        let result = batch.into_parts().into_iter().try_for_each(|part| self.filter.change(part));
-
-        let mut removal = Batch::new();
-        balance::remove(&mut removal, &copy);
-        result.and(self.filter.change(removal))
-    }
-
-    /// Names the kernel modules whose absence has caused an error, if any.
-    fn explain(&self, error: &NetfilterError) -> String {
-        let missing = self.missing_modules.get_or_init(|| self.filter.missing_nat_modules());
-        if missing.is_empty() {
-            return error.to_string();
-        }
-        format!("these kernel modules are missing: {}", missing.join(", "))
-    }
-
-    /// Replaces the fence tables, using the best options that the kernel supports.
-    fn fence(
-        &mut self,
-        spec: &FenceSpec,
-        terms: &Terms,
-        now: ClockReading,
-    ) -> Result<(), NetfilterError> {
-        // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
-        let known = self.built.take().map(|(_, options)| options);
-        let ways = if is_hook_forced("output") {
-            &[FenceHook::Output][..]
-        } else {
-            &[FenceHook::Egress, FenceHook::Output]
-        };
-        let all = ways.iter().flat_map(|fence_hook| {
-            [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned })
-        });
-        let mut first = None;
-        for options in known.into_iter().chain(all) {
-            let batch = rules::replace_all(&self.name, spec, terms, options, now);
-            match self.filter.change(batch) {
-                Ok(()) => {
-                    self.built = Some((spec.clone(), options));
-                    return Ok(());
-                }
-                Err(error) => drop(first.get_or_insert(error)),
-            }
-        }
-        first.map_or(Ok(()), Err)
-    }
-
-    /// Adds the load balancing rules to the batch, or only their deadlines if the rules are unchanged.
-    fn add_balancer(
-        &self,
-        batch: &mut Batch,
-        spec: &FenceSpec,
-        balanced: Option<&Arc<BalancerSpec>>,
-        terms: &Terms,
-        now: ClockReading,
-    ) {
-        let Some(wanted) = balanced else { return };
-        let known = self.balanced.as_ref() == Some(wanted);
-        let owned = self.built.as_ref().is_some_and(|(_, options)| options.owned);
-        let guard = guard::name(&self.name);
-        if self.balanced.as_ref().is_none_or(|old| !known && old.guard != wanted.guard) {
-            wanted.guard.write(batch, &guard, owned);
-        }
-        wanted.guard.refresh(batch, &guard, spec.lifetime);
-        let spec = &wanted.restrict(spec);
-        match (wanted.is_empty(), known) {
-            (true, true) => {}
-            (true, false) => balance::remove(batch, &self.balance),
-            (false, true) => {
-                balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now);
-            }
-            (false, false) => {
-                balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
-            }
-        }
-    }
-
-    fn remove(&mut self) -> Result<(), NetfilterError> {
-        self.built = None;
-        remove(&self.filter, &self.name, &self.balance).map(drop)
     }
 }
 
