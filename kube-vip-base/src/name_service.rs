@@ -94,12 +94,17 @@ fn parse_addresses(text: &str) -> Vec<IpAddr> {
 /// `None` if the key is unknown.
 fn getent(database: &str, key: &str) -> io::Result<Option<String>> {
     let mut command = Command::new("getent");
-    command.args(["--", database, key]).stdin(Stdio::null());
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    command.args(["--", database, key]);
+    run_lookup(&mut command, GETENT_TIMEOUT)
+}
+
+fn run_lookup(command: &mut Command, timeout: Duration) -> io::Result<Option<String>> {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn()?;
 
     let started = Instant::now();
     while child.try_wait()?.is_none() {
-        if started.elapsed() > GETENT_TIMEOUT {
+        if started.elapsed() > timeout {
             child.kill()?;
             child.wait()?;
             return Err(io::ErrorKind::TimedOut.into());
@@ -125,6 +130,13 @@ mod tests {
 
         assert_eq!(parse_sources(text, "hosts"), ["files", "mdns4_minimal", "dns"]);
         assert!(parse_sources(text, "passwd").is_empty());
+    }
+
+    #[test]
+    fn a_lookup_that_hangs_times_out() {
+        let result = run_lookup(Command::new("sleep").arg("60"), Duration::from_millis(20));
+
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
