@@ -123,10 +123,21 @@ impl DaemonSet {
             template["metadata"]["annotations"][format!("{APP_ARMOR}/{CLEANUP}")] = profile.clone();
         }
 
-        let at_once = if self.may_hold_control_plane() { json!(1) } else { json!("100%") };
-        let pace = json!({ "maxSurge": 0, "maxUnavailable": at_once });
+        let pace = json!({ "maxSurge": 0, "maxUnavailable": self.max_unavailable() });
         let strategy = json!({ "type": "RollingUpdate", "rollingUpdate": pace });
         json!({ "spec": { "minReadySeconds": 2, "template": template, "updateStrategy": strategy } })
+    }
+
+    /// The control plane's agents are replaced one at a time. Dead nodes count against that limit too.
+    fn max_unavailable(&self) -> Value {
+        if !self.may_hold_control_plane() {
+            return json!("100%");
+        }
+
+        let status = &self.object.data["status"];
+        let desired = status["desiredNumberScheduled"].as_u64().unwrap_or(0);
+        let ready = status["numberReady"].as_u64().unwrap_or(0);
+        json!(desired.saturating_sub(ready) + 1)
     }
 
     /// `None` for a manifest of Go kube-vip, whose agents pin nothing. Ours name the instance in their liveness probe.

@@ -12,3 +12,4 @@ mod nodes;
 mod outage;
 mod services;
 mod shared;
+mod uninstall;

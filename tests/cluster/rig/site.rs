@@ -148,11 +148,16 @@ impl Site {
     /// A cluster of n1 alone, with neither an agent nor its image.
     pub(crate) fn without_agent() -> Result<Self> {
         let mut site = Self::wired(&Release::find()?)?;
-        let address = site.node("n1").address();
-        site.init_by(&format!(
-            "kubeadm init --control-plane-endpoint {address} --apiserver-cert-extra-sans {VIP}"
-        ))?;
+        site.init_without_vip()?;
         Ok(site)
+    }
+
+    /// Bootstraps n1 with its own address as the endpoint.
+    pub(crate) fn init_without_vip(&mut self) -> Result<()> {
+        let address = self.node("n1").address();
+        self.init_by(&format!(
+            "kubeadm init --control-plane-endpoint {address} --apiserver-cert-extra-sans {VIP}"
+        ))
     }
 
     fn init_by(&mut self, commands: &str) -> Result<()> {

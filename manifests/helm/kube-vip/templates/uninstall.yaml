@@ -54,10 +54,11 @@ spec:
       {{- pick $values $key | toYaml | nindent 6 }}
       {{- end }}
       {{- end }}
-      # A dead node has a NoExecute taint.
       tolerations:
       - {operator: Exists, effect: NoSchedule}
       - {key: CriticalAddonsOnly, operator: Exists}
+      # This matches no taint. It replaces the default toleration, which would admit a dead node.
+      - {key: node.kubernetes.io/unreachable, effect: NoExecute, value: never}
       containers:
       - name: uninstall
         image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
