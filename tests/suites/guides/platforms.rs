@@ -31,6 +31,32 @@ fn kind_has_a_read_only_sysfs_without_bpffs() -> Result<()> {
 }
 
 #[test]
+fn rke2_with_cis_admits_only_nodes_and_pods() -> Result<()> {
+    let policy = "table ip cis { chain forward { type filter hook forward priority 0; \
+                  ip saddr { 10.77.0.11, 10.77.0.12, 10.244.0.0/16 } accept; \
+                  iif eth0 ip daddr 10.244.12.0/24 ct state new drop; }; }";
+
+    Cluster::test(on_one_link()?, |cluster| {
+        let mut proxies = Vec::new();
+        for node in cluster.services.lab.nodes() {
+            proxies.push(lab::kube_proxy(&cluster.services.server, node)?);
+        }
+
+        // The Pod runs on n2. kube-proxy hides a client's address only from the policies of other nodes.
+        cluster.run(
+            "kubectl label node n2 node.kubernetes.io/exclude-from-external-load-balancers=",
+        )?;
+        cluster.follow("first-service", "# A first Service")?;
+
+        cluster.services.lab.host("n2").run(&["nft", policy])?;
+        let answer = cluster.run("curl --max-time 2 http://10.77.0.100/");
+        ensure!(answer.is_err(), "the policy was bypassed");
+
+        cluster.follow("../platforms", "## RKE2 with the CIS profile").map(drop)
+    })
+}
+
+#[test]
 fn talos_reports_a_nodes_lowest_address() -> Result<()> {
     Cluster::test(on_one_link()?, |cluster| {
         cluster.run("kube-vip manifest install --pool 10.77.0.5-10.77.0.6 | kubectl apply -f -")?;
