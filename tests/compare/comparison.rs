@@ -125,7 +125,7 @@ impl Comparison {
 
     fn run(&mut self, round: &Round) -> Result<Vec<Judged>> {
         let records = self.labs.run(round);
-        self.labs.save_agent_logs(&self.directory)?;
+        self.labs.save_logs(&self.directory)?;
 
         let mut all = Vec::new();
         for (index, record) in records?.into_iter().enumerate() {

@@ -100,6 +100,8 @@ pub(crate) struct Outage {
     /// The length in the sequence. `span` also covers the restart that may follow.
     pub length: Millis,
     pub span: Span,
+    /// How long after a restart of the API server our side's last kube-proxy was watching again.
+    pub proxy_backoff: Millis,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

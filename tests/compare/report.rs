@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::names::name;
+use crate::plan::sequence::FaultKind;
 use crate::record::{Exchange, Flow, Record};
 use crate::time::{Millis, seconds};
 use crate::verdict::{Class, Finding, Symptom};
@@ -120,6 +121,10 @@ impl fmt::Display for Timeline<'_> {
         for outage in &record.outages {
             let from = self.time(outage.span.from);
             writeln!(out, "fault {from:.1}-{:.1} {}", self.time(outage.span.to), outage.fault)?;
+            if outage.fault.kind == FaultKind::KillApi {
+                let at = self.time(outage.span.to + outage.proxy_backoff);
+                writeln!(out, "kube-proxy watches again at {at:.1}")?;
+            }
         }
         for event in &record.address_events {
             let at = self.time(event.at);

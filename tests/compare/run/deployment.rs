@@ -1,7 +1,7 @@
 //! Brings one scenario on one side into a state, as kubelets and controllers would.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -80,23 +80,7 @@ impl<'a> Deployment<'a> {
     /// After an earlier round's API outage, a kube-proxy may back off for a minute.
     pub(super) fn wait_for_kube_proxies(&self) -> Result<()> {
         let name = self.addresses.service_name(Role::Main);
-        let service =
-            self.side.admin().get(&format!("/api/v1/namespaces/default/services/{name}"))?;
-        let address: IpAddr = serde_json::from_value(service["spec"]["clusterIP"].clone())?;
-        let port: u16 = serde_json::from_value(service["spec"]["ports"][0]["port"].clone())?;
-
-        for node in Node::ALL {
-            self.side.node(node).host.in_net(|| {
-                eventually(Duration::from_secs(90), "kube-proxy's rules", || {
-                    TcpStream::connect_timeout(
-                        &(address, port).into(),
-                        Duration::from_millis(300),
-                    )?;
-                    Ok(())
-                })
-            })?;
-        }
-        Ok(())
+        self.side.wait_for_kube_proxies(self.side.cluster_address(&name)?)
     }
 
     fn stop_pods(&mut self, state: &State) -> Result<()> {

@@ -67,7 +67,12 @@ impl Labs {
             FaultKind::BurstUdp4 => self.burst(node, Protocol::Udp, Family::V4)?,
             FaultKind::BurstUdp6 => self.burst(node, Protocol::Udp, Family::V6)?,
         }
-        Ok(Outage { fault, length, span: Span::new(from, now()) })
+
+        let span = Span::new(from, now());
+        if fault.kind == FaultKind::KillApi {
+            self.wait_for_proxy_watches()?;
+        }
+        Ok(Outage { fault, length, span, proxy_backoff: now() - span.to })
     }
 
     /// Gives the shared Lease to n1, so that a replay's faults hit the same roles.
@@ -172,6 +177,26 @@ impl Labs {
             }
         })?;
         Ok(())
+    }
+
+    /// Waits until our side's kube-proxies serve a new Service. client-go retries a watch after a random time.
+    fn wait_for_proxy_watches(&self) -> Result<()> {
+        let name = format!("watch-{}", now());
+        let endpoint = self.ours.lab.host(API_HOST).v4();
+        let objects = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: default}},
+               spec: {{ports: [{{port: 6443}}]}}}}\n---
+             {{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4,
+               metadata: {{name: {name}, namespace: default, labels: {{kubernetes.io/service-name: {name}}}}},
+               ports: [{{port: 6443}}], endpoints: [{{addresses: [{endpoint}]}}]}}"
+        );
+
+        let api = self.wait_for_api();
+        eventually(API_TIMEOUT, "creating a Service", || self.ours.admin().apply(&objects))?;
+        let address = self.ours.cluster_address(&name)?;
+        drop(api);
+
+        self.ours.wait_for_kube_proxies(address)
     }
 
     fn burst(&self, node: Node, protocol: Protocol, family: Family) -> Result<()> {

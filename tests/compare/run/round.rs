@@ -78,10 +78,15 @@ impl Labs {
         self.api.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn save_agent_logs(&self, directory: &Path) -> Result<()> {
+    pub(crate) fn save_logs(&self, directory: &Path) -> Result<()> {
         for node in Node::ALL {
             let path = directory.join(format!("{}.log", name(&node)));
             fs::write(path, self.ours.agent(node).log())?;
+
+            for (side, label) in self.sides().into_iter().zip(["ours", "reference"]) {
+                let path = directory.join(format!("kube-proxy-{label}-{}.log", name(&node)));
+                fs::write(path, side.node(node).kube_proxy.log())?;
+            }
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! One lab: three nodes with kube-proxy, an API server, a router and clients.
 
 use std::fs;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub(super) struct LabNode {
     pub backends: Pod,
     pub backends_ip: Ip,
     client_pod: Pod,
-    _kube_proxy: Process,
+    pub kube_proxy: Process,
 }
 
 pub(super) struct Side {
@@ -145,6 +146,26 @@ impl Side {
         Ok(())
     }
 
+    /// A Service's cluster IP, with its first port.
+    pub(super) fn cluster_address(&self, name: &str) -> Result<SocketAddr> {
+        let service = self.admin().get(&format!("/api/v1/namespaces/default/services/{name}"))?;
+        let address = serde_json::from_value(service["spec"]["clusterIP"].clone())?;
+        let port = serde_json::from_value(service["spec"]["ports"][0]["port"].clone())?;
+        Ok(SocketAddr::new(address, port))
+    }
+
+    pub(super) fn wait_for_kube_proxies(&self, address: SocketAddr) -> Result<()> {
+        for node in &self.nodes {
+            node.host.in_net(|| {
+                eventually(TIMEOUT, "kube-proxy's rules", || {
+                    TcpStream::connect_timeout(&address, Duration::from_millis(300))?;
+                    Ok(())
+                })
+            })?;
+        }
+        Ok(())
+    }
+
     /// Disables the node's switch port, whose carrier stays up. `ip link set` would raise an event that enables it again
     /// (`br_port_carrier_check` in `net/bridge/br_if.c`).
     pub(super) fn set_silent(&self, node: Node, is_silent: bool) -> Result<()> {
@@ -241,7 +262,7 @@ fn start_node(lab: &Lab, host: &Host, api_server: &ApiServer, admin: &Admin) -> 
         // Linux's default, which avoids the node ports.
         ("net.ipv4.ip_local_port_range", "32768 60999"),
     ])?;
-    let flags = ["--cluster-cidr=10.244.0.0/16,fd00:10:244::/48"];
+    let flags = ["--cluster-cidr=10.244.0.0/16,fd00:10:244::/48", "--vmodule=cleanup=4"];
     let kube_proxy = kube_proxy_with(api_server, host, &flags)?;
     kube_proxy.prefer();
 
@@ -256,7 +277,7 @@ fn start_node(lab: &Lab, host: &Host, api_server: &ApiServer, admin: &Admin) -> 
         backends_ip: Ip::start(backends.host())?,
         backends,
         client_pod,
-        _kube_proxy: kube_proxy,
+        kube_proxy,
     })
 }
 

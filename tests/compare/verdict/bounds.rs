@@ -219,7 +219,7 @@ impl Record {
 
     /// Whether the owner has rebooted within the failover delay, so that its bare kernel got the traffic in `span`.
     pub(super) fn has_rebooted_owner(&self, target: Target, span: Span) -> bool {
-        for Outage { fault, length, span: outage } in &self.outages {
+        for Outage { fault, length, span: outage, .. } in &self.outages {
             if fault.kind != FaultKind::Reboot || *length > SLOW_FAILOVER + 1000 {
                 continue;
             }

@@ -18,7 +18,7 @@ fn record(steps: &str, traffic: Traffic, ours: &str, reference: &str) -> Record 
     let mut outages = Vec::new();
     for step in sequence.faults {
         let span = Span::new(step.at, step.end());
-        outages.push(Outage { fault: step.action, length: span.length(), span });
+        outages.push(Outage { fault: step.action, length: span.length(), span, proxy_backoff: 0 });
     }
 
     Record {
