@@ -52,7 +52,7 @@ impl Outage {
     fn stale_view(&self, has_capped_backoff: bool) -> Option<Span> {
         let kind = self.fault.kind;
         if kind == FaultKind::KillApi {
-            return Some(self.span.widen(0, API_BACKOFF));
+            return Some(self.span.widen(0, API_BACKOFF.max(self.proxy_backoff + MARGIN)));
         }
         if kind.stops_agent() || kind.stops_api() {
             return Some(self.span.widen(0, MARGIN));

@@ -236,6 +236,10 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
         return class;
     }
 
+    if is_deferred_cleanup(record, interruption) {
+        return Class::Uncompared;
+    }
+
     let may_be_late_reaction = backend_has_left(record, interruption, span.widen(MARGIN, 0));
     // Each side's own kube-proxy has these sessions, and ends some whenever it catches up.
     let is_left_to_node = symptom == Symptom::UdpMoved && !target.client.place.is_external();
@@ -244,6 +248,19 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     } else {
         Class::Failure
     }
+}
+
+/// Whether a UDP session in the cluster has a conntrack entry from a time without the port. kube-proxy deletes a stale
+/// one only when some Service's endpoints next change (`ConntrackCleanupRequired`), so the sides do that at other times.
+fn is_deferred_cleanup(record: &Record, interruption: &Interruption<'_>) -> bool {
+    let Interruption { flow, span, symptom, .. } = *interruption;
+    if symptom != Symptom::UdpMoved || flow.target.client.place.is_external() {
+        return false;
+    }
+
+    let Some(stay) = stays(flow, span.from).pop() else { return false };
+    let states = record.states(record.with_lag(Span::new(stay.since, span.from)));
+    states.iter().any(|state| state.service_at(flow.target, Protocol::Udp).is_none())
 }
 
 /// Whether the owner knew of this proxied session in time to ask for the failover delay.
