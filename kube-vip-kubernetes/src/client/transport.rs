@@ -12,6 +12,7 @@ use kube::client::middleware::{AuthLayer, ExtraHeadersLayer};
 use kube::client::{Body, ClientBuilder, ConfigExt as _, DynBody};
 use kube::{Client, Config};
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tower::util::BoxService;
 use tower::{BoxError, ServiceBuilder, ServiceExt as _, service_fn};
@@ -93,7 +94,16 @@ impl Transport {
         Ok(response)
     }
 
-    async fn channel(&self) -> Result<Arc<Channel>, BoxError> {
+    /// The locks are taken in a task, which ends with the request. A caller may stop polling a request without
+    /// dropping it, as `select!` does with a stream, and would otherwise block all clients of the slot.
+    async fn channel(self: &Arc<Self>) -> Result<Arc<Channel>, BoxError> {
+        let transport = Arc::clone(self);
+        let mut task = JoinSet::new();
+        task.spawn(async move { transport.reuse_or_connect().await });
+        task.join_next().await.ok_or("the task that connects has vanished")??
+    }
+
+    async fn reuse_or_connect(&self) -> Result<Arc<Channel>, BoxError> {
         let (began, mut http1) = (Instant::now(), self.http1.lock().await);
         if let Some(channel) = http1.take()
             && channel.is_usable().await
@@ -195,5 +205,34 @@ impl Drop for Pending<'_> {
         if self.since.is_some_and(|since| since.elapsed() >= MIN_WAIT) {
             self.channel.retired.store(true, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_that_is_not_polled_blocks_no_other() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let mut config = Config::new(url.parse().unwrap());
+        config.root_cert = Some(Vec::new());
+        let client = builder(config, Arc::default()).unwrap().build();
+
+        let mut parked = pin!(client.apiserver_version());
+        tokio::select! {
+            result = &mut parked => panic!("the request ended early: {result:?}"),
+            _ = listener.accept() => {}
+        }
+        drop(listener);
+
+        let other = timeout(Duration::from_secs(20), client.apiserver_version()).await;
+        assert!(matches!(other, Ok(Err(_))), "expected a refusal, got {other:?}");
     }
 }
