@@ -1,6 +1,8 @@
-//! UPDATE messages for host routes (RFC 4271 §4.3, RFC 4760).
+//! UPDATE messages (RFC 4271 §4.3, RFC 4760).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
 
 use crate::message::{Family, HEADER, MAX_LENGTH, UNICAST, UPDATE, frame, two_octet_as};
 use crate::{Attributes, Community};
@@ -73,10 +75,10 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    /// Appends as few UPDATEs as possible for `addresses`, which must be of the path's family.
-    pub(crate) fn announce(&self, out: &mut Vec<u8>, chosen: &Attributes, addresses: &[IpAddr]) {
+    /// Appends as few UPDATEs as possible for `networks`, which must be of the path's family.
+    pub(crate) fn announce(&self, out: &mut Vec<u8>, chosen: &Attributes, networks: &[IpNet]) {
         let attributes = self.attributes(chosen);
-        for routes in prefixes(addresses, MAX_LENGTH - OVERHEAD - attributes.len()) {
+        for routes in prefixes(networks, MAX_LENGTH - OVERHEAD - attributes.len()) {
             let NextHop::V6(first, second) = self.next_hop else {
                 update(out, &[], &attributes, &routes);
                 continue;
@@ -133,9 +135,9 @@ impl Path {
     }
 }
 
-/// Appends the UPDATEs that withdraw `addresses`.
-pub(crate) fn withdraw(out: &mut Vec<u8>, family: Family, addresses: &[IpAddr]) {
-    prefixes(addresses, MAX_LENGTH - OVERHEAD).for_each(|routes| unreachable(out, family, &routes));
+/// Appends the UPDATEs that withdraw `networks`.
+pub(crate) fn withdraw(out: &mut Vec<u8>, family: Family, networks: &[IpNet]) {
+    prefixes(networks, MAX_LENGTH - OVERHEAD).for_each(|routes| unreachable(out, family, &routes));
 }
 
 /// Appends the End-of-RIB marker, an empty withdrawal (RFC 4724 §2).
@@ -165,12 +167,18 @@ fn attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-/// Addresses of one family as /32 or /128, in pieces of at most `room` bytes.
-fn prefixes(addresses: &[IpAddr], room: usize) -> impl Iterator<Item = Vec<u8>> {
-    let prefix = |address: &IpAddr| match address {
-        IpAddr::V4(v4) => [&[32], &v4.octets()[..]].concat(),
-        IpAddr::V6(v6) => [&[128], &v6.octets()[..]].concat(),
-    };
-    let each = addresses.first().map_or(1, |first| prefix(first).len());
-    addresses.chunks(room / each).map(move |some| some.iter().flat_map(prefix).collect())
+/// Encodes prefixes of one family, in pieces of at most `room` bytes.
+fn prefixes(networks: &[IpNet], room: usize) -> impl Iterator<Item = Vec<u8>> {
+    let longest = networks.first().map_or(1, |first| prefix(&first.addr().into()).len());
+    networks.chunks(room / longest).map(|some| some.iter().flat_map(prefix).collect())
+}
+
+fn prefix(network: &IpNet) -> Vec<u8> {
+    let mut bytes = vec![network.prefix_len()];
+    match network.network() {
+        IpAddr::V4(address) => bytes.extend(address.octets()),
+        IpAddr::V6(address) => bytes.extend(address.octets()),
+    }
+    bytes.truncate(1 + usize::from(network.prefix_len().div_ceil(8)));
+    bytes
 }

@@ -64,7 +64,7 @@ pub struct Frontend {
     pub id: u32,
     /// Table size. A resized table gets a new id, so that `id` and `slots` are always consistent.
     pub slots: u32,
-    /// Any of [`CLIENT_AFFINITY`], [`HOST_ADDRESS`], [`FROM_NODE`], [`RESTRICTED`], [`SILENT`].
+    /// Any of [`CLIENT_AFFINITY`], [`HOST_ADDRESS`], [`FROM_NODE`], [`RESTRICTED`], [`SILENT`], [`PROXY_SERVES_PODS`].
     pub flags: u32,
     /// Per-client [`rate`](crate::rate) limit, in nanoseconds between new connections; 0 is unlimited.
     pub interval: u32,
@@ -114,6 +114,9 @@ pub const RESTRICTED: u32 = 8;
 
 /// Flag of [`Frontend`]: drop instead of rejecting when there is no backend.
 pub const SILENT: u32 = 1 << 8;
+
+/// Flag of [`Frontend`]: if there is a service proxy, sockets in other network namespaces are not redirected.
+pub const PROXY_SERVES_PODS: u32 = 1 << 9;
 
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
 

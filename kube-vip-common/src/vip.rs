@@ -38,6 +38,8 @@ pub const VIRTUAL_MAC: u32 = 128;
 pub const EGRESS: u32 = 256;
 /// Only the interface with the address may answer for it, so the owner leaves that to its kernel.
 pub const CONFINED: u32 = 512;
+/// The service proxy has some of its ports, so the kernel reassembles fragments that arrive out of order.
+pub const PROXIED: u32 = 1024;
 
 /// Value of [`Vip::owner`]: accept ARP and neighbour discovery claims from any host.
 pub const ANYONE: u32 = u32::MAX;

@@ -10,9 +10,20 @@ use kube::core::Request;
 use kube::{Client, Error, Result};
 use serde_json::{Value, json};
 
+use crate::pools::policy::Selector;
+
 const PAGE_SIZE: u32 = 100;
 /// `renewTime` comes from the holder's clock.
 const MAX_SKEW_SECONDS: i64 = 60;
+
+/// Which objects [`list`] returns.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Query<'a> {
+    All,
+    Labels(&'a str),
+    Name(&'a str),
+}
 
 /// An action that RBAC may allow.
 pub struct Permission {
@@ -103,6 +114,38 @@ pub async fn other_status_writers(
     }
 }
 
+/// All objects at an API path that match `query`. Empty if the kind is unknown.
+pub async fn list(client: &Client, path: &str, query: Query<'_>) -> Result<Vec<Value>> {
+    let page = ListParams::default().limit(PAGE_SIZE);
+    let mut page = match query {
+        Query::All => page,
+        Query::Labels(selector) => page.labels(selector),
+        Query::Name(name) => page.fields(&format!("metadata.name={name}")),
+    };
+
+    let mut objects = Vec::new();
+    loop {
+        let request = Request::new(path).list(&page).map_err(Error::BuildRequest)?;
+        let list: Value = match client.request(request).await {
+            Err(Error::Api(status)) if status.code == 404 => return Ok(objects),
+            result => result?,
+        };
+
+        objects.extend(items(&list["items"]).cloned());
+        match text(&list["metadata"]["continue"]) {
+            "" => return Ok(objects),
+            token => page = page.continue_token(token),
+        }
+    }
+}
+
+/// Whether an object's labels match a `LabelSelector`.
+pub fn selects(selector: &Value, labels: &Value) -> bool {
+    let labels = serde_json::from_value(labels.clone()).unwrap_or_default();
+    let selector = serde_json::from_value(selector.clone()).unwrap_or_default();
+    Selector::from_api("selector", vec![selector]).is_ok_and(|selector| selector.matches(&labels))
+}
+
 /// The name and each `InternalIP` of the control plane's Nodes. Empty without permission to list Nodes.
 pub async fn control_plane_addresses(client: &Client) -> Result<Vec<(String, IpAddr)>> {
     let page =
@@ -120,11 +163,13 @@ pub async fn control_plane_addresses(client: &Client) -> Result<Vec<(String, IpA
     Ok(addresses.collect())
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+/// The elements of an array, which may be absent.
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn text(value: &Value) -> &str {
+/// A string, which is empty if absent.
+pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 

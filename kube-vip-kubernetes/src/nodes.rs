@@ -59,6 +59,11 @@ impl Node {
     pub fn is_only_cordoned(&self) -> bool {
         self.peers.contains_key(ONLY_CORDONED)
     }
+
+    /// Whether its condition `NetworkUnavailable` is true. That too is a key in [`Self::peers`].
+    pub fn lacks_network(&self) -> bool {
+        self.peers.contains_key(WITHOUT_NETWORK)
+    }
 }
 
 /// An alias, because serde would otherwise borrow the keys from its input.
@@ -87,7 +92,7 @@ pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes
 
 fn peer_annotations<'de, D: Deserializer<'de>>(input: D) -> Result<PeerAnnotations, D::Error> {
     let mut saved = BTreeMap::<String, String>::deserialize(input)?;
-    let keys = annotation::KEYS.into_iter().chain([ONLY_CORDONED]);
+    let keys = annotation::KEYS.into_iter().chain([ONLY_CORDONED, WITHOUT_NETWORK]);
     Ok(keys.filter_map(|key| Some((key, saved.remove(key)?))).collect())
 }
 
@@ -117,6 +122,9 @@ impl Cached for Node {
         let is_cordoned =
             spec.unschedulable || spec.taints.iter().any(|it| it.effect == "NoExecute");
         let mut peers: PeerAnnotations = annotation::KEYS.into_iter().filter_map(known).collect();
+        if is_true(WITHOUT_NETWORK) {
+            peers.insert(WITHOUT_NETWORK, String::new());
+        }
         if is_cordoned && !is_excluded {
             peers.insert(ONLY_CORDONED, String::new());
         }

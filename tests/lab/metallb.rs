@@ -65,6 +65,7 @@ impl MetalLb {
                     "{{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, \
                      metadata: {{name: {plural}.metallb.io}}, spec: {{group: metallb.io, scope: Namespaced, \
                      names: {{kind: {kind}, plural: {plural}}}, versions: [{{name: {}, served: true, storage: true, \
+                     subresources: {{status: {{}}}}, \
                      schema: {{openAPIV3Schema: {{type: object, x-kubernetes-preserve-unknown-fields: true}}}}}}]}}}}",
                     version(kind)
                 ))

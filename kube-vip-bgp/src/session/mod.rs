@@ -8,6 +8,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
+
 use crate::message::{self, Family, Message, Open};
 use crate::update::{self, NextHop, NextHops, Path};
 use crate::{Attributes, Community, Notification};
@@ -20,6 +22,12 @@ const SEND_HOLD: Duration = Duration::from_secs(120);
 
 /// Host routes, by address.
 pub type Routes = BTreeMap<IpAddr, Attributes>;
+
+/// Routes to whole networks.
+pub type Aggregates = BTreeMap<IpNet, Attributes>;
+
+/// As [`Settings::remote_as`], accepts any AS but this host's. No router may use the number (RFC 7607).
+pub const ANY_EXTERNAL_AS: u32 = 0;
 
 /// The parameters of a session; only `attributes` can change while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,6 +112,7 @@ pub enum End {
 #[derive(Debug, Default)]
 struct Advertised {
     offer: Offer,
+    aggregates: Arc<Aggregates>,
     next_hops: NextHops,
     attributes: Attributes,
     /// Families with a pending ROUTE-REFRESH request.
@@ -130,6 +139,7 @@ pub struct Session {
     output: Vec<u8>,
     /// `None` until the routes are known. An early End-of-RIB would flush routes retained by graceful restart.
     offer: Option<Offer>,
+    aggregates: Arc<Aggregates>,
     next_hops: NextHops,
     advertised: Option<Advertised>,
 }
@@ -160,6 +170,7 @@ impl Session {
             input: Vec::new(),
             output,
             offer: None,
+            aggregates: Arc::default(),
             next_hops,
             advertised: None,
         }
@@ -182,7 +193,13 @@ impl Session {
 
     /// Replaces the announced routes at the next [`Self::tick`].
     pub fn offer(&mut self, offer: Offer) {
+        self.offer_with(offer, Arc::default());
+    }
+
+    /// Like [`Self::offer`], with shorter prefixes too.
+    pub fn offer_with(&mut self, offer: Offer, aggregates: Arc<Aggregates>) {
         self.offer = Some(offer);
+        self.aggregates = aggregates;
     }
 
     /// Uses these next hops from the next [`Self::tick`] on.
@@ -277,19 +294,16 @@ impl Session {
         };
         let sent =
             Family::BOTH.map(|family| self.next_hop(&advertised.next_hops, family).is_some());
-        advertised
-            .offer
-            .routes
-            .keys()
-            .filter(|address| sent[usize::from(address.is_ipv6())])
-            .count()
+        let all = prefixes(&advertised.offer, &advertised.aggregates);
+        all.filter(|(prefix, _)| sent[usize::from(prefix.addr().is_ipv6())]).count()
     }
 
     /// Why offered routes of an established session are not announced, for each family that this concerns.
     pub fn obstacles(&self) -> Vec<String> {
         let (Some(remote), Some(offer)) = (&self.remote, &self.offer) else { return Vec::new() };
         let obstacle = |(family, name, setting)| {
-            offer.routes.keys().find(|address| Family::of(address) == family)?;
+            prefixes(offer, &self.aggregates)
+                .find(|(prefix, _)| Family::of(&prefix.addr()) == family)?;
             if !remote.families.contains(&family) {
                 return Some(format!(
                     "the router has not activated {name} unicast for this session"
@@ -332,7 +346,11 @@ impl Session {
 
     fn open(&mut self, open: Open, now: Instant) {
         let Settings { local_as, router_id, remote_as, hold_time, .. } = self.settings;
-        if let Some(expected) = remote_as.filter(|expected| *expected != open.asn) {
+        if remote_as == Some(ANY_EXTERNAL_AS) {
+            if open.asn == local_as {
+                return self.close(Notification::BAD_AS);
+            }
+        } else if let Some(expected) = remote_as.filter(|expected| *expected != open.asn) {
             let end = End::OtherAs { found: open.asn, expected };
             return self.fail(end, Notification::BAD_AS, &[]);
         }
@@ -378,6 +396,7 @@ impl Session {
         let (Some(offer), Some(remote)) = (&self.offer, &self.remote) else { return };
         let is_same = |advertised: &Advertised| {
             advertised.offer == *offer
+                && advertised.aggregates == self.aggregates
                 && advertised.next_hops == self.next_hops
                 && advertised.attributes == self.settings.attributes
                 && advertised.refresh.is_empty()
@@ -387,18 +406,20 @@ impl Session {
         }
         let (is_first, advertised) =
             (self.advertised.is_none(), self.advertised.take().unwrap_or_default());
+        let old = BTreeMap::from_iter(prefixes(&advertised.offer, &advertised.aggregates));
+        let new = BTreeMap::from_iter(prefixes(offer, &self.aggregates));
+
         let mut out = Vec::new();
         for family in Family::BOTH.into_iter().filter(|it| remote.families.contains(it)) {
             let [old_hop, new_hop] =
                 [&advertised.next_hops, &self.next_hops].map(|hops| self.next_hop(hops, family));
-            let (old, new) = (&advertised.offer.routes, &offer.routes);
-            let is_selected = |address: &&IpAddr| Family::of(address) == family;
+            let is_selected = |prefix: &&IpNet| Family::of(&prefix.addr()) == family;
             if let Some(next_hop) = new_hop {
                 let all = old_hop != new_hop
                     || advertised.attributes != self.settings.attributes
                     || advertised.offer.shutting_down != offer.shutting_down
                     || advertised.refresh.contains(&family);
-                let mut groups: BTreeMap<&Attributes, Vec<IpAddr>> = BTreeMap::new();
+                let mut groups: BTreeMap<&Attributes, Vec<IpNet>> = BTreeMap::new();
                 for (address, attributes) in new.iter().filter(|(it, _)| is_selected(it)) {
                     if all || old.get(address) != Some(attributes) {
                         groups.entry(attributes).or_default().push(*address);
@@ -412,8 +433,8 @@ impl Session {
                 }
             }
             if old_hop.is_some() {
-                let is_gone = |address: &&IpAddr| new_hop.is_none() || !new.contains_key(address);
-                let gone: Vec<IpAddr> =
+                let is_gone = |prefix: &&IpNet| new_hop.is_none() || !new.contains_key(prefix);
+                let gone: Vec<IpNet> =
                     old.keys().filter(is_selected).filter(is_gone).copied().collect();
                 update::withdraw(&mut out, family, &gone);
             }
@@ -423,6 +444,7 @@ impl Session {
         }
         self.advertised = Some(Advertised {
             offer: offer.clone(),
+            aggregates: Arc::clone(&self.aggregates),
             next_hops: self.next_hops,
             attributes: self.settings.attributes.clone(),
             refresh: Vec::new(),
@@ -439,6 +461,14 @@ impl Session {
         let communities = vec![Community::GRACEFUL_SHUTDOWN];
         Attributes { communities, local_pref: Some(0), med: None }.over(&usual)
     }
+}
+
+fn prefixes<'a>(
+    offer: &'a Offer,
+    aggregates: &'a Aggregates,
+) -> impl Iterator<Item = (IpNet, &'a Attributes)> {
+    let hosts = offer.routes.iter().map(|(address, attributes)| ((*address).into(), attributes));
+    hosts.chain(aggregates.iter().map(|(prefix, attributes)| (*prefix, attributes)))
 }
 
 #[cfg(test)]

@@ -407,3 +407,13 @@ fn an_open_with_extended_lengths_and_no_families_is_one_for_ipv4() {
     let expected = Open { families: vec![Family::V4], four_octet_as: false, ..open() };
     assert_eq!(link.session.remote, Some(expected));
 }
+
+#[test]
+fn any_external_as_excludes_the_local_one() {
+    let settings = Settings { remote_as: Some(ANY_EXTERNAL_AS), ..settings() };
+    Link::established(settings.clone(), HOPS, &open());
+
+    let mut link = Link::new(settings.clone(), HOPS);
+    link.send(&encoded(&Open { asn: settings.local_as, ..open() }));
+    assert_eq!(link.session.end(), Some(&End::Sent(Notification::BAD_AS)));
+}

@@ -43,6 +43,17 @@ pub struct LoadBalancer {
 }
 
 impl LoadBalancer {
+    /// Leaves a Service port to the service proxy, so that it takes no room in the data plane.
+    #[must_use]
+    pub fn without_frontend(self) -> Self {
+        Self { forwarding: Forwarding::Bypass, bind_to_vip: false, ..self }
+    }
+
+    /// See [`Self::without_frontend`].
+    pub fn lacks_frontend(&self) -> bool {
+        self.forwarding == Forwarding::Bypass && !self.bind_to_vip
+    }
+
     /// The ready and terminating endpoints of a Service port. An IP family in which no backend has a weight has only
     /// unready ones.
     pub fn serving_endpoints(&self) -> impl Iterator<Item = &Backend> {

@@ -38,7 +38,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
         list.always(&["svc_enable", "svc_leasename"]);
         list.changed(&["svc_election", "svc_leases", "lb_class_only", "enable_service_security"]);
         list.changed(&["svc_namespace", "svc_allowed_networks", "svc_allowed_interfaces"]);
-        list.changed(&["svc_announce_only", "svc_allow_without_endpoints"]);
+        list.changed(&["svc_announce_only", "svc_redirect_pods", "svc_allow_without_endpoints"]);
         list.changed(&["pools_enable", "KUBEVIP_CONFIG_MAP", "KUBEVIP_NAMESPACE"]);
         list.changed(&["metallb_enable", "metallb_namespace"]);
     }

@@ -111,6 +111,7 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
         crds["resourceNames"] = json!(plurals.each_ref().map(|it| format!("{it}.metallb.io")));
         rules.extend([
             rule(&["metallb.io"], &plurals.each_ref().map(String::as_str), &["list", "watch"]),
+            rule(&["metallb.io"], &["ipaddresspools/status"], &["patch"]),
             crds,
         ]);
     }

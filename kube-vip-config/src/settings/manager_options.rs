@@ -10,6 +10,8 @@ use super::{Settings, Words, resolve};
 pub struct ManagerOptions {
     /// How long an owner may be silent if a failover would end connections.
     pub failover_delay: Duration,
+    /// Pods are balanced at their sockets even where a service proxy runs.
+    pub redirects_pods: bool,
 }
 
 impl Default for ManagerOptions {
@@ -21,6 +23,9 @@ impl Default for ManagerOptions {
 impl Settings {
     /// [`Self::manager`] reports any invalid value.
     pub fn manager_options(&self) -> ManagerOptions {
-        ManagerOptions { failover_delay: Duration::from_secs(self.number("vip_failoverdelay")) }
+        ManagerOptions {
+            failover_delay: Duration::from_secs(self.number("vip_failoverdelay")),
+            redirects_pods: self.is_on("svc_redirect_pods"),
+        }
     }
 }

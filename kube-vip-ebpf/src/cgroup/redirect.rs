@@ -5,7 +5,7 @@
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::client::{ClientEnd, TO_BACKEND, TO_VIP};
 use kube_vip_common::filter::{Bit, TRANSPORT};
-use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, RESTRICTED};
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, PROXY_SERVES_PODS, RESTRICTED};
 use kube_vip_common::growth::Group;
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::PROBE_PRIORITY;
@@ -73,7 +73,7 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
     let cookie = call.cookie();
     let known = if stays { known(cookie, vip, protocol) } else { None };
     // A socket from before the service proxy appeared keeps its backend. If connected, it accepts no other's replies.
-    if protocol == protocol::UDP && known.is_none() && maps::leaves_udp() {
+    if known.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
     }
     if frontend.flags & RESTRICTED != 0 && known.is_none() && !client.may_use(frontend.id, vip) {
@@ -97,6 +97,13 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
     N::set(call, chosen.name);
     count::call(Reason::ClientBalanced);
     Verdict::Proceed
+}
+
+/// A container may have a sidecar that reads the destination, or no route to the Pods.
+#[inline(always)]
+fn is_left_to_proxy(frontend: Frontend, client: Client, protocol: u8) -> bool {
+    let is_pod = matches!(client, Client::Namespace(_)) && frontend.flags & PROXY_SERVES_PODS != 0;
+    (is_pod || protocol == protocol::UDP) && maps::has_service_proxy()
 }
 
 /// Handles a caller that the source ranges do not cover. A Pod's address is not known yet, so its call proceeds

@@ -6,7 +6,7 @@
 use kube_vip_common::fragment::{ARRIVED, Fate, FragmentKey};
 use kube_vip_common::growth::Group;
 use kube_vip_common::stats::Reason;
-use kube_vip_common::vip::VIRTUAL;
+use kube_vip_common::vip::{PROXIED, VIRTUAL};
 use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
@@ -98,8 +98,8 @@ fn followed<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     }
     let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, ARRIVED);
     let Some(fate) = maps::fate(&FragmentKey::from_words(key)) else {
-        // Unknown fragments to a host address are left for the kernel to reassemble.
-        if vip.flags & VIRTUAL == 0 {
+        // Unknown fragments to a host address or the service proxy are left for the kernel to reassemble.
+        if vip.flags & (VIRTUAL | PROXIED) != VIRTUAL {
             return Some(NOT_OURS);
         }
         count::reason(Reason::Fragment);

@@ -441,9 +441,9 @@ pub fn lacks_reports() -> bool {
         .is_none_or(|settings| settings.flags & (REPLICATES | HAS_UNATTENDED_PEER) != REPLICATES)
 }
 
-/// Whether UDP sockets are left to kube-proxy.
+/// Whether kube-proxy or a replacement serves the addresses of Services.
 #[inline(always)]
-pub fn leaves_udp() -> bool {
+pub fn has_service_proxy() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & SKIP_UDP_SOCKETS != 0)
 }
 

@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use super::allocation::{Allocation, allocate};
 use super::fence::AllocatorFence;
 use super::policy::{PolicyWatch, Sources, record};
+use super::pool_status;
 use super::problem::{Problem, ProblemReporter};
 use super::service::{AddressFields, Service};
 use crate::client::LazyClient;
@@ -157,7 +158,9 @@ async fn run(
         let now = state.borrow_and_update().clone();
         if let Standing::Owner { epoch } = now {
             let tenure = Leader::begin(epoch, &gate, &events, &settings, pools.clone(), &problems);
+            let services = tenure.services.clone();
             tokio::select! {
+                () = pool_status::publish(&settings.election.server, pools.clone(), services) => {}
                 () = tenure.run(state.clone(), ended.clone()) => {}
                 () = record::publish(&settings.election.server, &settings.node, pools.clone()) => {}
             }

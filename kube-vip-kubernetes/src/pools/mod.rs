@@ -14,6 +14,7 @@ pub mod permissions;
 #[doc(hidden)]
 pub mod policy;
 mod pool;
+mod pool_status;
 mod problem;
 mod service;
 mod usage;

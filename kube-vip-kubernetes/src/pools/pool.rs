@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
+use ipnet::{
+    IpAddrRange, IpNet, IpSubnets, Ipv4AddrRange, Ipv4Subnets, Ipv6AddrRange, Ipv6Subnets,
+};
 use serde::{Deserialize, Serialize};
 
 /// Characters of invalid input that an error message quotes.
@@ -131,6 +133,20 @@ impl Pool {
     pub(super) fn count(&self, family: Family, addresses: &BTreeSet<IpAddr>) -> u64 {
         let inside = self.of(family).flat_map(|(first, last)| addresses.range(first..=last));
         inside.filter(|address| self.contains(**address)).count() as u64
+    }
+
+    /// The prefix length of the largest network that the pool includes.
+    pub(super) fn shortest_prefix(&self) -> Option<u8> {
+        let networks = self.ranges.iter().filter_map(|range| match *range {
+            (IpAddr::V4(first), IpAddr::V4(last)) => {
+                Some(IpSubnets::V4(Ipv4Subnets::new(first, last, 0)))
+            }
+            (IpAddr::V6(first), IpAddr::V6(last)) => {
+                Some(IpSubnets::V6(Ipv6Subnets::new(first, last, 0)))
+            }
+            _ => None,
+        });
+        networks.flatten().map(|network| network.prefix_len()).min()
     }
 
     pub(super) fn spans(&self, address: IpAddr) -> bool {

@@ -1,6 +1,6 @@
 //! Allocation failures, and their reporting as events and log lines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -30,6 +30,12 @@ pub(super) enum Problem {
         "address pool {key} has no {family} range; add one, or change the Service's ipFamilies"
     )]
     NoRange { key: String, family: Family },
+    #[error(
+        "{address} of address pool {key} belongs to a node or the control plane; to use a node's own \
+         address, list the allowed ports in the pool's field nodeAddressPorts, or in an \
+         IPAddressPool's annotation kube-vip.io/node-address-ports"
+    )]
+    Reserved { key: String, address: IpAddr },
     /// The address was removed from its pool, or came from `loadBalancerIP`.
     #[error(
         "{address} is not in address pool {key}, but stays in use; to get a new \
@@ -59,13 +65,18 @@ impl Problem {
     /// Why these ranges of the pool `key` have no address to give.
     pub(super) fn no_address<'a>(
         key: String,
-        mut ranges: impl Iterator<Item = &'a Pool>,
+        ranges: impl Iterator<Item = &'a Pool>,
         family: Family,
+        reserved: &BTreeSet<IpAddr>,
     ) -> Self {
-        match ranges.any(|range| range.size(family) > 0) {
-            true => Self::Exhausted { key, family },
-            false => Self::NoRange { key, family },
+        let all = ranges.flat_map(|range| range.addresses(family));
+        let mut all = all.filter(|address| !address.is_unspecified()).peekable();
+        let Some(&address) = all.peek() else { return Self::NoRange { key, family } };
+
+        if all.all(|address| reserved.contains(&address)) {
+            return Self::Reserved { key, address };
         }
+        Self::Exhausted { key, family }
     }
 
     /// The event reason.
@@ -73,7 +84,9 @@ impl Problem {
         match self {
             Self::Missing(_) | Self::Unknown(_) | Self::NoneAssigns => "AddressPoolMissing",
             Self::Unreadable { .. } => "AddressPoolUnreadable",
-            Self::Exhausted { .. } | Self::NoRange { .. } => "AddressPoolExhausted",
+            Self::Exhausted { .. } | Self::NoRange { .. } | Self::Reserved { .. } => {
+                "AddressPoolExhausted"
+            }
             Self::Outside { .. } | Self::Orphaned(_) => "AddressOutsidePool",
             Self::Refused(_) => "AddressRefused",
             Self::NamespacePending => "AddressPending",

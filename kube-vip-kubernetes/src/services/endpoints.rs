@@ -70,6 +70,11 @@ impl Slice {
         !self.ports.is_empty() && !self.backends.is_empty() && !self.is_unready()
     }
 
+    /// Whether the slice has a serving endpoint, but none of its Service's ports.
+    pub fn lacks_service_ports(&self) -> bool {
+        self.ports.is_empty() && !self.backends.is_empty() && !self.is_unready()
+    }
+
     fn is_unready(&self) -> bool {
         self.backends.first().is_some_and(Backend::is_unready)
     }
@@ -123,7 +128,8 @@ impl Slice {
         self.backends = match self.ports.first() {
             Some(_) if self.is_unready() => Arc::clone(&self.backends),
             Some(first) => with_port(first.port, &self.backends),
-            None => Arc::default(),
+            // One is enough for `lacks_service_ports`.
+            None => self.backends.iter().take(1).copied().collect(),
         };
         false
     }
@@ -250,7 +256,8 @@ mod tests {
         assert!(!slice.retain_ports(&["b", "c"].map(port)));
         assert_eq!(["a", "b"].map(|it| shown(&slice, it)), [None, Some(all(443))]);
         assert!(!slice.retain_ports(&[]));
-        assert_eq!((slice.serves(), slice.size()), (false, 0));
+        assert_eq!((slice.serves(), slice.size()), (false, 1));
+        assert!(slice.lacks_service_ports());
     }
 
     #[test]

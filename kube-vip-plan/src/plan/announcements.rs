@@ -35,7 +35,7 @@ pub struct Announcement {
 }
 
 pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
-    let link = view.config.vips.addresses().filter_map(|vip| on_link(view, vips, vip));
+    let link = view.config.vips.addresses().flat_map(|vip| on_link(view, vips, vip));
     Announcements {
         link: link.collect(),
         link_interval: view.config.announce_interval,
@@ -53,19 +53,25 @@ pub(super) fn replan(
     let mut link = last.desired.announcements.link.clone();
     for vip in changed {
         let before = on_link(last.view, &last.desired.dataplane.vips, vip);
-        replace_in_set(&mut link, before, on_link(view, vips, vip));
+        replace_in_set(&mut link, &before, on_link(view, vips, vip));
     }
     let routing = routes::plan(view, vips, Some(last));
     Announcements { link, link_interval: view.config.announce_interval, routing }
 }
 
-fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Option<Announcement> {
-    if !vips::is_owned(vips, vip) || view.config.vips.get(vip)?.announce != Announce::Link {
-        return None;
+fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
+    let is_on_link = view.config.vips.get(vip).is_some_and(|it| it.announce == Announce::Link);
+    if !is_on_link || !vips::is_owned(vips, vip) || !view.config.gratuitous_arp {
+        return Vec::new();
     }
-    let link = vips::link(view, vip)?;
-    // Wait for carrier, or the initial burst would be lost.
-    let can_announce = view.config.gratuitous_arp && link.up && link.carrier;
-    let mac = view.config.vips.macvlan(vip).map_or(link.mac, |it| Mac(it.mac));
-    can_announce.then_some(Announcement { interface: link.index, mac, address: *vip })
+
+    let mut all = Vec::new();
+    for link in vips::other_links(view, vip).map(|(_, link)| link).chain(vips::link(view, vip)) {
+        // Wait for carrier, or the initial burst would be lost.
+        if link.up && link.carrier {
+            let mac = view.config.vips.macvlan(vip).map_or(link.mac, |it| Mac(it.mac));
+            all.push(Announcement { interface: link.index, mac, address: *vip });
+        }
+    }
+    all
 }

@@ -35,6 +35,7 @@ impl<'a> Changes<'a> {
             collect_bounded(roles.chain(old.vips.differences(&new.vips)).copied())?
                 .into_iter()
                 .collect();
+        addresses.extend(old.features.reaches().changes(&new.features.reaches()).map(|it| *it.key));
         let changed = collect_bounded(old.services.changes(&new.services))?;
         let mut services: BTreeMap<_, _> = changed.iter().map(|it| (it.key, it.new)).collect();
         for feature in features::ALL {
@@ -101,14 +102,15 @@ pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
 }
 
 /// Replaces `old` with `new` in a set.
-pub(super) fn replace_in_set<T: Ord + Clone>(set: &mut CowSet<T>, old: Option<T>, new: Option<T>) {
-    if old != new {
-        if let Some(old) = old {
-            set.remove(&old);
-        }
-        if let Some(new) = new {
-            set.insert(new);
-        }
+pub(super) fn replace_in_set<T: Ord + Clone>(set: &mut CowSet<T>, old: &[T], new: Vec<T>) {
+    if old == new {
+        return;
+    }
+    for item in old {
+        set.remove(item);
+    }
+    for item in new {
+        set.insert(item);
     }
 }
 

@@ -122,7 +122,8 @@ pub struct DataPlane {
     pub hop_sources: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Load-balanced ports. Unchanged frontends keep the same `Arc` across plans.
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
-    /// Without eBPF programs: the ports of guarded VIPs that stay open for the service proxy.
+    /// The ports that are never balanced here. Without eBPF programs, it lists only those of guarded VIPs, which stay
+    /// open for the service proxy.
     pub service_proxy_ports: BTreeSet<TransportAddr>,
     /// The nodes that egress replies reach only by tunnel, with their port blocks, by VIP.
     pub egress_tunnels: BTreeMap<IpAddr, Vec<(String, Blocks)>>,

@@ -67,7 +67,9 @@ pub use self::pace::{Pace, is_entry};
 pub use self::paths::degradation;
 pub use self::peers::{peer_obstacles, targets};
 pub use self::previous::PreviousPlan;
-pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, routes_for, withheld};
+pub use self::routes::{
+    Routing, Withheld, aggregates_for, has_lost_all_peers, is_server_up, routes_for, withheld,
+};
 pub use self::seed::from as seed;
 #[doc(hidden)]
 pub use self::statuses::shared_address;

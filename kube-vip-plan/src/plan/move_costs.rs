@@ -75,5 +75,11 @@ fn proxied_ports<'a>(
         .frontends
         .iter()
         .filter(|(port, frontend)| frontend.delegated.is_some() || local.contains(port));
-    delegated.map(|((address, ..), frontend)| (address, &frontend.name)).collect()
+    let mut ports: Vec<_> = delegated.map(|(port, frontend)| (&port.0, &frontend.name)).collect();
+
+    // These may have no frontend.
+    for port in &dataplane.service_proxy_ports {
+        ports.extend(view.ports.get(port).map(|balancer| (&port.0, &balancer.name)));
+    }
+    ports
 }

@@ -28,7 +28,7 @@ pub(super) fn plan(view: &View) -> Ownership {
     let vips = vips::plan(view);
     let all = view.config.vips.addresses();
     Ownership {
-        addresses: all.filter_map(|vip| held_address(view, &vips, vip)).collect(),
+        addresses: all.flat_map(|vip| held_addresses(view, &vips, vip)).collect(),
         announcements: announcements::plan(view, &vips),
         statuses: statuses::plan(view, &vips),
         news: events::plan(view, &vips),
@@ -50,8 +50,8 @@ pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>
     for vip in changes.addresses.iter().chain(with_changed_ports) {
         replace_in_set(
             &mut addresses,
-            held_address(old, before, vip),
-            held_address(view, &vips, vip),
+            &held_addresses(old, before, vip),
+            held_addresses(view, &vips, vip),
         );
     }
     let (mut statuses, mut event_services) = (desired.statuses.clone(), desired.news.clone());
@@ -63,7 +63,17 @@ pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>
     Ownership { addresses, announcements, vips, statuses, news: event_services }
 }
 
-/// The interface assignment of a VIP, if this host should have it.
+fn held_addresses(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<HeldAddress> {
+    let Some(first) = held_address(view, vips, vip) else { return Vec::new() };
+
+    let mut all = vec![first];
+    for (name, _) in vips::other_links(view, vip) {
+        all.push(HeldAddress { interface: name.into(), address: *vip });
+    }
+    all
+}
+
+/// The first interface assignment of a VIP, if this host should have it.
 fn held_address(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let planned = vips.get(vip)?;
     let owns = planned.grant.is_some();

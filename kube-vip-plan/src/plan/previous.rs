@@ -26,11 +26,17 @@ impl<'a> PreviousPlan<'a> {
                 old.interface != new.interface || old.announce != new.announce
             })
         };
+        let has_other_entries = |vip: &IpAddr| old.is_also_anycast(vip) != new.is_also_anycast(vip);
         let config = Arc::ptr_eq(old, new)
             || (&old.local_peer, &old.remote_peers, old.single_node)
                 == (&new.local_peer, &new.remote_peers, new.single_node)
                 && (&old.interface, &old.uplinks) == (&new.interface, &new.uplinks)
                 && old.nat_ports == new.nat_ports
+                && !old
+                    .features
+                    .rules
+                    .changes(&new.features.rules)
+                    .any(|it| has_other_entries(it.key))
                 && !old.vips.differences(&new.vips).any(has_moved);
         let obstacles = |view: &View| -> Vec<Option<String>> {
             let peers = view.config.probed_peers();
@@ -46,6 +52,7 @@ impl<'a> PreviousPlan<'a> {
             && self.view.cut_off == view.cut_off
             && self.view.silent_hosts() == view.silent_hosts()
             && self.view.outdated_ports() == view.outdated_ports()
+            && self.view.proxy_ports() == view.proxy_ports()
             && self.view.dead_links() == view.dead_links()
             && links(self.view) == links(view)
             && assigned_local_addresses(self.view) == assigned_local_addresses(view)

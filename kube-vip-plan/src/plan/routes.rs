@@ -4,13 +4,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, reuse};
-use kube_vip_bgp::{Community, Routes};
+use kube_vip_bgp::{Aggregates, Community, Routes};
 
 use super::vips::Vips;
 use super::{PreviousPlan, checks, nat, pace};
 use crate::config::{
     self, AddressRule, AllDown, Announce, ChangedPorts, Holding, LoadBalancer, Owner, Peering,
-    Protocol, Router, RoutingTable,
+    Protocol, Reaches, Router, RoutingTable,
 };
 use crate::view::{Hop, View};
 
@@ -126,6 +126,21 @@ pub fn routes_for(
     Arc::new(selected.collect())
 }
 
+/// The aggregates that one router gets for the addresses in `all`.
+pub fn aggregates_for(router: &Router, all: &Routes, reaches: &Reaches) -> Aggregates {
+    let key = (router.address.clone(), router.port);
+
+    let mut aggregates = Aggregates::new();
+    for (_, reach) in reaches.iter().filter(|(address, _)| all.contains_key(address)) {
+        for (prefix, route) in reach.aggregates.iter().filter(|(_, route)| route.router == key) {
+            let merged = aggregates.entry(*prefix).or_default();
+            *merged = merged.over(&route.attributes);
+            merged.communities.truncate(Community::MOST);
+        }
+    }
+    aggregates
+}
+
 /// Why a routed VIP is not announced; `None` if it is.
 pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> {
     let vip = view.config.vips.get(address)?;
@@ -143,9 +158,8 @@ fn withhold_reason(
 ) -> Option<Withheld> {
     let planned = vips.get(address);
     let owns = planned.is_some_and(|it| it.grant.is_some());
-    if !owns && vip.owner != Owner::Everyone
-        || view.config.routes_of(address).is_some_and(<[_]>::is_empty)
-    {
+    let is_anycast = vip.owner == Owner::Everyone || view.config.is_also_anycast(address);
+    if !owns && !is_anycast || view.config.lacks_router_for(address) {
         return Some(Withheld::NotOwner);
     }
     if view.config.interface_of(address).is_none() {

@@ -99,6 +99,14 @@ pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
     view.links.get(view.config.interface_of(vip)?)
 }
 
+/// The further interfaces on which a VIP's owner answers.
+pub(super) fn other_links<'a>(
+    view: &'a View,
+    vip: &IpAddr,
+) -> impl Iterator<Item = (&'a String, &'a Link)> {
+    view.config.reach_of(vip).interfaces.iter().filter_map(|name| view.links.get_key_value(name))
+}
+
 /// All local addresses with their interface indices.
 fn own_addresses(view: &View) -> impl Iterator<Item = (IpAddr, u32)> {
     let links = view.links.values();

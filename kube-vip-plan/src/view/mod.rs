@@ -4,6 +4,7 @@ mod dead_links;
 mod egress;
 mod paths;
 pub mod served;
+mod service_proxy;
 mod transient;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ pub use self::dead_links::DeadLinks;
 pub use self::egress::{Blocks, EgressPod, EgressPods, EgressPorts, PortClaim};
 pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 pub use self::served::Served;
+pub use self::service_proxy::ProxyPorts;
 pub use self::transient::{OutdatedPorts, Silence, SilentHost, SilentHosts};
 use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
 

@@ -122,7 +122,7 @@ impl View {
         }
     }
 
-    fn set_observation(&mut self, value: impl FeatureValue + Default + Eq) {
+    pub(super) fn set_observation(&mut self, value: impl FeatureValue + Default + Eq) {
         let config = Arc::make_mut(&mut self.config);
         Arc::make_mut(&mut config.features).data.set(value);
     }

@@ -232,6 +232,11 @@ impl Agent {
         };
         self.peers.mark_dead_hosts(&mut view);
 
+        if let Some(cluster) = &state.cluster {
+            view.set_redirects_pods(cluster.options.redirects_pods);
+            view.set_proxy_ports(&self.sources.firewall.borrow().proxy_ports);
+        }
+
         for feature in &state.drivers.features {
             feature.observe(&mut view, &|lease| {
                 self.phase == Phase::Serving && self.election.holds(lease)

@@ -15,7 +15,7 @@ use crate::drivers::peers::OwnerReadiness;
 use crate::election::kubernetes::group::Connections;
 use crate::plan::{self, Pace};
 use crate::sources::arp_flux::{self, FluxProbe};
-use crate::sources::firewall::{self, Balanced, Warnings};
+use crate::sources::firewall::{self, Balanced};
 use crate::sources::health::saved::{SavedVerdicts, Verdicts};
 use crate::sources::health::{Checks, Healths};
 use crate::sources::links::{self, Links};
@@ -56,7 +56,7 @@ pub(super) struct Sources {
     pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
     flux_probe: watch::Sender<FluxProbe>,
     /// Host filter rules that name a balanced VIP.
-    firewall: watch::Receiver<Warnings>,
+    pub(super) firewall: watch::Receiver<firewall::Report>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
     /// Notified when a feature has a new observation.
@@ -197,10 +197,10 @@ impl Sources {
     }
 
     /// Requests a check of the host's filter rules against a plan, and returns the warnings so far.
-    pub(super) fn check_firewall(&mut self, view: &View, desired: &plan::Desired) -> Vec<String> {
+    pub(super) fn check_firewall(&self, view: &View, desired: &plan::Desired) -> Vec<String> {
         let frontends = desired.dataplane.frontends.clone();
         update(&self.balanced, Balanced { frontends, by_nftables: view.forwards.is_some() });
-        self.firewall.borrow_and_update().values().cloned().collect()
+        self.firewall.borrow().warnings.values().cloned().collect()
     }
 
     pub(super) fn has_probe_targets(&self) -> bool {
@@ -261,6 +261,7 @@ impl Sources {
         self.probes.mark_unchanged();
         self.health.mark_unchanged();
         self.has_service_proxy.mark_unchanged();
+        self.firewall.mark_unchanged();
     }
 }
 

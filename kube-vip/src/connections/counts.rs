@@ -74,6 +74,30 @@ struct History {
     /// The last success and the last failure, within [`MEMORY`].
     accepted: Option<Instant>,
     failed: Option<Instant>,
+    silence: UdpSilence,
+}
+
+/// The UDP flows since a backend's last reply. It may never reply, so they prove nothing.
+#[derive(Default)]
+struct UdpSilence {
+    flows: u64,
+    last_flow: Option<Instant>,
+    last_reply: Option<Instant>,
+}
+
+impl UdpSilence {
+    fn add(&mut self, flows: u64, replies: u64, now: Instant) {
+        if replies > 0 {
+            self.last_reply = Some(now);
+        }
+        if flows > 0 {
+            self.last_flow = Some(now);
+        }
+
+        let has_clients = self.last_flow.is_some_and(|time| now < time + MEMORY);
+        let has_replied = self.last_reply.is_some_and(|time| now < time + MEMORY);
+        self.flows = if has_clients && !has_replied { self.flows + flows } else { 0 };
+    }
 }
 
 /// The handshakes since the agent started.
@@ -122,6 +146,11 @@ impl Counts {
         streak.and_then(Streak::traffic).or(is_flawless.then_some(Traffic::Accepted))
     }
 
+    /// Whether a UDP backend has had several clients lately, and replied to none.
+    pub(super) fn is_silent(&self, backend: &TransportAddr) -> bool {
+        self.backends.get(backend).is_some_and(|history| history.silence.flows >= 3)
+    }
+
     /// Forgets failures whose cause is gone.
     pub(super) fn end_streak(&mut self, backend: &TransportAddr) {
         if let Some(history) = self.backends.get_mut(backend) {
@@ -153,6 +182,7 @@ impl History {
         if is_udp {
             // Many protocols have no reply, or no second request.
             totals.accepted = sums.answered;
+            self.silence.add(delta(old.opened, new.opened), delta(old.answered, new.answered), now);
             return;
         }
         // An outcome may come late, or for an attempt that was not counted. It must not hide a later failure.

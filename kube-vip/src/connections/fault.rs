@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Backend, Port, Route};
 use crate::linux::netfilter::ListedTable;
+use crate::status::finding::announce_only_command;
 use crate::status::{Finding, Topic};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,7 +201,7 @@ impl Fault {
             }
             Self::Policy => Topic::Backend.error(
                 format!("{subject} accepts its host at {target}, but not a client from outside"),
-                format!("{unless}check its own firewall and its route to the clients"),
+                policy_remedy(name, backend),
             ),
             Self::Lost => Topic::Firewall.error(
                 format!("{host} drops connections to {target} of {subject} outside nftables"),
@@ -224,4 +225,15 @@ impl Fault {
             ),
         }
     }
+}
+
+fn policy_remedy(name: &str, backend: &Backend) -> String {
+    let Some((namespace, name)) = name.split_once('/').filter(|_| backend.is_pod) else {
+        return "check its own firewall and its route to the clients".to_owned();
+    };
+    format!(
+        "unless a NetworkPolicy is meant to do that, the Pod may serve only its own subnet, or reply \
+         through a VPN. Change that, or let kube-proxy with policy Cluster hide the clients: {}",
+        announce_only_command(namespace, name)
+    )
 }

@@ -11,7 +11,7 @@ use super::Port;
 use super::report::Target;
 use crate::config::{Config, Service, ServicePorts, TransportAddr};
 use crate::plan::{DataPlane, ForwardingPath, Frontend, Vip};
-use crate::view::View;
+use crate::view::{ProxyPorts, View};
 
 pub(crate) type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
 
@@ -25,6 +25,7 @@ pub(crate) struct Inputs {
     pub(super) reply_devices: BTreeSet<u32>,
     pub(super) has_programs: bool,
     pub(super) has_service_proxy: bool,
+    proxy_ports: ProxyPorts,
     /// The hosts exchange reports.
     pub(super) has_peers: bool,
     pub(super) is_drained: bool,
@@ -64,6 +65,7 @@ impl Inputs {
             reply_devices: devices.map(|device| device.index).collect(),
             has_programs: view.forwards.is_none(),
             has_service_proxy: view.has_service_proxy,
+            proxy_ports: view.proxy_ports().clone(),
             has_peers,
             is_drained: view.drained,
         }
@@ -84,6 +86,18 @@ impl Inputs {
     pub(crate) fn name(&self, port: Port) -> &str {
         let of_service = self.ports.get(&port.key()).and_then(|it| it.name.split(':').next());
         of_service.or_else(|| Some(&*self.frontends.get(&port.key())?.name)).unwrap_or_default()
+    }
+
+    /// The ports that this node has left to the service proxy for a firewall rule, with a note for each.
+    pub(crate) fn left_for_firewall(&self) -> impl Iterator<Item = (Port, String)> {
+        self.proxy_ports.iter().filter_map(|(key, rule)| {
+            let cause = self.frontends.get(key)?.delegated.as_deref()?;
+            let port = Port::of(key).filter(|_| cause == rule)?;
+            Some((
+                port,
+                format!("{} leaves {port} to the service proxy, because {rule}", self.host()),
+            ))
+        })
     }
 
     /// The backends by address, except those that a health check has judged.

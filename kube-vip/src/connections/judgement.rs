@@ -95,6 +95,17 @@ impl Judgement {
         Self { backend, host: host.to_owned(), evidence, stands_out: false, effect: Effect::None }
     }
 
+    /// Whether the backend fails, or is a Pod that answers its node but no real client.
+    pub(super) fn fails_clients(&self) -> bool {
+        let Evidence { verdict, traffic, .. } = &self.evidence;
+        let has_real_clients = matches!(
+            traffic,
+            Some(Traffic::Refused | Traffic::Unanswered { has_real_clients: true, .. })
+        );
+        let is_restricted = self.backend.is_pod && matches!(verdict, Verdict::Restricted(_));
+        verdict.failure().is_some() || is_restricted && has_real_clients
+    }
+
     /// What has been found, however harmless. It is an error if clients fail.
     pub(super) fn finding(&self, name: &str, port: Port) -> Option<Finding> {
         let Self { backend, host, evidence, stands_out, effect } = self;

@@ -21,6 +21,7 @@ mod schedule;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod udp_requests;
 mod verdicts;
 
 pub(crate) use self::fault::{Fault, Packets};

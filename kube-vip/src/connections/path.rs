@@ -339,6 +339,7 @@ impl Tracer<'_> {
             {
                 Some(Fault::Firewall(Rule::new(table, chain, *rule, Packets::Routed)))
             }
+            Some((_, Fate::Unanswered)) if case.backend.is_pod => Some(Fault::Policy),
             Some((IpAddr::V4(_), Fate::Lost(_))) => {
                 let strict = reverse_path::strict(case.uplink.map(|(name, _)| name).into_iter());
                 strict.first().map(|name| Fault::ReversePath((*name).clone()))

@@ -79,6 +79,16 @@ impl From<Verdict> for Evidence {
 }
 
 impl Evidence {
+    /// For a UDP backend that answers its host, but no client. The trace may have found the cause.
+    pub(super) fn ignored_clients(traced: Verdict) -> Self {
+        let fault = match traced {
+            Verdict::Restricted(fault) => fault,
+            _ => Fault::Policy,
+        };
+        let traffic = Traffic::Unanswered { amount: Amount::Few, has_real_clients: true };
+        Self { traffic: Some(traffic), ..Verdict::Restricted(fault).into() }
+    }
+
     pub(super) fn rejects_clients(&self) -> bool {
         matches!(self.traffic, Some(Traffic::Refused | Traffic::Unanswered { .. }))
     }

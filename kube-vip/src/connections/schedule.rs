@@ -106,7 +106,7 @@ impl Entry {
                 self.listener.phase == Phase::Idle || it.verdict.failure().is_some()
             })?,
         };
-        Some(Evidence { traffic: self.traffic, ..evidence })
+        Some(Evidence { traffic: self.traffic.or(evidence.traffic), ..evidence })
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
@@ -218,7 +218,9 @@ impl Schedule {
         for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
             (entry.has_refused, entry.has_answered) = (false, true);
             entry.listener.finish(Ok(()), now);
-            entry.path.result.take_if(|evidence| matches!(evidence.verdict, Verdict::Fails(_)));
+            entry.path.result.take_if(|evidence| {
+                evidence.rejects_clients() || matches!(evidence.verdict, Verdict::Fails(_))
+            });
         }
     }
 

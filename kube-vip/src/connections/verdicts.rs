@@ -152,7 +152,9 @@ impl Verdicts {
     ) -> Option<(&'static str, String)> {
         let all =
             ports.flat_map(|port| self.of(port).map(move |(backend, it)| (port, backend, it)));
-        let failures = all.filter(|(.., verdict)| verdict.failure().is_some());
+        let failures = all.filter(|(port, backend, _)| {
+            self.get(*port, *backend).is_some_and(Judgement::fails_clients)
+        });
         let failures = failures.filter_map(|(port, backend, verdict)| {
             let finding = self.finding(inputs, port, backend)?;
             Some((

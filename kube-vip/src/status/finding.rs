@@ -13,6 +13,10 @@ pub(crate) const PROXY_FALLBACK: &str = "ProxyFallback";
 
 pub(super) const SHOW_DETAILS: &str = "kube-vip status -o wide";
 
+pub(crate) fn announce_only_command(namespace: &str, name: &str) -> String {
+    format!("kubectl -n {namespace} annotate service {name} kube-vip.io/announce-only=true")
+}
+
 /// Findings listed for one check. A fault that affects every Service would otherwise hide all others.
 const MAX_PER_CHECK: usize = 10;
 
@@ -103,7 +107,7 @@ impl Severity {
 }
 
 /// Splits a message of the form "problem; remedy".
-pub(super) fn split<'a>(message: &'a str, default_fix: &'a str) -> (&'a str, &'a str) {
+pub(crate) fn split<'a>(message: &'a str, default_fix: &'a str) -> (&'a str, &'a str) {
     message.split_once("; ").unwrap_or((message, default_fix))
 }
 

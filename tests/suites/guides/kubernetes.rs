@@ -21,6 +21,9 @@ const METALLB: &str = "
 {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration,
   metadata: {name: metallb-webhook-configuration}}";
 
+const PEER_CRD: &str =
+    "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/bgppeers.metallb.io";
+
 pub(super) fn on_one_link() -> Result<Lab> {
     Lab::new(&Topology::bridge(2, 1)?.and("x1")?)
 }
@@ -84,9 +87,36 @@ fn a_service_of_servicelb_gets_a_pool_address() -> Result<()> {
         let finalizer = "finalizers: [service.kubernetes.io/load-balancer-cleanup]";
         create_service(cluster, finalizer, &["10.77.0.11", "10.77.0.12"])?;
         cluster.follow("first-service", "## Install")?;
-        expect_output(cluster, "from-servicelb", "# Coming from ServiceLB", " 10.77.0.100 ")?;
+        expect_output(cluster, "from-servicelb", "## Move to new addresses", " 10.77.0.100 ")?;
         cluster.services.expect_all_pods(VIPS[0])?;
         cluster.run("kubectl delete service web --timeout 60s").map(drop)
+    })
+}
+
+#[test]
+fn a_service_of_servicelb_keeps_a_nodes_address() -> Result<()> {
+    Cluster::test(on_one_link()?, |cluster| {
+        create_service(cluster, "", &["10.77.0.11", "10.77.0.12"])?;
+        let _proxy = lab::kube_proxy(&cluster.services.server, cluster.services.lab.host("n1"))?;
+        cluster.follow("from-servicelb", "## Keep a node's address")?;
+
+        let services = &cluster.services;
+        services.expect_status("web", &["10.77.0.11"])?;
+        let target = "10.77.0.11:80".parse()?;
+        eventually(TIMEOUT, "kube-proxy", || {
+            Connection::open(services.lab.host("c1"), target)?.who()
+        })?;
+
+        // Neither a port in use nor one of the node's own can be taken.
+        for (name, port, reason) in [("twin", 80, "PortTaken"), ("ssh", 22, "AddressRefused")] {
+            services.admin.apply(&format!(
+                "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: default}}, spec: {{type: LoadBalancer, \
+                 loadBalancerIP: 10.77.0.11, selector: {{app: web}}, ports: [{{port: {port}}}]}}}}"
+            ))?;
+            services.expect_event(name, reason, &format!("port {port}"))?;
+            services.expect_status(name, &[])?;
+        }
+        Ok(())
     })
 }
 
@@ -121,12 +151,58 @@ fn metallb_is_replaced() -> Result<()> {
         metallb.set_ready(&services.admin)?;
         cluster.run(&format!("echo '---{METALLB}' | kubectl create -f -"))?;
 
+        expect_differences(cluster)?;
         cluster.follow("from-metallb", "## Install")?;
         cluster.follow("from-metallb", "## Check")?;
         cluster.follow("from-metallb", "## Remove MetalLB")?;
         metallb.remove(&cluster.services.admin)?;
-        cluster.services.expect_all_pods(VIPS[0])
+        let crd = cluster.services.admin.get(PEER_CRD)?;
+        ensure!(crd["spec"]["conversion"]["strategy"] == "None", "{crd}");
+        switch_over(cluster)
     })
+}
+
+/// `doctor` names what would change, before anything is installed.
+fn expect_differences(cluster: &mut Cluster) -> Result<()> {
+    let admin = &cluster.services.admin;
+    admin.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: nodes, namespace: default}, \
+         spec: {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{ipBlock: {cidr: 10.77.0.8/29}}]}]}}",
+    )?;
+    MetalLb::apply(admin, "BFDProfile", "echo", "echoMode: true")?;
+    let service = json!({ "namespace": "metallb-system", "name": "gone" });
+    let webhook =
+        json!({ "conversionReviewVersions": ["v1"], "clientConfig": { "service": service } });
+    admin.merge(
+        PEER_CRD,
+        &json!({ "spec": { "conversion": { "strategy": "Webhook", "webhook": webhook } } }),
+    )?;
+    cluster.run("ip route add default dev eth0; iptables-nft -A FORWARD -m conntrack --ctorigdst 10.77.0.100 -j ACCEPT")?;
+
+    let report = cluster.follow("from-metallb", "## Look for differences")?;
+    for text in
+        ["NetworkPolicy nodes admits", "echoMode", "original destination", "conversion webhook"]
+    {
+        ensure!(report.contains(text), "no {text:?} in {report}");
+    }
+    Ok(())
+}
+
+/// A connection through kube-proxy outlasts the switch to kube-vip's balancing.
+fn switch_over(cluster: &mut Cluster) -> Result<()> {
+    let services = &cluster.services;
+    let proxies = services.lab.nodes().map(|node| lab::kube_proxy(&services.server, node));
+    let _proxies = proxies.collect::<Result<Vec<_>>>()?;
+
+    services.expect_ingress("web", &["10.77.0.100"])?;
+    let client = services.lab.host("c1");
+    let mut connection =
+        eventually(TIMEOUT, "kube-proxy", || Connection::open(client, (VIPS[0], 80).into()))?;
+    ensure!(connection.who()?.client.ip() != client.v4(), "kube-vip balances already");
+
+    cluster.follow("from-metallb", "## Switch the Services over")?;
+    cluster.services.expect_all_pods(VIPS[0])?;
+    connection.echo("after")
 }
 
 /// `bgp::documented` runs the routers' configurations.

@@ -66,6 +66,7 @@ fn the_announcement_belongs_to_the_address() -> Result<()> {
             cluster.expect_all_pods(moved)?;
         }
 
+        link_and_routes(routed)?;
         local_policy(routed)?;
         deleted_pools(routed)?;
 
@@ -75,6 +76,18 @@ fn the_announcement_belongs_to_the_address() -> Result<()> {
         cluster.agent("n2").restart()?;
         expect_owner(cluster, plane, Some("n2"))
     })
+}
+
+/// One node answers on the link, and all announce a route.
+fn link_and_routes(routed: &Routed) -> Result<()> {
+    let cluster = &routed.cluster;
+    set_pool(cluster, "all", "{addresses: 10.77.1.114, announce: [arp, bgp]}")?;
+    serve(cluster, "all", "kube-vip.io/pool: all")?;
+
+    let address = expect_served(cluster, "all", "10.77.1.114")?;
+    routed.expect_paths(&[address], &NODES)?;
+    eventually(TIMEOUT, "one owner", || lab::owner(cluster.server.host(), address))?;
+    cluster.expect_all_pods(address)
 }
 
 /// The only Pod is on n1.

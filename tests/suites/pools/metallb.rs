@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lab::{MetalLb, Router, Services, eventually};
+use serde_json::{Value, json};
 
 use super::{
     TIMEOUT, expect_finding, expect_owner, expect_problem, expect_served, label, reboot, serve,
@@ -25,6 +26,9 @@ pub(super) fn on_a_link(cluster: &mut Services) -> Result<()> {
     cluster.serve_with("outside", "web", "", "loadBalancerIP: 10.77.0.99")?;
     cluster.expect_event("outside", "AddressRefused", "no address pool contains 10.77.0.99")?;
     expect_owner(cluster, "10.77.0.99".parse()?, None)?;
+    expect_counters(cluster, "main", 11, 9)?;
+    dual_stack_follows_its_pools(cluster)?;
+    node_address(cluster)?;
 
     apply(
         "IPAddressPool",
@@ -87,7 +91,7 @@ pub(super) fn behind_a_router(cluster: &Services, router: &Router, address: IpAd
     apply("Community", "names", "communities: [{name: gold, value: '65001:9'}]")?;
     let peer = "myASN: 65001, peerASN: 65100, peerAddress: 10.77.1.1, passwordSecret: {name: md5}, bfdProfile: fast";
     apply("BGPPeer", "core", peer)?;
-    apply("BGPAdvertisement", "main", "peers: [core], communities: [gold], aggregationLength: 24")?;
+    apply("BGPAdvertisement", "main", "peers: [core], communities: [gold], aggregationLength: 16")?;
     label(
         cluster,
         "nodes/n2",
@@ -95,7 +99,7 @@ pub(super) fn behind_a_router(cluster: &Services, router: &Router, address: IpAd
         Some(""),
     )?;
     expect_problem(cluster, "BFDProfile", "echoMode is not supported")?;
-    expect_problem(cluster, "BGPAdvertisement", "aggregationLength 24 is not supported")?;
+    expect_finding(cluster, "its aggregate is larger than its range")?;
     expect_paths(&["n1", "n3"])?;
     eventually(TIMEOUT, "BFD and communities", || {
         let paths = router.frr_paths(address)?;
@@ -107,7 +111,104 @@ pub(super) fn behind_a_router(cluster: &Services, router: &Router, address: IpAd
         ensure!(cluster.status_of("n1")?["routing"]["routers"][0]["bfd"] == "up");
         Ok(())
     })?;
+
+    aggregates(cluster, router, address)?;
+
+    for (status, nodes) in [("True", &["n1"][..]), ("False", &["n1", "n3"])] {
+        let conditions = json!([{ "type": "Ready", "status": "True" }, { "type": "NetworkUnavailable", "status": status }]);
+        cluster.admin.set_status("/api/v1/nodes/n3", &json!({ "conditions": conditions }))?;
+        expect_paths(nodes)?;
+    }
+
     apply("BGPPeer", "core", &format!("{peer}, vrf: red"))?;
     expect_problem(cluster, "BGPPeer", "vrf is not supported")?;
     expect_paths(&[])
+}
+
+/// The router gets the aggregate in place of host routes, then both, then only host routes.
+fn aggregates(cluster: &Services, router: &Router, address: IpAddr) -> Result<()> {
+    for (name, spec, expected) in
+        [("main", "aggregationLength: 25", (2, 0)), ("hosts", "", (2, 2)), ("main", "", (0, 2))]
+    {
+        MetalLb::apply(&cluster.admin, "BGPAdvertisement", name, spec)?;
+        eventually(TIMEOUT, "the router's paths", || {
+            let text = router.vty("bgpd", "show bgp ipv4 unicast 10.99.0.0/25 json")?;
+            let aggregate: Value = serde_json::from_str(&text)?;
+            let counts = (
+                aggregate["paths"].as_array().map_or(0, Vec::len),
+                router.frr_paths(address)?.len(),
+            );
+            ensure!(counts == expected, "{counts:?} instead of {expected:?}");
+            Ok(())
+        })?;
+        cluster.expect_all_pods(address)?;
+    }
+    Ok(())
+}
+
+fn expect_counters(cluster: &Services, pool: &str, assigned: u32, available: u32) -> Result<()> {
+    eventually(TIMEOUT, "the pool's status", || {
+        let status =
+            &cluster.admin.get(&format!("{}/{pool}", MetalLb::path("IPAddressPool")))?["status"];
+        ensure!(
+            status["assignedIPv4"] == assigned && status["availableIPv4"] == available,
+            "{status}"
+        );
+        Ok(())
+    })
+}
+
+fn dual_stack_follows_its_pools(cluster: &Services) -> Result<()> {
+    let apply = |name, addresses| {
+        let allocation = "serviceAllocation: {serviceSelectors: [{matchLabels: {stack: dual}}]}";
+        MetalLb::apply(
+            &cluster.admin,
+            "IPAddressPool",
+            name,
+            &format!("addresses: [{addresses}], {allocation}"),
+        )
+    };
+
+    apply("one", "10.77.0.160/32, 'fd77::160/128'")?;
+    apply("two", "10.77.0.161/32, 'fd77::161/128'")?;
+    expect_counters(cluster, "two", 0, 1)?;
+    cluster.serve("dual", "web", "labels: {stack: dual}")?;
+    cluster.expect_status("dual", &["10.77.0.160", "fd77::160"])?;
+
+    apply("one", "'fd77::160/128'")?;
+    cluster.expect_status("dual", &["10.77.0.161", "fd77::161"])
+}
+
+/// Only kube-proxy serves it, and the node keeps it throughout.
+fn node_address(cluster: &Services) -> Result<()> {
+    let node = cluster.lab.host("n2");
+    let _proxy = lab::kube_proxy(&cluster.server, node)?;
+    let allow = |ports: &str| {
+        let change =
+            json!({ "metadata": { "annotations": { "kube-vip.io/node-address-ports": ports } } });
+        cluster.admin.merge(&(MetalLb::path("IPAddressPool") + "/own"), &change)
+    };
+
+    MetalLb::apply(
+        &cluster.admin,
+        "IPAddressPool",
+        "own",
+        "addresses: [10.77.0.12/32], autoAssign: false",
+    )?;
+    serve(cluster, "own", "metallb.io/address-pool: own")?;
+    cluster.expect_event("own", "AddressPoolExhausted", "kube-vip.io/node-address-ports")?;
+    allow("443")?;
+    cluster.expect_event("own", "AddressRefused", "allows only the ports [443]")?;
+
+    allow("80, 443")?;
+    let address = expect_served(cluster, "own", "10.77.0.12")?;
+    ensure!(
+        !cluster.status_of("n2")?["vips"].to_string().contains("\"10.77.0.12\""),
+        "it became a VIP"
+    );
+
+    allow("443")?;
+    cluster.expect_status("own", &[])?;
+    cluster.admin.delete("/api/v1/namespaces/default/services/own")?;
+    expect_owner(cluster, address, Some("n2"))
 }

@@ -51,6 +51,7 @@ fn on_a_link(real: Option<PathBuf>) -> Result<()> {
         MetalLb::apply(&cluster.admin, "L2Advertisement", "main", "ipAddressPools: [main]")?;
         let speakers = real.map_or(Speakers::ArpStandIn(addresses.clone()), Speakers::Real);
         let command = &commands("docs/guides/from-metallb.md", "## Install")?[0];
+        let command = &command.replace(" --servicesAnnounceOnly", "");
         there_and_back(cluster, &speakers, &addresses, command)?;
         metallb::on_a_link(cluster)
     })

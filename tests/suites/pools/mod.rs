@@ -1,5 +1,6 @@
 //! Named pools and MetalLB's objects, with agents installed as the manual says.
 
+mod advertisements;
 mod announcing;
 mod metallb;
 mod migration;

@@ -80,7 +80,27 @@ fn second_card(cluster: &mut Services) -> Result<()> {
     )?;
     sleep(Duration::from_secs(2));
     cluster.lab.host("c1").shell("ip neigh flush all")?;
-    expect_owner(cluster, expect_served(cluster, "web", &address)?, None)
+    let vip = expect_served(cluster, "web", &address)?;
+    expect_owner(cluster, vip, None)?;
+
+    set_pool(
+        cluster,
+        "side",
+        &format!("{{addresses: {address}, autoAssign: false, interfaces: [eth0, eth1]}}"),
+    )?;
+    let other_client = cluster.server.host();
+    other_client.shell(&format!("ip route add {vip} dev eth0"))?;
+    eventually(TIMEOUT, "one owner on the first link", || lab::owner(other_client, vip))?;
+    lab::Connection::open(other_client, (vip, 80).into())?.who()?;
+    cluster.lab.host("c1").shell("ip neigh flush all")?;
+    expect_served(cluster, "web", &address)?;
+
+    set_pool(
+        cluster,
+        "side",
+        &format!("{{addresses: {address}, autoAssign: false, interfaces: eth1}}"),
+    )?;
+    expect_owner(cluster, vip, None)
 }
 
 fn eligible_nodes(cluster: &mut Services) -> Result<()> {

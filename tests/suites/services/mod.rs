@@ -17,6 +17,7 @@ mod many;
 mod namespaces;
 mod networks;
 pub(crate) mod pools;
+mod proxy;
 mod rbac;
 mod recreation;
 pub(crate) mod restart;

@@ -164,7 +164,7 @@ const GATEWAYS: Tools = Tools {
 
 /// Like [`routers`] for dnsmasq, Kea, udhcpd and miniupnpd, if the tests that these arguments choose need them.
 pub(crate) fn gateways(arguments: &[String]) -> Result<Option<(&'static str, PathBuf)>> {
-    if !are_needed(arguments, "suites", &["dhcp::", "upnp::"])
+    if !are_needed(arguments, "suites", &["dhcp::", "services::proxy::", "upnp::"])
         && !are_needed(arguments, PROGRAM, &["kernels::vlan::"])
     {
         return Ok(None);

@@ -32,6 +32,11 @@ pub(super) const SERVICES: Group = Group {
             .key("servicesAnnounceOnly")
             .does("Only announce Service VIPs; leave load balancing to the service proxy")
             .service(),
+        switch("svc_redirect_pods")
+            .flag("servicesRedirectPods")
+            .key("servicesRedirectPods")
+            .does("Redirect the TCP sockets of Pods to backends, even where a service proxy runs")
+            .service(),
         switch("svc_allow_without_endpoints")
             .flag("servicesAllowWithoutEndpoints")
             .key("servicesAllowWithoutEndpoints")

@@ -120,6 +120,9 @@ impl Addresses<'_> {
             ))
         })?;
         if let Some(address) = addresses.iter().find(|it| !self.is_available(it, service)) {
+            if self.reserved.contains(address) {
+                return Err(Problem::Reserved { key: pool.0.to_owned(), address: *address });
+            }
             return Err(Problem::Refused(format!(
                 "{address} is in use; to share it, Services need the same metallb.io/allow-shared-ip, \
                  different ports, and either externalTrafficPolicy Cluster or equal selectors"

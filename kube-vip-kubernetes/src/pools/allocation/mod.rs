@@ -37,12 +37,13 @@ pub(super) fn allocate<'a>(
     let mut allocation = Allocation::default();
     let pools = &policy.by_namespace;
     let (taken, free, free_named) = Default::default();
-    let mut addresses = Addresses { policy, pools, taken, free, free_named };
+    let reserved = reserved.filter(|address| policy.node_ports(*address).is_none()).collect();
+    let mut addresses = Addresses { policy, pools, reserved, taken, free, free_named };
     let (in_status, services): (Vec<_>, Vec<_>) = services.partition(|(_, it)| {
         policy.metallb.is_some() && is_ours(it) && it.stays && it.assignment.addresses.is_none()
     });
     let in_status = in_status::Pass::keep(in_status, &mut addresses);
-    addresses.taken.extend(reserved.map(|address| (address, Taken::Whole)));
+    addresses.taken.extend(addresses.reserved.iter().map(|address| (*address, Taken::Whole)));
     let (mut waiting, mut given) = (Vec::new(), Vec::new());
     for (name, service) in services {
         let ours = is_ours(service);
@@ -125,6 +126,7 @@ type Free<'a> = Peekable<Box<dyn Iterator<Item = IpAddr> + 'a>>;
 struct Addresses<'a> {
     policy: &'a Policy,
     pools: &'a Pools,
+    reserved: BTreeSet<IpAddr>,
     taken: BTreeMap<IpAddr, Taken>,
     free: BTreeMap<(&'a str, Family), Free<'a>>,
     free_named: BTreeMap<(&'a str, Family), Free<'a>>,
@@ -132,6 +134,11 @@ struct Addresses<'a> {
 
 impl<'a> Addresses<'a> {
     fn take(&mut self, address: IpAddr, service: &Service, shares: bool) {
+        // All Services share a node's address. Admission settles conflicts between their ports.
+        if self.policy.node_ports(address).is_some() {
+            return;
+        }
+
         let new = match &service.sharing {
             _ if shares && self.policy.pool_of(address).is_none() => {
                 Taken::Ports(service.ports.clone())
@@ -253,7 +260,12 @@ impl<'a> Addresses<'a> {
                 Some(address) => given.push(address),
                 None => {
                     let ranges = std::iter::once(pool);
-                    problem.get_or_insert(Problem::no_address(key.to_owned(), ranges, *family));
+                    problem.get_or_insert(Problem::no_address(
+                        key.to_owned(),
+                        ranges,
+                        *family,
+                        &self.reserved,
+                    ));
                 }
             }
         }

@@ -22,6 +22,10 @@ pub(super) fn permit(
             "pool {name} is only for Services with the labels {}; add them, or use another pool",
             pool.services
         ),
+        _ if pool.has_node_addresses() && !service.ports.is_subset(&pool.node_ports) => format!(
+            "pool {name} has nodes' addresses, and allows only the ports {:?}; allow the others, or use another pool",
+            Vec::from_iter(&pool.node_ports)
+        ),
         _ if policy.admits(pool, namespace).ok_or(Problem::NamespacePending)? => return Ok(()),
         _ => format!("pool {name} is reserved for other namespaces; use another pool"),
     };
@@ -71,10 +75,11 @@ impl<'a> Addresses<'a> {
                 service.families.iter().map(|family| self.find_named(*pool, *family, service)),
             )
         });
+        let wants_all = service.needs_all || service.ingress_ips.len() > 1;
         let rank = |offer: &Vec<Option<IpAddr>>| {
             let keeps = offer.iter().flatten().any(|it| service.ingress_ips.contains(it));
             (
-                service.needs_all && offer.contains(&None),
+                wants_all && offer.contains(&None),
                 !keeps,
                 Vec::from_iter(offer.iter().map(Option::is_none)),
             )
@@ -86,7 +91,7 @@ impl<'a> Addresses<'a> {
         {
             let key = Vec::from_iter(pools.iter().map(|it| it.0)).join(" or ");
             let ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges);
-            return Err(Problem::no_address(key, ranges, *family));
+            return Err(Problem::no_address(key, ranges, *family, &self.reserved));
         }
         given.iter().for_each(|address| self.take(*address, service, false));
         Ok(given)

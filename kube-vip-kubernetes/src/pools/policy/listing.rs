@@ -23,6 +23,9 @@ use crate::{cache, error, metadata};
 /// How long a refusal must last to be believed: an API server that has just started denies everything.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// An annotation of an `IPAddressPool`, which is read like a field of its `spec`.
+pub(super) const NODE_PORTS: &str = "kube-vip.io/node-address-ports";
+
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -226,7 +229,7 @@ impl AnyObject {
 
     /// Keeps only what a policy reads, so that other changes wake nobody.
     pub(super) fn reduce(self, kind: Kind) -> Option<Object> {
-        let Self { metadata, spec, data, status } = self;
+        let Self { metadata, mut spec, data, status } = self;
         let content = match kind {
             Kind::Service if spec["type"] != "LoadBalancer" => return None,
             Kind::Node | Kind::Namespace | Kind::Service => Value::Null,
@@ -238,6 +241,10 @@ impl AnyObject {
                 let mut conditions = status.conditions.as_array().into_iter().flatten();
                 let ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
                 json!({ "node": spec["nodeName"], "ready": ready })
+            }
+            Kind::AddressPool if spec.is_object() => {
+                spec[NODE_PORTS] = json!(metadata.annotations.unwrap_or_default().get(NODE_PORTS));
+                spec
             }
             _ => spec,
         };

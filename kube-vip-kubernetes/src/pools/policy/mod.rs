@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use kube_vip_bgp::Community;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +76,9 @@ pub struct NamedPool {
     /// Lowest first; pools without one come last.
     pub(super) priority: Option<u32>,
     pub(super) services: Selector,
+    /// If there are any, the addresses are nodes' own, and Services may use only these ports.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) node_ports: BTreeSet<u16>,
     namespaces: BTreeSet<String>,
     namespace_selector: Selector,
     labels: Labels,
@@ -151,6 +155,30 @@ impl Policy {
         pool.advertisements.iter().chain(bound.map(|it| &it.advertisement))
     }
 
+    /// The prefix that one of [`Self::advertisements`] announces for an address. As in MetalLB, there is none if it
+    /// would be larger than the address's range.
+    pub fn prefix(&self, advertisement: &Advertisement, address: IpAddr) -> Option<IpNet> {
+        let family = usize::from(address.is_ipv6());
+        if !advertisement.aggregates[family] {
+            return Some(address.into());
+        }
+
+        let mut bindings = self.definitions.bgp.values();
+        let binding =
+            bindings.find(|it| std::ptr::eq(&raw const it.advertisement, advertisement))?;
+        let prefix = IpNet::new(address, binding.prefix_lengths[family]?).ok()?.trunc();
+
+        let (_, pool) = self.pool_of(address)?;
+        let range = pool.ranges.iter().find(|range| range.spans(address))?;
+        (range.shortest_prefix()? <= prefix.prefix_len()).then_some(prefix)
+    }
+
+    /// The ports that Services may use at an address, if its pool declares it a node's own.
+    pub fn node_ports(&self, address: IpAddr) -> Option<&BTreeSet<u16>> {
+        let (_, pool) = self.pool_of(address).or_else(|| self.former_pool_of(address))?;
+        pool.has_node_addresses().then_some(&pool.node_ports)
+    }
+
     /// Whether an object matches; `None` if its labels are needed but not known yet.
     pub fn matches(&self, selector: &Selector, kind: Kind, name: &str) -> Option<bool> {
         if selector.is_empty() {
@@ -217,6 +245,10 @@ impl NamedPool {
             || !self.namespaces.is_empty()
             || !self.namespace_selector.is_empty()
             || !self.services.is_empty()
+    }
+
+    pub(super) fn has_node_addresses(&self) -> bool {
+        !self.node_ports.is_empty()
     }
 
     fn overlaps(&self, other: &Self) -> bool {

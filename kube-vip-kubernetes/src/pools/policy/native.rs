@@ -1,5 +1,6 @@
 //! Parses the ConfigMap's `pool-NAME` keys: a list of addresses, or a YAML mapping.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde_json::{Map, Value};
@@ -11,7 +12,8 @@ pub(super) const PREFIX: &str = "pool-";
 const MAX_BYTES: usize = 32 << 10;
 
 const FIELDS: &str = "addresses, autoAssign, priority, namespaces, namespaceSelector, serviceSelector, announce, \
-                      interfaces, routers, communities, localPref, nodes, preferredNodes or failbackSeconds";
+                      interfaces, routers, communities, localPref, nodes, preferredNodes, failbackSeconds or \
+                      nodeAddressPorts";
 
 pub(super) fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
     // The name becomes part of a Lease's.
@@ -38,6 +40,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
                 "nodes" => common.nodes = selector(value)?,
                 "preferredNodes" => common.preferred = vec![(1, selector(value)?)],
                 "failbackSeconds" => common.failback_seconds = Some(number(value)?),
+                "nodeAddressPorts" => pool.node_ports = ports(value)?,
                 _ => return Err(format!("unknown field: expected {FIELDS}")),
             }
             Ok(())
@@ -46,6 +49,12 @@ pub(super) fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
     }
     if pool.ranges.is_empty() {
         return Err("addresses: missing: expected e.g. 10.0.0.10-10.0.0.20".into());
+    }
+    if pool.has_node_addresses() {
+        if common != Advertisement::default() || methods.iter().any(Option::is_some) {
+            return Err("nodeAddressPorts excludes the fields for announcing".into());
+        }
+        return Ok(pool);
     }
     if methods == [None] {
         methods = implied_methods(&common);
@@ -106,6 +115,20 @@ fn boolean(value: &Value) -> Result<bool, String> {
 fn number(value: &Value) -> Result<u32, String> {
     let text = scalar(value)?;
     text.parse().map_err(|_| format!("{} is not a number from 0 to {}", quote(&text), u32::MAX))
+}
+
+pub(super) fn ports(value: &Value) -> Result<BTreeSet<u16>, String> {
+    let mut ports = BTreeSet::new();
+    for word in list(value)? {
+        let port = word.parse().ok().filter(|port| *port > 0);
+        ports
+            .insert(port.ok_or_else(|| format!("{} is not a port from 1 to 65535", quote(&word)))?);
+    }
+
+    if ports.is_empty() {
+        return Err("expected ports, like 80, 443".into());
+    }
+    Ok(ports)
 }
 
 fn selector(value: &Value) -> Result<Selector, String> {

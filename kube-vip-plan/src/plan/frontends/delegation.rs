@@ -23,6 +23,7 @@ pub(super) fn apply(
 ) {
     frontend.delegated = match balancer.forwarding {
         Forwarding::Bypass => Some("kube-vip only announces the address".into()),
+        _ if let Some(rule) = firewall_rule(topology.view, balancer, vip) => Some(rule.into()),
         _ if topology.view.has_service_proxy => {
             let reason = reason(topology, balancer, frontend);
             if reason.is_some() && bypass_dead_pods(topology, balancer, frontend) {
@@ -41,6 +42,17 @@ pub(super) fn apply(
         );
         frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
     }
+}
+
+/// The rule of this node's firewall for which a port needs the proxy's NAT.
+fn firewall_rule<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Option<&'a str> {
+    let rule = view.proxy_ports().get(&(vip, balancer.port, balancer.protocol))?;
+
+    // With policy Local, the proxy drops the packets on a node without a Pod.
+    let own = Some(view.config.local_peer.id.as_str());
+    let has_pod = balancer.serving_endpoints().any(|pod| pod.node.as_deref() == own);
+    let can_serve = has_pod || !nat::preserves_client_ip(balancer);
+    (view.has_service_proxy && can_serve).then_some(rule)
 }
 
 /// Keeps a port from a proxy that would send connections to a dead node. Returns whether that applies.

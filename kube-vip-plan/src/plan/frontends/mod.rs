@@ -43,7 +43,7 @@ pub(super) fn plan(
             && !last.moves_backend(topology)
     });
     let of_service = |(address, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
-        let is_served = topology.vips.contains_key(&address.0);
+        let is_served = topology.vips.contains_key(&address.0) && !balancer.lacks_frontend();
         let known = last.and_then(|last| last.frontend(address));
         let frontend = || match known {
             Some(known) if same.is_some_and(|it| it.has_same_pods(address, balancer)) => {
@@ -192,8 +192,18 @@ pub(super) fn by_nftables(view: &View) -> bool {
 
 /// See [`DataPlane::service_proxy_ports`].
 pub(super) fn service_proxy_ports(view: &View, vips: &Vips) -> BTreeSet<TransportAddr> {
-    let ports = by_nftables(view).then(|| view.ports.keys()).into_iter().flatten();
-    ports.filter(|port| vips.get(&port.0).is_some_and(|vip| vip.guarded)).copied().collect()
+    let mut ports = BTreeSet::new();
+    for (port, balancer) in view.ports.iter() {
+        let is_listed = if by_nftables(view) {
+            vips.get(&port.0).is_some_and(|vip| vip.guarded)
+        } else {
+            !is_balanced(balancer)
+        };
+        if is_listed {
+            ports.insert(*port);
+        }
+    }
+    ports
 }
 
 /// Plans the frontend of a Service port on one VIP.
@@ -283,7 +293,8 @@ fn frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -
 fn unserved(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let of_version = |range: &IpNet| range.addr().is_ipv4() == address.is_ipv4();
     let sources = |ranges: &Vec<IpNet>| ranges.iter().copied().filter(of_version).collect();
-    let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed);
+    let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed)
+        || topology.view.config.is_also_anycast(&address);
     Frontend {
         name: Arc::clone(&balancer.name),
         size: balancer.table_size,

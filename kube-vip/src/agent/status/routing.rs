@@ -30,14 +30,14 @@ pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus
         .get(address)
         .filter(|vip| vip.is_routed() || snapshot.view.config.routes_of(address).is_some())?;
     let withheld = plan::withheld(&snapshot.view, &snapshot.desired.dataplane.vips, address);
-    let has_no_router = snapshot.view.config.routes_of(address).is_some_and(<[_]>::is_empty);
+    let has_no_router = snapshot.view.config.lacks_router_for(address);
     let reason = has_no_router.then_some(
         "this node is not selected for it, or has no router for its pool and IP version",
     );
     let reason =
         reason.or(withheld.map(plan::Withheld::words)).or(snapshot.announce_error.as_deref());
     Some(RouteStatus {
-        everyone: vip.owner == Owner::Everyone,
+        everyone: vip.owner == Owner::Everyone || snapshot.view.config.is_also_anycast(address),
         announced: reason.is_none(),
         reason: reason.map(str::to_owned),
         communities: vip.attributes.communities.iter().map(ToString::to_string).collect(),

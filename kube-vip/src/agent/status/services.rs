@@ -60,6 +60,7 @@ fn no_proxy_endpoints(
     status: &ServiceStatus,
 ) -> Option<ServiceProblem> {
     if !status.pods.is_empty()
+        || service.troubles.iter().any(|condition| condition.reason == ServiceCondition::DELEGATED)
         || status.troubles.iter().any(|problem| problem.reason == "NoEndpoints")
     {
         return None;
@@ -131,10 +132,15 @@ fn delegations(
     service: &config::Service,
 ) -> Vec<ServiceProblem> {
     let is_reported = service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
-    let cause = |port: &TransportAddr| match snapshot.view.ports.get(port)?.forwarding {
-        Forwarding::Bypass if is_reported && port.2 == Protocol::Sctp => None,
-        Forwarding::Bypass => Some("svc_announce_only or kube-vip.io/announce-only is set"),
-        _ => frontends.get(port)?.delegated.as_deref(),
+    let cause = |port: &TransportAddr| {
+        let balancer = snapshot.view.ports.get(port)?;
+        if balancer.forwarding != Forwarding::Bypass {
+            return frontends.get(port)?.delegated.as_deref();
+        }
+
+        let has_other_cause = balancer.lacks_frontend()
+            || is_reported && (port.2 == Protocol::Sctp || balancer.backends.is_empty());
+        (!has_other_cause).then_some("svc_announce_only or kube-vip.io/announce-only is set")
     };
     let mut by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
     for port in ports(service) {

@@ -9,7 +9,7 @@ use futures_util::future::{OptionFuture, join_all};
 use kube_vip_base::cadence::{ROUND, rounds};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::{MAX_REQUESTS, Request, Shared};
@@ -18,7 +18,7 @@ use crate::connections::path::Tracer;
 use crate::connections::report::{Evidence, Report, Target};
 use crate::connections::schedule::{Entry, Reason, Schedule};
 use crate::connections::{
-    Backend, Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener,
+    Backend, Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener, udp_requests,
 };
 use crate::drivers::dataplane::HandshakeCounters;
 use crate::drivers::peers::Bulletin;
@@ -362,11 +362,18 @@ impl Task {
             return;
         }
         let (inputs, links) = (Arc::clone(inputs), self.links.borrow().clone());
-        self.traces.spawn(trace(inputs, links, self.counters.clone(), backends));
+        self.traces.spawn(trace(
+            Arc::clone(&self.shared),
+            inputs,
+            links,
+            self.counters.clone(),
+            backends,
+        ));
     }
 }
 
 async fn trace(
+    shared: Arc<Shared>,
     inputs: Arc<Inputs>,
     links: Links,
     counters: Option<Arc<HandshakeCounters>>,
@@ -387,7 +394,31 @@ async fn trace(
     let targets: Vec<_> = backends.iter().map(|(port, backend)| (*port, backend.address)).collect();
     let mut checks = Vec::new();
     for ((port, backend), verdict) in backends.into_iter().zip(verdicts) {
-        checks.push(listener::behind_proxy(&inputs, port, backend, verdict));
+        checks.push(complete_evidence(&shared, &inputs, port, backend, verdict));
     }
     targets.into_iter().zip(join_all(checks).await).collect()
+}
+
+/// Adds what a trace cannot see.
+async fn complete_evidence(
+    shared: &Shared,
+    inputs: &Inputs,
+    port: Port,
+    backend: Backend,
+    verdict: Verdict,
+) -> Evidence {
+    let is_silent = || shared.counts().is_silent(&port.backend_address(backend.address));
+    let may_ignore_clients = backend.is_pod
+        && backend.route == Route::Local
+        && verdict.failure().is_none()
+        && is_silent();
+
+    if may_ignore_clients && udp_requests::answers(port, backend.address).await {
+        // The clients' own replies may have been on their way.
+        sleep(udp_requests::TIMEOUT).await;
+        if is_silent() {
+            return Evidence::ignored_clients(verdict);
+        }
+    }
+    listener::behind_proxy(inputs, port, backend, verdict).await
 }

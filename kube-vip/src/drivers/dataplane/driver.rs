@@ -32,9 +32,10 @@ use super::fence::{Fence, FenceError};
 use super::fence_kind::FenceMechanism;
 use super::nftables::driver::NftDataPlane;
 use super::nftables::{self, FenceHook, LocalClientRules};
-use crate::config::{Config, Limits, LocalClients, ServicePorts, TransportAddr};
+use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::plan::{DataPlane, OpenFlows};
 use crate::view::Link;
+use crate::view::View;
 
 /// Together with an address's lifetime, this must stay below [`EXPIRY`].
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -315,9 +316,9 @@ impl Driver {
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, ports: &ServicePorts) {
+    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         if let Some(kernel) = &mut self.kernel {
-            kernel.map_sync.set_open_flows(flows, ports);
+            kernel.map_sync.set_open_flows(flows, view);
         }
     }
 

@@ -21,6 +21,15 @@ pub(crate) enum Action {
     Deny,
     /// A jump, a return or a verdict map.
     Other,
+    /// No verdict: the rule marks the packet, or assigns a helper.
+    Continue,
+}
+
+/// Why a rule works only if conntrack sees the address and port that the client has used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConntrackUse {
+    Helper,
+    OriginalDestination,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,11 +66,12 @@ enum Operand<'a> {
 /// The conditions of a filter rule on a packet's destination.
 pub(crate) struct Destinations {
     pub(crate) action: Action,
+    pub(crate) conntrack_use: Option<ConntrackUse>,
     conditions: Vec<(Layout, Rc<[Bounds]>)>,
 }
 
 impl Destinations {
-    /// Parses a rule; `None` if it has no verdict or destination address. `elements` lists a set. With
+    /// Parses a rule; `None` if it has no effect, or names no destination. `elements` lists a set. With
     /// `with_original`, a match on conntrack's original destination counts too.
     pub(crate) fn read(
         expressions: &[u8],
@@ -69,13 +79,23 @@ impl Destinations {
         mut elements: impl FnMut(&str) -> Rc<[Bounds]>,
     ) -> Option<Self> {
         let parser = Parser::run(expressions, with_original)?;
-        let action = parser.action.map(|it| if parser.negates { Action::Other } else { it })?;
-        parser.conditions.iter().flat_map(|it| &it.0).find(|it| it.1.is_address())?;
+        let conntrack_use = parser.conntrack_use.filter(|_| !parser.negates);
+        let action = match parser.action {
+            Some(_) if parser.negates => Action::Other,
+            Some(action) => action,
+            None if parser.has_effect => Action::Continue,
+            None => return None,
+        };
+
+        let is_helper = conntrack_use == Some(ConntrackUse::Helper);
+        let mut fields = parser.conditions.iter().flat_map(|(layout, _)| layout);
+        fields.find(|(_, field)| field.is_address() || is_helper && *field == Field::Port)?;
+
         let conditions = parser.conditions.into_iter().map(|(layout, operand)| match operand {
             Operand::Values(values) => (layout, values.into()),
             Operand::Set(name) => (layout, elements(name)),
         });
-        Some(Self { action, conditions: conditions.collect() })
+        Some(Self { action, conntrack_use, conditions: conditions.collect() })
     }
 
     /// The addresses and ranges that the rule names.
@@ -151,6 +171,9 @@ struct Parser<'a> {
     negates: bool,
     reads_source: bool,
     action: Option<Action>,
+    /// It changes the packet or its connection, and does not only count or log.
+    has_effect: bool,
+    conntrack_use: Option<ConntrackUse>,
 }
 
 impl<'a> Parser<'a> {
@@ -169,6 +192,12 @@ impl<'a> Parser<'a> {
         };
         match name {
             "payload" => self.payload(body)?,
+            // With a source register, these set a mark or the like.
+            "meta" if find(body, 3).is_some() => self.has_effect = true,
+            "ct" if find(body, 4).is_some() => self.has_effect = true,
+            "nat" | "masq" => self.has_effect = true,
+            // `NFT_OBJECT_CT_HELPER`.
+            "objref" if number(body, 1)? == 3 => self.assign_helper(),
             // `NFT_META_L4PROTO`.
             "meta" => {
                 self.load(register(body, 1)?, (number(body, 2)? == 16).then_some(Field::Protocol));
@@ -181,7 +210,11 @@ impl<'a> Parser<'a> {
                     (22, Some([0])) => Some(Field::Address6),
                     _ => None,
                 };
-                self.load(register(body, 1)?, field.filter(|_| self.with_original));
+                let field = field.filter(|_| self.with_original);
+                if field.is_some_and(Field::is_address) {
+                    self.conntrack_use = Some(ConntrackUse::OriginalDestination);
+                }
+                self.load(register(body, 1)?, field);
             }
             "bitwise" => self.load(register(body, 2)?, None),
             "cmp" => {
@@ -212,7 +245,17 @@ impl<'a> Parser<'a> {
                 });
             }
             "reject" => self.action = Some(Action::Deny),
-            "target" if text(body, 1)? == "REJECT" => self.action = Some(Action::Deny),
+            "target" => match text(body, 1)? {
+                "REJECT" => self.action = Some(Action::Deny),
+                // `helper` in `struct xt_ct_target_info`.
+                "CT" if *find(body, 3)?.get(12)? != 0 => self.assign_helper(),
+                "LOG" | "NFLOG" | "TRACE" => {}
+                _ => self.has_effect = true,
+            },
+            "match" if text(body, 1)? == "conntrack" && self.with_original => {
+                self.conditions.push(iptables_original_destination(find(body, 3)?)?);
+                self.conntrack_use = Some(ConntrackUse::OriginalDestination);
+            }
             "match" => {
                 let ports = iptables_ports(text(body, 1)?, find(body, 3)?)?;
                 self.conditions.push((vec![(0, Field::Port)], Operand::Values(ports)));
@@ -221,6 +264,11 @@ impl<'a> Parser<'a> {
             _ => self.registers.clear(),
         }
         Some(())
+    }
+
+    fn assign_helper(&mut self) {
+        self.has_effect = true;
+        self.conntrack_use = Some(ConntrackUse::Helper);
     }
 
     /// Concatenations are loaded from left to right, so a load invalidates all later registers.
@@ -291,6 +339,23 @@ fn iptables_ports(name: &str, info: &[u8]) -> Option<Vec<Bounds>> {
         }
         _ => None,
     }
+}
+
+/// The condition of `--ctorigdst` in `struct xt_conntrack_mtinfo3`, unless it is inverted.
+fn iptables_original_destination(info: &[u8]) -> Option<(Layout, Operand<'static>)> {
+    const ORIGDST: u16 = 1 << 3;
+    let flags = u16::from_ne_bytes(*info.get(146..)?.first_chunk()?);
+    let inverted = u16::from_ne_bytes(*info.get(148..)?.first_chunk()?);
+    if flags & !inverted & ORIGDST == 0 {
+        return None;
+    }
+
+    // The structure does not name its family. A prefix of at most 32 bits is taken for IPv4.
+    let (address, mask) = info[32..64].split_at(16);
+    let field = if address[4..] == [0; 12] { Field::Address4 } else { Field::Address6 };
+    let pairs = address.iter().zip(mask).take(field.length());
+    let bounds = pairs.map(|(byte, mask)| (byte & mask, byte | !mask)).unzip();
+    Some((vec![(0, field)], Operand::Values(vec![bounds])))
 }
 
 /// Fuzz target: parses the bytes both as a rule's expressions and as the elements of its sets.

@@ -22,7 +22,7 @@ pub use conntrack::conntrack;
 pub(crate) use conntrack::{Connection, delete_connections};
 #[cfg(feature = "testing")]
 pub use destinations::rule;
-pub(crate) use destinations::{Action, Destinations, selects_clients};
+pub(crate) use destinations::{Action, ConntrackUse, Destinations, selects_clients};
 pub(crate) use expression::{
     Comparison, ConntrackKey, Expression, Meta, NEW, Register, RejectWith, Verdict,
 };

@@ -1,9 +1,10 @@
-//! Warns about host firewall rules that match on a balanced VIP. They have no effect, because the destination is
-//! rewritten to a backend's before netfilter sees the packet.
+//! Finds the host firewall's rules that balancing would defeat, because the destination is rewritten to a backend's
+//! before netfilter sees the packet.
+
+mod rules;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,21 +14,18 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tracing::{debug, info, warn};
 
+use self::rules::HostRule;
+pub(crate) use self::rules::{for_each_rule, is_managed};
 use crate::config::{Protocol, TransportAddr};
 use crate::linux::beat;
-use crate::linux::netfilter::{Action, Bounds, Destinations, Filter, NetfilterError};
+use crate::linux::netfilter::{Action, Destinations, Filter, NetfilterError};
 use crate::plan::{ForwardingPath, Frontend};
+use crate::view::ProxyPorts;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan is at least this multiple of its CPU time.
 const PAUSE_FACTOR: u32 = 200;
 const MAX_WARNINGS: usize = 16;
-
-/// Prefixes of the tables and chains of kube-vip, service proxies and network plugins.
-const MANAGED_TABLES: [&str; 7] =
-    ["kube-", "calico", "cilium", "flannel", "kindnet", "cni_", "ovn-kubernetes"];
-const MANAGED_CHAINS: [&str; 8] =
-    ["KUBE-", "cali-", "CILIUM", "FLANNEL", "CNI-", "WEAVE", "ANTREA", "OVN-"];
 
 /// The frontends to check the firewall rules against.
 #[derive(Clone, Default, PartialEq)]
@@ -40,9 +38,15 @@ pub struct Balanced {
 /// Warnings by chain and frontend, which stay the same when a firewall is reloaded.
 pub type Warnings = BTreeMap<(String, TransportAddr), String>;
 
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    pub warnings: Warnings,
+    pub proxy_ports: ProxyPorts,
+}
+
 /// Scans the ruleset after it or the frontends have changed, until the sender is gone.
-pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnings> {
-    let (warnings, receiver) = watch::channel(Warnings::new());
+pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Report> {
+    let (reports, receiver) = watch::channel(Report::default());
     tokio::spawn(async move {
         if balanced.wait_for(|it| !it.frontends.is_empty()).await.is_err() {
             return;
@@ -60,7 +64,7 @@ pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnin
                 Ok(None) => {}
                 Ok(Some((generation, found))) => {
                     scanned = generation;
-                    publish(&warnings, found);
+                    publish(&reports, found);
                 }
                 // The kernel has no nf_tables, or a set was deleted during the scan.
                 Err(error) => {
@@ -90,20 +94,22 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (work(), used().saturating_sub(before))
 }
 
-fn publish(warnings: &watch::Sender<Warnings>, found: Warnings) {
-    warnings.send_if_modified(|known| {
-        for (_, warning) in found.iter().filter(|(key, _)| !known.contains_key(*key)) {
+fn publish(reports: &watch::Sender<Report>, found: Report) {
+    reports.send_if_modified(|known| {
+        for (_, warning) in
+            found.warnings.iter().filter(|(key, _)| !known.warnings.contains_key(*key))
+        {
             warn!("{warning}");
         }
         std::mem::replace(known, found) != *known
     });
 }
 
-/// Returns the ruleset's generation and warnings, or `None` if the generation is still `known`.
+/// Returns the ruleset's generation and report, or `None` if the generation is still `known`.
 fn rescan(
     balanced: &Balanced,
     known: Option<u32>,
-) -> Result<Option<(Option<u32>, Warnings)>, NetfilterError> {
+) -> Result<Option<(Option<u32>, Report)>, NetfilterError> {
     let filter = Filter::open()?;
     let generation = filter.generation()?;
     if known.is_some() && generation == known {
@@ -112,51 +118,41 @@ fn rescan(
     Ok(Some((generation, scan(&filter, balanced)?)))
 }
 
-fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| name.starts_with(prefix))
-}
-
-/// Whether a chain belongs to kube-vip, a service proxy or a network plugin.
-pub(crate) fn is_managed(table: &str, chain: &str) -> bool {
-    has_prefix(table, &MANAGED_TABLES) || has_prefix(chain, &MANAGED_CHAINS)
-}
-
-pub(crate) fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, NetfilterError> {
-    // A netlink socket runs one dump at a time.
-    let for_sets = Filter::open()?;
-    let (mut warnings, mut failure) = (Warnings::new(), None);
-    for table in filter.tables()? {
-        // `nat` has no filter rules, and nearly all of kube-proxy's in iptables mode.
-        if table.name == "nat" || has_prefix(&table.name, &MANAGED_TABLES) {
-            continue;
+pub(crate) fn scan(filter: &Filter, balanced: &Balanced) -> Result<Report, NetfilterError> {
+    let mut report = Report::default();
+    for_each_rule(filter, !balanced.by_nftables, |rule| {
+        if !balanced.by_nftables && rule.destinations.conntrack_use.is_some() {
+            report.add_proxy_ports(rule, balanced);
         }
-        let mut sets: BTreeMap<String, Rc<[Bounds]>> = BTreeMap::new();
-        let mut elements = |set: &str| {
-            Rc::clone(sets.entry(set.to_owned()).or_insert_with(|| {
-                let listed = for_sets.elements(&table, set).map_err(|error| failure = Some(error));
-                listed.unwrap_or_default().into()
-            }))
-        };
-        filter.rules(&table, |rule| {
-            if warnings.len() < MAX_WARNINGS
-                && !has_prefix(rule.chain, &MANAGED_CHAINS)
-                && let Some(named) = Destinations::read(rule.expressions, !balanced.by_nftables, &mut elements)
-                && let Some((port, frontend)) = named_frontend(&named, balanced)
-            {
-                let chain = format!("{} {} {}", table.family, table.name, rule.chain);
-                let warning = format!(
-                    "firewall rule with handle {} in chain `{chain}` names {} {}, but netfilter sees \
-                     only the backend's address; {}",
-                    rule.handle,
-                    port.2.name(),
-                    SocketAddr::new(port.0, port.1),
-                    remedy(named.action, port.2, frontend),
-                );
-                warnings.entry((chain, *port)).or_insert(warning);
+        if rule.destinations.action != Action::Continue && report.warnings.len() < MAX_WARNINGS {
+            report.add_warning(rule, balanced);
+        }
+    })?;
+    Ok(report)
+}
+
+impl Report {
+    fn add_proxy_ports(&mut self, rule: &HostRule, balanced: &Balanced) {
+        for port in balanced.frontends.keys() {
+            if let Some(reason) = rule.needs_nat(port) {
+                self.proxy_ports.entry(*port).or_insert(reason);
             }
-        })?;
+        }
     }
-    failure.map_or(Ok(warnings), Err)
+
+    fn add_warning(&mut self, rule: &HostRule, balanced: &Balanced) {
+        let HostRule { chain, handle, destinations, .. } = rule;
+        let Some((port, frontend)) = named_frontend(destinations, balanced) else { return };
+
+        let warning = format!(
+            "firewall rule with handle {handle} in chain `{chain}` names {} {}, but netfilter sees \
+             only the backend's address; {}",
+            port.2.name(),
+            SocketAddr::new(port.0, port.1),
+            remedy(destinations.action, port.2, frontend),
+        );
+        self.warnings.entry((chain.clone(), *port)).or_insert(warning);
+    }
 }
 
 fn named_frontend<'a>(
@@ -206,7 +202,7 @@ fn remedy(action: Action, protocol: Protocol, frontend: &Frontend) -> String {
     };
     match action {
         Action::Accept => format!("match {condition} instead"),
-        Action::Deny | Action::Other => format!(
+        Action::Deny | Action::Other | Action::Continue => format!(
             "restrict clients with sourceRanges (for a Service, loadBalancerSourceRanges), or match \
              {condition} instead"
         ),

@@ -28,7 +28,7 @@ fn balanced() -> Balanced {
 }
 
 fn warnings(balanced: &Balanced) -> Warnings {
-    scan(&Filter::open().unwrap(), balanced).unwrap()
+    scan(&Filter::open().unwrap(), balanced).unwrap().warnings
 }
 
 /// Rule number N is in the chain cN.
@@ -118,9 +118,37 @@ fn managed_rules_are_skipped_and_an_unchanged_ruleset_is_not_scanned() {
         }
         let ((generation, found), cost) = timed(|| rescan(&balanced(), None).unwrap().unwrap());
         println!("a scan takes {cost:?}");
-        assert_eq!(found, Warnings::new());
+        assert_eq!(found, Report::default());
         assert_eq!(rescan(&balanced(), generation).unwrap(), None);
         nft("table ip filter { chain INPUT { ip daddr 10.0.0.64 drop; }; }\n");
-        assert_eq!(rescan(&balanced(), generation).unwrap().unwrap().1.len(), 1);
+        assert_eq!(rescan(&balanced(), generation).unwrap().unwrap().1.warnings.len(), 1);
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn helpers_and_original_destinations_need_the_service_proxy() {
+    for (command, expected) in [
+        ("iptables-nft -t raw -A PREROUTING -p tcp --dport 443 -j CT --helper ftp", 1),
+        ("iptables-nft -t raw -A PREROUTING -p tcp --dport 21 -j CT --helper ftp", 0),
+        ("iptables-nft -t raw -A PREROUTING -p tcp --dport 443 -j CT --zone 1", 0),
+        (
+            "iptables-nft -t mangle -A PREROUTING -m conntrack --ctorigdst 10.0.0.64/28 -j MARK --set-mark 1",
+            1,
+        ),
+        ("ip6tables-nft -A FORWARD -m conntrack --ctorigdst fd00::64 -j ACCEPT", 1),
+        ("iptables-nft -A FORWARD -m conntrack --ctorigdst 10.0.0.65 -j ACCEPT", 0),
+        ("iptables-nft -A FORWARD -m conntrack ! --ctorigdst 10.0.0.64 -j ACCEPT", 0),
+        ("iptables-nft -A FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT", 0),
+        ("nft table ip t { chain c { ct original ip daddr 10.0.0.64 ct mark set 1; }; }", 1),
+        ("nft table ip t { chain c { ct original ip daddr 10.0.0.64 counter; }; }", 0),
+    ] {
+        in_namespace(async move || {
+            let words: Vec<_> = command.split(' ').collect();
+            assert!(Command::new(words[0]).args(&words[1..]).status().unwrap().success());
+
+            let report = scan(&Filter::open().unwrap(), &balanced()).unwrap();
+            assert_eq!(report.proxy_ports.len(), expected, "{command}");
+        });
+    }
 }

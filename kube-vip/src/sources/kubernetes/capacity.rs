@@ -30,7 +30,7 @@ const UNUSED_ENTRIES: u32 = 128;
 
 /// The remedy included in capacity errors.
 pub(super) const CAPACITY_HINT: &str =
-    "restart the agent to size its maps for twice the current usage";
+    "to balance it, restart the agents, which then size their maps for twice the current usage";
 
 /// Total budget for Maglev slots beyond the default table size. Each slot takes 8 bytes of kernel memory on every
 /// node.
@@ -144,8 +144,9 @@ impl Backends {
             return false;
         }
         let different = self.different.get_or_insert_with(|| {
+            let others = others.values().filter(|port| !port.lacks_frontend());
             let mut known: HashSet<Server> =
-                others.values().flat_map(|it| servers(it.protocol, &it.backends)).collect();
+                others.flat_map(|it| servers(it.protocol, &it.backends)).collect();
             let added = new.ports.iter().flat_map(|(protocol, all)| servers(*protocol, all));
             new.different.extend(added.filter(|it| known.insert(*it)));
             known

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use anyhow::Context as _;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease::{LeaseName, Shards};
-use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::nodes::{self, Nodes};
 use kube_vip_kubernetes::pools::policy::{Kind, PolicyWatch};
 use kube_vip_kubernetes::services::Services;
 use tokio::sync::{mpsc, watch};
@@ -406,9 +406,17 @@ impl Node {
     ) -> Option<EvaluationInputs<'a>> {
         let (manager, namespace) = (&self.manager, &self.lease_namespace);
         let rules = manager.services.as_ref()?;
+        let lacks_network = known.nodes.get(&manager.node).is_some_and(nodes::Node::lacks_network);
         let admission_inputs = AdmissionInputs {
             rules,
-            pools: Some(Pools { policy: known.policy, manager, rules, links, namespace }),
+            pools: Some(Pools {
+                policy: known.policy,
+                manager,
+                rules,
+                links,
+                namespace,
+                lacks_network,
+            }),
             nodes: known.nodes,
             published,
             links,
@@ -529,6 +537,13 @@ impl Node {
         let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));
         let uplinks: BTreeSet<_> = uplinks.chain(routed).collect();
         config.uplinks.extend(uplinks);
+        for reach in config.features.reaches().values() {
+            for name in &reach.interfaces {
+                if config.interfaces().all(|uplink| uplink != name) {
+                    config.uplinks.push(name.clone());
+                }
+            }
+        }
         // Peers must be known on a link before the first Service uses it.
         config.link_addresses = link_addresses::on_link_peer_addresses(config, links, published);
     }

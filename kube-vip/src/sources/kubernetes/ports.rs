@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::services::{Name, Port, Service, Slice, boolean};
+use kube_vip_kubernetes::services::{Name, Omission, Port, Service, Slice, boolean};
 
 use crate::config::{
     Affinity, AllDown, Backend, Forwarding, LoadBalancer, NatSource, NoBackend, Protocol,
@@ -43,7 +43,48 @@ pub(super) fn is_announce_only(rules: &Services, service: &Service) -> bool {
 pub(super) fn awaits_endpoints(rules: &Services, service: &Service, slices: &[Arc<Slice>]) -> bool {
     let annotated = service.annotations.get("allow-reconcile-without-endpoints").and_then(boolean);
     let is_allowed = annotated.unwrap_or(rules.allow_without_endpoints);
-    !is_allowed && !service.is_served_without_endpoints() && !slices.iter().any(|it| it.serves())
+    !is_allowed && !service.is_served_without_endpoints() && !has_endpoints(service, slices)
+}
+
+/// Whether kube-vip or the service proxy has somewhere to send the Service's connections.
+pub(super) fn has_endpoints(service: &Service, slices: &[Arc<Slice>]) -> bool {
+    slices.iter().any(|slice| slice.serves()) || unusable_endpoints(service, slices).is_some()
+}
+
+/// The note for a Service whose endpoints only the service proxy can use.
+pub(super) fn unusable_endpoints(
+    service: &Service,
+    slices: &[Arc<Slice>],
+) -> Option<ServiceCondition> {
+    if slices.iter().any(|slice| slice.serves()) {
+        return None;
+    }
+
+    // Cilium's Ingress and Gateway make such a placeholder, and take the packets on each node.
+    let has_placeholder =
+        service.selector.is_empty() && slices.iter().any(|slice| slice.lacks_service_ports());
+    let cause = if has_placeholder {
+        "its endpoints have none of its port names"
+    } else if slices.iter().any(|slice| slice.lacks == Some(Omission::Room)) {
+        "its endpoints exceed a limit"
+    } else {
+        return None;
+    };
+
+    let text = format!("it is left to the service proxy, because {cause}");
+    Some(ServiceCondition { reason: ServiceCondition::DELEGATED, text, waits: true })
+}
+
+pub(super) fn protocol(port: &Port) -> Result<Protocol, ServiceCondition> {
+    match port.protocol.as_str() {
+        "TCP" => Ok(Protocol::Tcp),
+        "UDP" => Ok(Protocol::Udp),
+        "SCTP" => Ok(Protocol::Sctp),
+        other => {
+            let why = format!("invalid protocol {}: expected TCP, UDP or SCTP", quote(other));
+            Err(ServiceCondition::new("ProtocolUnknown", why))
+        }
+    }
 }
 
 /// Builds the load balancer for one Service port on `vips`.

@@ -1,6 +1,6 @@
 //! Failing connections, as log lines and events of their Services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +8,9 @@ use kube_vip_kubernetes::events::{Event, Subject};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::connections::Monitor;
+use crate::connections::{Inputs, Monitor, Port, Verdicts};
 use crate::plan::Desired;
+use crate::status::finding::PROXY_FALLBACK;
 
 /// By then all hosts have probed, and a Pod that was being replaced is gone.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -26,6 +27,13 @@ struct Episode {
     has_event: bool,
 }
 
+struct Condition {
+    /// One of the affected ports.
+    port: Port,
+    reason: &'static str,
+    note: String,
+}
+
 #[derive(Default)]
 pub(crate) struct ConnectionEvents {
     /// By the Service's UID and the event's reason.
@@ -37,22 +45,16 @@ pub(crate) struct ConnectionEvents {
 impl ConnectionEvents {
     /// Logs changes, and returns the events that are due.
     pub(crate) fn due_events(&mut self, monitor: &Monitor, desired: &Desired) -> Vec<Event> {
-        let (inputs, verdicts, now) = (monitor.inputs(), monitor.verdicts(), Instant::now());
-        let mut by_name = BTreeMap::<_, BTreeSet<_>>::new();
-        for (port, _) in verdicts.alarms() {
-            by_name.entry(inputs.name(port)).or_default().insert(port);
-        }
+        let inputs = monitor.inputs();
+        let now = Instant::now();
         let mut messages =
             BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.message())));
+
         let mut events = Vec::new();
-        for (name, ports) in by_name {
-            let Some((reason, note)) = verdicts.condition(&inputs, ports.iter().copied()) else {
-                continue;
-            };
+        for (name, Condition { port, reason, note }) in conditions(&inputs, &monitor.verdicts()) {
             messages.insert(name.to_owned(), note.clone());
-            let Some(service) = ports.first().and_then(|port| inputs.service(*port)) else {
-                continue;
-            };
+            let Some(service) = inputs.service(port) else { continue };
+
             let episode = self.episodes.entry((Arc::clone(&service.uid), reason));
             let episode = episode.or_insert(Episode { since: now, last: now, has_event: false });
             episode.last = now;
@@ -84,4 +86,23 @@ impl ConnectionEvents {
         }
         self.logged = messages;
     }
+}
+
+/// The most important condition of each Service or load balancer, by name.
+fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Condition> {
+    let mut all = BTreeMap::new();
+    for (port, note) in inputs.left_for_firewall() {
+        all.entry(inputs.name(port)).or_insert(Condition { port, reason: PROXY_FALLBACK, note });
+    }
+
+    let mut alarms = BTreeMap::<_, Vec<_>>::new();
+    for (port, _) in verdicts.alarms() {
+        alarms.entry(inputs.name(port)).or_default().push(port);
+    }
+    for (name, ports) in alarms {
+        if let Some((reason, note)) = verdicts.condition(inputs, ports.iter().copied()) {
+            all.insert(name, Condition { port: ports[0], reason, note });
+        }
+    }
+    all
 }

@@ -107,7 +107,7 @@ pub(super) async fn check(
     Ok(found)
 }
 
-async fn client(access: &Access) -> Result<Client> {
+pub(super) async fn client(access: &Access) -> Result<Client> {
     let attempt = async {
         let client = access.client(access.look().await?)?;
         client.apiserver_version().await?;

@@ -37,5 +37,6 @@ pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
         subject.links.clone(),
     );
     let balanced = Balanced { frontends: plan(&view).dataplane.frontends, by_nftables: false };
-    Ok(scan(&Filter::open()?, &balanced)?.values().map(|it| diagnosis::from_warning(it)).collect())
+    let report = scan(&Filter::open()?, &balanced)?;
+    Ok(report.warnings.values().map(|it| diagnosis::from_warning(it)).collect())
 }

@@ -7,8 +7,11 @@ mod connection;
 mod host;
 mod host_ports;
 mod installation;
+mod metallb;
+mod migration;
 mod mtu;
 mod network;
+mod network_policies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -82,6 +85,17 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
         checks
             .push((Topic::Api, cluster::check(manager, access, subject.running.is_some()).boxed()));
         checks.push((Topic::Certificate, cluster::certificate(manager, &subject.config).boxed()));
+
+        let is_running = subject.running.is_some();
+        if let Some(rules) = manager.services.as_ref().filter(|_| !is_running) {
+            checks.push((Topic::Service, migration::check(rules, access).boxed()));
+        }
+        if let Some(namespace) = manager.services.as_ref().and_then(|it| it.metallb.as_ref()) {
+            checks.push((
+                Topic::OtherBalancer,
+                metallb::check(namespace, access, is_running).boxed(),
+            ));
+        }
     }
     let mut bounded = Vec::new();
     for (topic, check) in checks {

@@ -49,6 +49,9 @@ rules:
 - apiGroups: [metallb.io]
   resources: {{ toJson $kinds }}
   verbs: [list, watch]
+- apiGroups: [metallb.io]
+  resources: [ipaddresspools/status]
+  verbs: [patch]
 - apiGroups: [apiextensions.k8s.io]
   resources: [customresourcedefinitions]
   resourceNames:

@@ -20,6 +20,8 @@ pub(in super::super) struct Binding {
     pools: Vec<String>,
     pool_selector: Selector,
     pub(in super::super) advertisement: Advertisement,
+    /// Of the IPv4 and IPv6 aggregates. Records of earlier releases lack them.
+    pub(in super::super) prefix_lengths: [Option<u8>; 2],
 }
 
 impl Binding {
@@ -34,6 +36,7 @@ impl Binding {
         Ok(Self {
             pools: references(spec, "ipAddressPools", Kind::AddressPool, listings)?,
             pool_selector: spec.selector("ipAddressPoolSelectors")?,
+            prefix_lengths: [None; 2],
             advertisement: Advertisement {
                 method: Some(method),
                 services: spec.selector("serviceSelectors")?,
@@ -91,13 +94,14 @@ pub(in super::super) fn bgp(
     advertisement.communities =
         words.try_into().map_err(|error| format!("{error}, or a name from a Community object"))?;
     let lengths = [("aggregationLength", 32), ("aggregationLengthV6", 128)];
-    for ((field, full), aggregates) in lengths.into_iter().zip(&mut advertisement.aggregates) {
-        if let Some(length) = spec.take::<Option<u8>>(field)?.filter(|it| *it != full) {
-            *aggregates = true;
-            spec.warnings.push(format!(
-                "{field} {length} is not supported, so its routers get /{full} routes marked no-export; \
-                 aggregate on the router, and remove the field"
-            ));
+    for (family, (field, full)) in lengths.into_iter().enumerate() {
+        let length = spec.take::<Option<u8>>(field)?.unwrap_or(full);
+        if length > full {
+            return Err(format!("{field} must be at most {full}"));
+        }
+        if length < full {
+            advertisement.aggregates[family] = true;
+            binding.prefix_lengths[family] = Some(length);
         }
     }
     Ok(binding)

@@ -15,8 +15,8 @@ pub(super) use self::advertisement::{Binding, aliases, bgp, l2};
 pub use self::components::Components;
 pub use self::peer::BgpPeer;
 pub(super) use self::peer::{bfd_profile, peer};
-use super::listing::Object;
-use super::{NamedPool, Pool, Selector, quote};
+use super::listing::{NODE_PORTS, Object};
+use super::{NamedPool, Pool, Selector, native, quote};
 
 /// An object's `spec`, from which each known field is taken.
 pub(super) struct Spec {
@@ -81,7 +81,12 @@ pub(super) fn pool(
     let avoids_ends: bool = spec.take("avoidBuggyIPs")?;
     ranges.iter_mut().for_each(|range| range.include_ends(!avoids_ends));
     let allocation: ServiceAllocation = spec.take("serviceAllocation")?;
+    let node_ports = match spec.take::<Option<Value>>(NODE_PORTS)? {
+        Some(value) => native::ports(&value).map_err(|error| format!("{NODE_PORTS}: {error}"))?,
+        None => BTreeSet::new(),
+    };
     Ok(NamedPool {
+        node_ports,
         is_metallb: true,
         ranges,
         auto_assign: spec.take::<Option<bool>>("autoAssign")?.unwrap_or(true),

@@ -24,7 +24,7 @@ type BfdTimers = (u32, u32, u8);
 #[serde(default)]
 pub struct BgpPeer {
     pub local_as: u32,
-    /// `None` accepts any.
+    /// `None` accepts any but `local_as`.
     pub remote_as: Option<u32>,
     /// `None` for the unnumbered neighbour on `interface`.
     pub address: Option<IpAddr>,

@@ -91,6 +91,7 @@ impl Announcer for BgpAnnouncer {
                 *desired_routes = DesiredRoutes {
                     routes: Some(routes),
                     rules: self.options.rules.clone(),
+                    reaches: self.options.reaches(),
                     drained_at: None,
                 };
             }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use kube_vip_base::CowMap;
 use kube_vip_bgp::{
-    End, NextHops, Notification, Offer, Restart, Routes, Session, Settings, State, bfd,
+    ANY_EXTERNAL_AS, Aggregates, End, NextHops, Notification, Offer, Restart, Routes, Session,
+    Settings, State, bfd,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -21,8 +22,8 @@ use super::bfd::{Bfd, Monitor};
 use super::listener::{AcceptResult, Passive};
 use super::next_hops::Tracker;
 use super::{socket, unnumbered};
-use crate::config::{AddressRule, Peering, Router, RouterAddress};
-use crate::plan::routes_for;
+use crate::config::{AddressRule, Peering, Reaches, Router, RouterAddress};
+use crate::plan::{aggregates_for, routes_for};
 
 /// Time for routers to move to other paths before a drained host withdraws its own (RFC 8326 §4.2).
 pub(super) const DRAIN_DELAY: Duration = Duration::from_millis(500);
@@ -55,6 +56,7 @@ pub(super) struct DesiredRoutes {
     /// `None` until the agent has converged or is drained.
     pub(super) routes: Option<Arc<Routes>>,
     pub(super) rules: CowMap<IpAddr, Arc<AddressRule>>,
+    pub(super) reaches: Reaches,
     /// When draining began. Routes then carry `GRACEFUL_SHUTDOWN`, and are withdrawn after [`DRAIN_DELAY`].
     pub(super) drained_at: Option<Instant>,
 }
@@ -65,18 +67,35 @@ impl DesiredRoutes {
         self.drained_at.get_or_insert_with(Instant::now);
     }
 
-    fn of(&self, router: &Router) -> Self {
-        let routes = self.routes.as_ref().map(|all| routes_for(router, all, &self.rules));
-        Self { routes, rules: CowMap::new(), drained_at: self.drained_at }
-    }
-
-    /// The routes to offer at `now`, and the time of their withdrawal if draining.
-    fn offer_at(&self, now: Instant) -> Option<(Offer, Option<Instant>)> {
-        let routes = Arc::clone(self.routes.as_ref()?);
-        Some(match self.drained_at.map(|at| at + DRAIN_DELAY) {
-            Some(end) if end <= now => (Offer::default(), None),
-            end => (Offer { routes, shutting_down: end.is_some() }, end),
+    fn of(&self, router: &Router) -> Option<RouterRoutes> {
+        let all = self.routes.as_ref()?;
+        Some(RouterRoutes {
+            routes: routes_for(router, all, &self.rules),
+            aggregates: Arc::new(aggregates_for(router, all, &self.reaches)),
+            withdrawal: self.drained_at.map(|at| at + DRAIN_DELAY),
         })
+    }
+}
+
+/// The routes of one session.
+struct RouterRoutes {
+    routes: Arc<Routes>,
+    aggregates: Arc<Aggregates>,
+    withdrawal: Option<Instant>,
+}
+
+impl RouterRoutes {
+    /// Gives the session the routes for `now`, and returns when they change.
+    fn offer(&self, session: &mut Session, is_stalled: bool, now: Instant) -> Option<Instant> {
+        if is_stalled || self.withdrawal.is_some_and(|time| time <= now) {
+            session.offer(Offer::default());
+            return None;
+        }
+
+        let offer =
+            Offer { routes: Arc::clone(&self.routes), shutting_down: self.withdrawal.is_some() };
+        session.offer_with(offer, Arc::clone(&self.aggregates));
+        self.withdrawal
     }
 }
 
@@ -140,7 +159,7 @@ impl Handle {
         let (reports, report) = watch::channel(SessionReport {
             router: router.address.to_string(),
             address: (address, router.port),
-            remote_as: router.remote_as,
+            remote_as: router.remote_as.filter(|number| *number != ANY_EXTERNAL_AS),
             state: State::Idle,
             since: Instant::now(),
             error: None,
@@ -381,10 +400,8 @@ impl Task {
                 }
             }
             session.set_next_hops(addresses.next_hops(&self.peering.router));
-            let (offer, changes_at) = routes.offer_at(now).unzip();
-            if let Some(offer) = offer {
-                session.offer(if (self.shared.is_stalled)() { Offer::default() } else { offer });
-            }
+            let is_stalled = (self.shared.is_stalled)();
+            let changes_at = routes.as_ref().and_then(|it| it.offer(session, is_stalled, now));
             let counted = self.monitor.as_ref().map(|monitor| monitor.health().failures);
             if std::mem::replace(&mut failures, counted).is_some_and(|it| Some(it) < counted) {
                 session.close(Notification::BFD_DOWN);
@@ -399,7 +416,7 @@ impl Task {
             {
                 self.publish(session);
             }
-            let deadlines = [session.deadline().map(Instant::from_std), changes_at.flatten()];
+            let deadlines = [session.deadline().map(Instant::from_std), changes_at];
             let wake = deadlines.into_iter().flatten().fold(next_check, Instant::min);
             tokio::select! {
                 read = reader.read(&mut buffer) => match read {

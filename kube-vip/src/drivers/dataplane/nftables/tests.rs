@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use kube_vip_common::frontend::Protocol;
 
+use super::rules::FenceOptions;
 use super::*;
 use crate::drivers::dataplane::{Fence, Term};
 use crate::testing::namespace::{Peer, in_namespace, ip};

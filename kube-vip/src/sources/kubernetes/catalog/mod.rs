@@ -149,7 +149,9 @@ impl Catalog {
         for name in &group.names {
             revised.services.set(name, part.services.get(name).cloned());
         }
+        let mut reaches = config.features.reaches();
         for address in &group.addresses {
+            reaches.set(address, part.features.reaches().get(address).cloned());
             revised.vips.set(*address, part.vips.get(address));
             Arc::make_mut(&mut revised.features)
                 .rules
@@ -158,6 +160,7 @@ impl Catalog {
                 revised_ports.set(port, part_ports.get(port).cloned());
             }
         }
+        Arc::make_mut(&mut revised.features).set_reaches(reaches);
         terms.claims.record_services(&revised);
         Some((revised, revised_ports))
     }

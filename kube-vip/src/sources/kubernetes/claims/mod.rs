@@ -33,7 +33,7 @@ use self::in_use::ConflictCheck;
 use self::port_conflicts::{Reservation, ServiceRequest};
 use super::link_addresses::LinkAddresses;
 use super::pools::Pools;
-use super::ports::awaits_endpoints;
+use super::ports::{awaits_endpoints, has_endpoints};
 use super::watches::ClusterWatches;
 use super::{addresses, wireguard};
 use crate::config::{self, Config, ServiceCondition, ServicesByName, VipInterface, WireGuard};
@@ -246,12 +246,10 @@ impl Claims {
         taken.exempt.clone_from(&self.state().leased);
         let mut check = |name: &Name, service: &Arc<Service>| {
             let (mut vips, _) = addresses::of(service, names)?;
-            if let Some(why) = vips.iter().find_map(|vip| admission.refusal(&name.namespace, *vip))
+            if admit_addresses(&admission, admission_inputs.pools, (name, service), &vips)?
+                == Kind::OfNodes
             {
-                return Err(ServiceCondition::new("AddressRefused", why));
-            }
-            if let Some(pools) = admission_inputs.pools {
-                vips.iter().try_for_each(|vip| pools.admit(&name.namespace, *vip))?;
+                return Ok((Arc::clone(service), vips));
             }
             admission_inputs.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
             interfaces::check(service, interfaces.as_deref())?;
@@ -274,8 +272,10 @@ impl Claims {
 
             match result {
                 Ok((service, vips)) => {
-                    let has_pods = slices.of(name).iter().any(|slice| slice.serves());
-                    let waits = awaits_endpoints(rules, &service, slices.of(name));
+                    let has_pods = has_endpoints(&service, slices.of(name));
+                    // A Service at a node's address, too, gets only a status.
+                    let waits = awaits_endpoints(rules, &service, slices.of(name))
+                        || admission_inputs.pools.is_some_and(|it| it.has_node_address(&vips));
                     requests.push(ServiceRequest { name, service, vips, has_pods, waits });
                 }
                 // Invalid addresses are reported later, by `services::add`.
@@ -366,6 +366,38 @@ impl State {
         }
         names
     }
+}
+
+#[derive(PartialEq)]
+enum Kind {
+    Virtual,
+    OfNodes,
+}
+
+fn admit_addresses(
+    admission: &Admission<'_>,
+    pools: Option<Pools<'_>>,
+    (name, service): (&Name, &Service),
+    addresses: &[IpAddr],
+) -> Result<Kind, ServiceCondition> {
+    let kind = match pools {
+        Some(pools) if pools.node_address(service, addresses)?.is_some() => Kind::OfNodes,
+        _ => Kind::Virtual,
+    };
+
+    for address in addresses {
+        let refusal = match kind {
+            Kind::Virtual => admission.refusal(&name.namespace, *address),
+            Kind::OfNodes => admission.forbidden(&name.namespace, *address),
+        };
+        if let Some(why) = refusal {
+            return Err(ServiceCondition::new("AddressRefused", why));
+        }
+        if let Some(pools) = pools {
+            pools.admit(&name.namespace, *address)?;
+        }
+    }
+    Ok(kind)
 }
 
 fn endpoints(slices: &[Arc<Slice>]) -> Endpoints {

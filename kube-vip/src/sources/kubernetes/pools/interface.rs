@@ -19,6 +19,7 @@ pub(super) fn allowed<'a>(advertisements: &[&'a Advertisement]) -> Vec<&'a Strin
 }
 
 /// An allowed interface that was asked for stays. Otherwise it is the one in the address's subnet, else the first.
+/// The pool's other interfaces then answer too.
 pub(super) fn choose(
     exposure: &mut Exposure,
     address: IpAddr,
@@ -42,9 +43,9 @@ pub(super) fn choose(
     });
     let chosen = around.max().map(|(.., name)| name).unwrap_or_else(|| {
         let first = present.first().or(allowed.first()).map_or(uplink, |name| name);
-        if allowed.is_empty() && exposure.rule.routes.is_none() || present.iter().any(|name| *name != first) {
+        if allowed.is_empty() && exposure.rule.routes.is_none() {
             let text = format!(
-                "{address} is in no subnet of this node, which would announce it on {first}; name only the \
+                "{address} is in no subnet of this node, which would announce it on {first}; name the \
                  clients' interface in the field interfaces"
             );
             exposure.warnings.push(ServiceCondition::new("InterfaceGuessed", text));
@@ -52,4 +53,9 @@ pub(super) fn choose(
         first
     });
     exposure.interface = (chosen != uplink).then(|| VipInterface::Named(chosen.clone()));
+
+    present.sort_unstable();
+    present.dedup();
+    present.retain(|name| *name != chosen && carries_traffic(&links[*name]));
+    exposure.reach.interfaces = present.into_iter().cloned().collect();
 }

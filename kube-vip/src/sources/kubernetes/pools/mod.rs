@@ -2,6 +2,7 @@
 
 pub(super) mod annotations;
 mod interface;
+mod node_address;
 pub(super) mod routes;
 
 use std::net::IpAddr;
@@ -18,7 +19,9 @@ use kube_vip_kubernetes::store::POOLS_STORE;
 pub(super) use self::annotations::selects_nodes;
 use super::placement::own_lease;
 use super::{lease_name, placement};
-use crate::config::{AddressRule, Announce, Config, NodeRule, ServiceCondition, VipInterface};
+use crate::config::{
+    AddressRule, Announce, Config, NodeRule, Reach, ServiceCondition, VipInterface,
+};
 use crate::settings::{Lease, Manager, Mode, Services};
 use crate::sources::links::Links;
 
@@ -40,6 +43,8 @@ pub(super) struct Pools<'a> {
     pub(super) links: &'a Links,
     /// The namespace of the pools' Leases.
     pub(super) namespace: &'a str,
+    /// This node reports `NetworkUnavailable`.
+    pub(super) lacks_network: bool,
 }
 
 /// How an address is offered to the network.
@@ -50,6 +55,7 @@ pub(super) struct Exposure {
     pub(super) lease: Option<LeaseName>,
     pub(super) interface: Option<VipInterface>,
     pub(super) rule: AddressRule,
+    pub(super) reach: Reach,
     /// The nodes that may announce its route.
     pub(super) routing_nodes: Selector,
     pub(super) warnings: Vec<ServiceCondition>,
@@ -68,6 +74,7 @@ impl Exposure {
             lease: None,
             interface: placement::interface(rules, service),
             rule: AddressRule::default(),
+            reach: Reach::default(),
             routing_nodes: Selector::default(),
             warnings: Vec::new(),
         }
@@ -137,15 +144,18 @@ impl<'a> Pools<'a> {
                 nodes: &own.eligible,
                 is_metallb,
             };
-            exposure.rule.routes = routes::of(self.policy, &request, exposure.announce, config);
+            routes::add(self, &request, config, &mut exposure);
         }
         let routing =
             Vec::from_iter(routed.iter().map(|it| routes::nodes(self.policy, self.manager, it)));
         if !routed.is_empty() {
-            exposure.routing_nodes = Selector::union(&routing).and(&nodes.eligible);
+            let eligible = if on_link.is_empty() { &nodes.eligible } else { &own.eligible };
+            exposure.routing_nodes = Selector::union(&routing).and(eligible);
             exposure.warnings.extend(self.unroutable(address, &routed, &exposure));
-            if exposure.routing_nodes != nodes.eligible {
-                // Only the owner announces the route of an elected address.
+
+            // Only the owner announces the route of an elected address, unless that is on a link too.
+            let needs_owner = on_link.is_empty() || service.annotations.is_on("egress");
+            if needs_owner && exposure.routing_nodes != nodes.eligible {
                 nodes.preferred.push((ROUTING_WEIGHT, exposure.routing_nodes.clone()));
                 nodes.failback = nodes.failback.or(is_metallb.then_some(Duration::ZERO));
             }

@@ -1,16 +1,20 @@
 //! This node's sessions with MetalLB's peers, and each address's routes at its routers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use kube_vip_bgp::bfd::Timers;
-use kube_vip_bgp::{Attributes, Community};
+use kube_vip_bgp::{ANY_EXTERNAL_AS, Attributes, Community};
 use kube_vip_kubernetes::nodes::EXCLUDED;
 use kube_vip_kubernetes::pools::policy::{Advertisement, BgpPeer, Kind, Labels, Policy, Selector};
 
 use super::super::routers::default_router_id;
+use super::{Exposure, Pools};
 use crate::config::{
-    Announce, Config, Password, Peer, Peering, Route, Router, RouterAddress, Speaker,
+    Announce, Config, Password, Peer, Peering, Route, Router, RouterAddress, ServiceCondition,
+    Speaker,
 };
 use crate::settings::Manager;
 
@@ -64,7 +68,7 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
             transmit: Duration::from_millis(transmit.into()),
             multiplier,
         }),
-        ..Router::new(address_of(peer), peer.remote_as)
+        ..Router::new(address_of(peer), peer.remote_as.or(Some(ANY_EXTERNAL_AS)))
     };
     Peering { speaker, router }
 }
@@ -121,60 +125,86 @@ pub(super) struct Request<'a> {
     pub(super) is_metallb: bool,
 }
 
-/// This node's routes for an address; `None` if they are the usual ones for `announce`.
-pub(super) fn of(
-    policy: &Policy,
+/// Sets this node's routes for an address, unless they are the usual ones.
+pub(super) fn add(
+    pools: Pools<'_>,
     request: &Request<'_>,
-    announce: Announce,
     config: &Config,
-) -> Option<Vec<Route>> {
+    exposure: &mut Exposure,
+) {
     let Request { address, advertisements, nodes, is_metallb } = *request;
+    let policy = pools.policy;
     let node = &config.local_peer.id;
-    let here = Vec::from_iter(advertisements.iter().filter(|it| selects(policy, &it.nodes, node)));
-    if here.is_empty()
-        || !selects(policy, nodes, node)
-        || is_metallb && announce != Announce::Link && is_excluded(policy, node)
-    {
-        return Some(Vec::new());
+    exposure.warnings.extend(oversized_aggregate(policy, request));
+
+    let mut here = advertisements.to_vec();
+    here.retain(|advertisement| selects(policy, &advertisement.nodes, node));
+    let is_unfit = is_metallb && (pools.lacks_network || is_excluded(policy, node));
+    if here.is_empty() || is_unfit || !selects(policy, nodes, node) {
+        exposure.rule.routes = Some(Vec::new());
+        return;
     }
-    if matches!(announce, Announce::Table | Announce::WireGuard) {
-        return None;
+    if matches!(exposure.announce, Announce::Table | Announce::WireGuard) {
+        return;
     }
-    let route = |Peering { router, .. }: &Peering| {
+
+    let peerings = config.routing.as_ref().map_or(&[][..], |routing| &routing.peerings);
+    let mut routes = Vec::new();
+    for Peering { router, .. } in peerings {
         let key = (router.address.clone(), router.port);
         let (name, peer) =
             peers(policy, node).find(|(_, it)| (address_of(it), it.port) == key).unzip();
         if peer.is_some_and(|peer| !carries(peer, address)) {
-            return None;
+            continue;
         }
-        let matching = here.iter().filter(|it| names(it, name, &router.address)).map(|it| **it);
-        Some(Route { router: key, attributes: attributes(matching, address)? })
-    };
-    let peerings = config.routing.as_ref().map_or(&[][..], |routing| &routing.peerings);
-    let routes = Vec::from_iter(peerings.iter().filter_map(route));
-    let is_usual = announce == Announce::Routers
+
+        let matching = here.iter().copied().filter(|it| names(it, name, &router.address));
+        for (prefix, attributes) in prefixes(policy, matching, address) {
+            let route = Route { router: key.clone(), attributes };
+            if prefix == address.into() {
+                routes.push(route);
+            } else {
+                exposure.reach.aggregates.push((prefix, route));
+            }
+        }
+    }
+
+    let is_usual = exposure.announce == Announce::Routers
         && routes.len() == peerings.len().max(1)
         && routes.iter().all(|route| route.attributes == Attributes::default());
-    (!is_usual).then_some(routes)
+    exposure.rule.routes = (!is_usual).then_some(routes);
 }
 
-/// Host routes stand in for an aggregate only if the router gets no others, and then stay in its AS.
-fn attributes<'a>(
+/// What one router gets for an address. A host route stands in for an oversized aggregate, and stays in the router's AS.
+fn prefixes<'a>(
+    policy: &Policy,
     advertisements: impl Iterator<Item = &'a Advertisement>,
     address: IpAddr,
-) -> Option<Attributes> {
-    let (aggregated, plain): (Vec<_>, Vec<_>) =
-        advertisements.partition(|it| it.aggregates[usize::from(address.is_ipv6())]);
-    let merge = |all: Vec<&Advertisement>| {
-        let each = all.into_iter().map(|it| Attributes {
-            communities: it.communities.0.clone(),
-            local_pref: it.local_pref,
-            med: None,
-        });
-        each.reduce(|all, next| all.over(&next))
-    };
-    let confined = || Attributes { communities: vec![NO_EXPORT], ..Attributes::default() };
-    merge(plain).or_else(|| Some(merge(aggregated)?.over(&confined())))
+) -> BTreeMap<IpNet, Attributes> {
+    let mut all = BTreeMap::new();
+    for advertisement in advertisements {
+        let communities = advertisement.communities.0.clone();
+        let own = Attributes { communities, local_pref: advertisement.local_pref, med: None };
+        let merged: &mut Attributes = all.entry(policy.prefix(advertisement, address)).or_default();
+        *merged = merged.over(&own);
+    }
+
+    if let Some(attributes) = all.remove(&None) {
+        let confined = Attributes { communities: vec![NO_EXPORT], ..Attributes::default() };
+        all.entry(Some(address.into())).or_insert(attributes.over(&confined));
+    }
+    all.into_iter().filter_map(|(prefix, attributes)| Some((prefix?, attributes))).collect()
+}
+
+fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<ServiceCondition> {
+    let address = request.address;
+    request.advertisements.iter().find(|it| policy.prefix(it, address).is_none())?;
+
+    let text = format!(
+        "{address} gets a host route marked no-export, because its aggregate is larger than its \
+         range in the pool; raise the BGPAdvertisement's aggregationLength"
+    );
+    Some(ServiceCondition::new("FieldNotApplied", text))
 }
 
 /// If all nodes are excluded, MetalLB must have run with `--ignore-exclude-lb`.

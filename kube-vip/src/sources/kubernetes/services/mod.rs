@@ -10,6 +10,7 @@
 
 mod pending;
 mod records;
+mod reservation;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -17,31 +18,23 @@ use std::sync::Arc;
 
 use kube_vip_base::reuse;
 use kube_vip_common::lease::LEASES;
-use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::lease::LeaseName;
-use kube_vip_kubernetes::services::{
-    IngressPort, Name, Omission, Port, Service, Services as Objects, Slice, Slices,
-};
+use kube_vip_kubernetes::services::{Name, Omission, Service, Services as Objects, Slice, Slices};
 
+use self::reservation::Request;
 use super::cache::{Cache, CacheEntry};
-use super::capacity::{self, Backends, CAPACITY_HINT, MAX_EXTRA_SLOTS};
+use super::capacity::{self, Backends, MAX_EXTRA_SLOTS};
 use super::pools::Pools;
-use super::ports::{
-    TABLE_SIZE, awaits_endpoints, balancer, is_announce_only, table_size, unsupported,
-};
+use super::ports::awaits_endpoints;
 use super::watches::Snapshot;
-use super::{addresses, annotations, fair_share, quota, source_ranges};
+use super::{addresses, annotations, fair_share, quota};
 use crate::config::{
-    self, AddressRule, AllDown, Config, Forwarding, Holding, LoadBalancer, LocalClients, Protocol,
-    ServiceCondition, ServicePorts, TransportAddr, Vip,
+    self, AddressRule, Config, Holding, LoadBalancer, LocalClients, Reach, ServiceCondition,
+    ServicePorts, TransportAddr, Vip,
 };
 use crate::plan::features;
 use crate::settings::{Class, Services};
 use crate::sources::dns::Names;
-use crate::text::quote;
-
-/// Port conflicts are no longer reported once a Service has this many errors.
-const MAX_ERRORS: usize = 16;
 
 /// Prepares `config` for Services, making them reachable from all local network namespaces, including Pods.
 pub(super) fn prepare(config: &mut Config) {
@@ -80,9 +73,9 @@ pub(super) fn add(
             leases,
             had: had.as_ref(),
             taken: HashMap::new(),
-            newly_taken: Vec::new(),
             ports: BTreeMap::new(),
             backends: Backends::default(),
+            excess_ports: 0,
             ranges: 0,
             slots: 0,
             is_full: false,
@@ -95,6 +88,7 @@ pub(super) fn add(
             pools: known.pools,
             draining: &known.draining,
             address_rules: BTreeMap::new(),
+            reaches: BTreeMap::new(),
             depends_on_pods: false,
             nodes: &nodes,
             names,
@@ -102,8 +96,17 @@ pub(super) fn add(
             config,
         };
         let changed = adding.all(&ours, slices, memory);
-        let Builder { taken, ports, backends, is_full, vips, evaluated, address_rules, .. } =
-            adding;
+        let Builder {
+            taken,
+            ports,
+            backends,
+            is_full,
+            vips,
+            evaluated,
+            address_rules,
+            reaches,
+            ..
+        } = adding;
         if is_full && had.is_none() {
             // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
             let need = |name: &Name, service: &Service| {
@@ -116,6 +119,7 @@ pub(super) fn add(
         }
         config.vips = vips.into_iter().collect();
         Arc::make_mut(&mut config.features).rules = address_rules.into_iter().collect();
+        Arc::make_mut(&mut config.features).set_reaches(reaches.into_iter().collect());
         let misspelt =
             services.iter().filter_map(|(name, it)| pending::wrong_class(name, it, &rules.class));
         config.services =
@@ -160,10 +164,10 @@ struct Builder<'a, 'c> {
     /// Port owners from the first pass, which still win conflicts after fair-share reordering.
     had: Option<&'c HashMap<TransportAddr, &'a Name>>,
     taken: HashMap<TransportAddr, &'a Name>,
-    /// Ports taken by the current Service, released if it is rejected.
-    newly_taken: Vec<TransportAddr>,
     ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     backends: Backends,
+    /// How many of the `taken` ports have no frontend.
+    excess_ports: usize,
     /// Source ranges of all ports on all addresses.
     ranges: usize,
     /// Maglev slots in use beyond the default table size.
@@ -177,6 +181,7 @@ struct Builder<'a, 'c> {
     pools: Option<Pools<'c>>,
     draining: &'c BTreeSet<Name>,
     address_rules: BTreeMap<IpAddr, Arc<AddressRule>>,
+    reaches: BTreeMap<IpAddr, Arc<Reach>>,
     /// The current Service's conditions depend on where its Pods run, so its result is not cached.
     depends_on_pods: bool,
     /// Node names by address.
@@ -215,13 +220,8 @@ impl<'a> Builder<'a, '_> {
             };
             let known = last.map_or(&[][..], |it| &it.balancers);
             let balancers = self.service(&mut evaluated, name, service, slices, known);
-            self.backends.commit_or_roll_back(balancers.is_ok());
-            let newly_taken = std::mem::take(&mut self.newly_taken);
             let balancers = balancers.unwrap_or_else(|condition| {
                 evaluated.troubles.push(condition);
-                for address in &newly_taken {
-                    self.taken.remove(address);
-                }
                 Vec::new()
             });
             // Only for unserved Services: otherwise every status update by the owner would change the configuration.
@@ -277,8 +277,9 @@ impl<'a> Builder<'a, '_> {
         let more: usize = known.balancers.iter().map(|it| capacity::slots(it)).sum();
         let fits = self.vips.len() + new <= LEASES
             && self.slots + more <= MAX_EXTRA_SLOTS
-            && self.taken.len() + addresses().count() <= self.config.limits.frontends as usize
+            && self.frontends() + addresses().count() <= self.config.limits.frontends as usize
             && !evaluated.vips.iter().any(|vip| self.nodes.contains_key(vip))
+            && !self.pools.is_some_and(|pools| pools.has_node_address(&evaluated.vips))
             && !addresses().any(|address| self.conflicting_service(&address, name).is_some());
         let most = capacity::for_pods(&self.config.limits);
         let mut balancers = known.balancers.iter();
@@ -334,6 +335,13 @@ impl<'a> Builder<'a, '_> {
             .extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
         evaluated.troubles.extend(dropped_slice_condition(name, slices));
         let (vips, lost) = addresses::of(service, self.names)?;
+        if let Some(pools) = self.pools
+            && let Some(note) = pools.node_address(service, &vips)?
+        {
+            evaluated.true_status = addresses::admitted_status(service, &vips);
+            return Err(note);
+        }
+
         let of_node = |vip: &IpAddr| Some((*vip, *self.nodes.get(vip)?));
         if let Some((vip, node)) = vips.iter().find_map(of_node) {
             let why = format!(
@@ -375,112 +383,15 @@ impl<'a> Builder<'a, '_> {
                 "several Services may share one",
             ));
         }
-        let (sources, wrong) = source_ranges::read(&service.source_ranges);
-        evaluated
-            .troubles
-            .extend(wrong.into_iter().map(|why| ServiceCondition::new("SourceRangeRefused", why)));
-        let (mut size, wrong) = table_size(service);
-        evaluated.troubles.extend(wrong.map(|why| ServiceCondition::new("TableSizeRefused", why)));
-        let each = sources.as_ref().map_or(0, Vec::len);
-        let ranges = self.ranges + each * service.ports.len() * vips.len();
-        if ranges > RANGES {
-            let what = "source ranges (counted per port and address)";
-            return Err(self.capacity_exceeded(RANGES, what, "use fewer ranges"));
-        }
-        let more = capacity::extra_slots(size) * service.ports.len() * vips.len();
-        if self.slots + more > MAX_EXTRA_SLOTS {
-            let what = "extra table slots";
-            evaluated.troubles.push(self.capacity_exceeded(
-                MAX_EXTRA_SLOTS,
-                what,
-                "using the default table size",
-            ));
-            size = TABLE_SIZE;
-        }
-        let (mut balancers, mut ports) =
-            (Vec::with_capacity(service.ports.len()), Vec::with_capacity(service.ports.len()));
-        let announce_only = is_announce_only(self.rules, service);
-        for port in &service.ports {
-            let made = |vips: Vec<IpAddr>, protocol| {
-                let same =
-                    |it: &&Arc<LoadBalancer>| it.port == port.port && it.protocol == protocol;
-                let ranges = sources.clone();
-                let new = balancer((name, service), (port, protocol), vips, slices, ranges);
-                let forwarding = if announce_only { Forwarding::Bypass } else { new.forwarding };
-                let all_down = if is_draining { AllDown::Refuse } else { new.all_down };
-                reuse(
-                    before.iter().find(same),
-                    LoadBalancer { table_size: size, forwarding, all_down, ..new },
-                )
-            };
-            if let Some(balancer) = self.port(evaluated, name, port, &vips, made)? {
-                balancers.push(balancer);
-                ports.push(IngressPort { port: port.port, protocol: port.protocol });
-            }
-        }
-        if !ports.is_empty() || features::needs_no_port(service) {
+
+        let request = Request { name, service, slices, vips: &vips };
+        let balancers = self.reserve_ports(evaluated, &request, before)?;
+        if !balancers.is_empty() || features::needs_no_port(service) {
             self.register_ports(&balancers);
             self.upsert(name, service, exposures);
-            self.ranges = ranges;
-            (evaluated.vips, evaluated.ports) = (vips, ports);
+            evaluated.vips = vips;
         }
         Ok(balancers)
-    }
-
-    /// Reserves one Service port. `None` if other Services hold it on all of `vips`.
-    fn port(
-        &mut self,
-        evaluated: &mut config::Service,
-        name: &'a Name,
-        port: &Port,
-        vips: &[IpAddr],
-        made: impl FnOnce(Vec<IpAddr>, Protocol) -> Arc<LoadBalancer>,
-    ) -> Result<Option<Arc<LoadBalancer>>, ServiceCondition> {
-        let protocol = match port.protocol.as_str() {
-            "TCP" => Protocol::Tcp,
-            "UDP" => Protocol::Udp,
-            "SCTP" => Protocol::Sctp,
-            other => {
-                let why = format!("invalid protocol {}: expected TCP, UDP or SCTP", quote(other));
-                return Err(ServiceCondition::new("ProtocolUnknown", why));
-            }
-        };
-        let mut free = Vec::new();
-        for vip in vips {
-            match self.conflicting_service(&(*vip, port.port, protocol), name) {
-                None => free.push(*vip),
-                // A Service may have thousands of conflicting ports.
-                Some(_) if evaluated.troubles.len() >= MAX_ERRORS => {}
-                Some(other) => {
-                    let (number, protocol) = (port.port, port.protocol);
-                    let why = format!(
-                        "{protocol} port {number} of {vip} is used by {other}; give one of \
-                         the two another port or address"
-                    );
-                    evaluated.troubles.push(ServiceCondition::new("PortTaken", why));
-                }
-            }
-        }
-        if free.is_empty() {
-            return Ok(None);
-        }
-        if self.taken.len() + free.len() > self.config.limits.frontends as usize {
-            return Err(self.capacity_exceeded(
-                self.config.limits.frontends as usize,
-                "ports",
-                CAPACITY_HINT,
-            ));
-        }
-        let balancer = made(free.clone(), protocol);
-        evaluated.troubles.extend(unsupported(&balancer));
-        let most = capacity::for_pods(&self.config.limits);
-        if !self.backends.take(&balancer, &self.ports, most) {
-            return Err(self.capacity_exceeded(most, "backends", CAPACITY_HINT));
-        }
-        let addresses = free.iter().map(|vip| (*vip, port.port, protocol));
-        self.taken.extend(addresses.clone().map(|address| (address, name)));
-        self.newly_taken.extend(addresses);
-        Ok(Some(balancer))
     }
 }
 

@@ -9,7 +9,7 @@ use super::super::placement::{common_lease, own_lease};
 use super::super::pools::Exposure;
 use super::super::routing;
 use super::Builder;
-use crate::config::{AddressRule, Announce, Holding, Owner, ServiceCondition, Vip};
+use crate::config::{AddressRule, Announce, Holding, Owner, Reach, ServiceCondition, Vip};
 
 pub(super) type Exposures = Vec<(IpAddr, Exposure)>;
 
@@ -59,10 +59,14 @@ impl Builder<'_, '_> {
         self.pools?.lacks_local_pod(exposure, slices)
     }
 
+    pub(super) fn guards(&self, service: &Service) -> bool {
+        self.rules.guards && !service.annotations.is_on("ignore-service-security")
+    }
+
     /// Creates or updates the records.
     pub(super) fn upsert(&mut self, name: &Name, service: &Service, exposures: Exposures) {
         let own = own_lease(self.rules, name, service);
-        let guards = self.rules.guards && !service.annotations.is_on("ignore-service-security");
+        let guards = self.guards(service);
         for (address, exposure) in exposures {
             let mut vip = match self.vips.get(&address) {
                 Some(known) => Vip::clone(known),
@@ -95,7 +99,10 @@ impl Builder<'_, '_> {
 
     fn first_record(&mut self, address: IpAddr, service: &Service, exposure: Exposure) -> Vip {
         let attributes = uses_bgp(&exposure).then(|| routing::attributes(service).0);
-        let Exposure { announce, is_elected, lease, interface, rule, .. } = exposure;
+        let Exposure { announce, is_elected, lease, interface, rule, reach, .. } = exposure;
+        if reach != Reach::default() {
+            self.reaches.insert(address, Arc::new(reach));
+        }
         if rule != AddressRule::default() {
             self.address_rules.insert(address, Arc::new(rule));
         }

@@ -1,7 +1,9 @@
 use std::collections::BTreeSet;
 
 use kube_vip_kubernetes::nodes::{Node, Nodes};
-use kube_vip_kubernetes::services::{Ingress, Omission, Services as Objects, Slices};
+use kube_vip_kubernetes::services::{
+    Ingress, IngressPort, Omission, Port, Services as Objects, Slices,
+};
 
 use super::*;
 use crate::config::{Backend, Owner, VipInterface};
@@ -316,13 +318,13 @@ fn a_dropped_slice_is_a_condition_of_its_service() {
         odd("d", Omission::Unasked(None)),
     ];
     let (config, ports) = config(&manager(&[]), &services, &slices);
-    assert_eq!(ports.len(), 2, "the others go on, and so does the rest of the same Service");
+    assert_eq!(ports.len(), 3, "a and d keep their other slices, and c is left to the proxy");
     let conditions = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
     let conditions: Vec<Vec<_>> = conditions.map(Iterator::collect).collect();
     let odd = "EndpointSliceRefused";
     assert_eq!(
         conditions,
-        [vec![odd], vec![odd, "NoEndpoints"], vec!["TooMany", "NoEndpoints"], vec![]]
+        [vec![odd], vec![odd, "NoEndpoints"], vec!["TooMany", ServiceCondition::DELEGATED], vec![]]
     );
 }
 
@@ -389,7 +391,7 @@ fn excess_demand_takes_no_capacity_from_others() {
         let [one, two] = others();
         let evaluated = shared(&[("a", web("10.0.0.6"), 1), ("a", hog.0, hog.1), one, two]);
         let expected =
-            [("a/00+", vec![]), ("a/01-", too_many.clone()), ("b/02+", vec![]), ("c/03+", vec![])];
+            [("a/00+", vec![]), ("a/01+", too_many.clone()), ("b/02+", vec![]), ("c/03+", vec![])];
         assert_eq!(evaluated, expected.map(|(name, conditions)| (name.to_owned(), conditions)));
     }
 }

@@ -10,7 +10,8 @@ use kube_vip_common::filter::{self, Bit, Filter};
 use kube_vip_common::frontend::Protocol;
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::vip::{
-    ANYONE, CONFINED, EGRESS, GUARDED, HELD, OWN, ROUTED, SERVED, VIRTUAL, VIRTUAL_MAC, Vip,
+    ANYONE, CONFINED, EGRESS, GUARDED, HELD, OWN, PROXIED, ROUTED, SERVED, VIRTUAL, VIRTUAL_MAC,
+    Vip,
 };
 
 use super::leases::NO_LEASE;
@@ -30,6 +31,7 @@ pub(super) struct VipInputs {
     own: Vec<IpAddr>,
     sources: Vec<IpAddr>,
     probe_port: u16,
+    proxy_flags: BTreeMap<IpAddr, u32>,
 }
 
 /// Marks an entry whose state is unknown after a failed batch. It differs from every desired value.
@@ -133,6 +135,7 @@ impl MapSync {
             own: own_addresses(desired).collect(),
             sources: nat_sources(desired).collect(),
             probe_port: desired.probe_port,
+            proxy_flags: proxy_flags(desired),
         }
     }
 
@@ -155,6 +158,9 @@ impl MapSync {
             flags |= if vip.has_virtual_mac { VIRTUAL_MAC } else { 0 };
             flags |= if vip.egress { EGRESS } else { 0 };
             flags |= if vip.is_confined { CONFINED } else { 0 };
+            if vip.held || vip.routed {
+                flags |= origin.proxy_flags.get(&address).unwrap_or(&0);
+            }
             let owner = match vip.owner {
                 _ if vip.host_address && vip.held => THIS_NODE.into(),
                 _ if vip.host_address => 0,
@@ -204,6 +210,18 @@ impl MapSync {
         })?;
         write(filter::BACKENDS, &mut |filter| served(filter))
     }
+}
+
+/// The flags that let packets through to the service proxy, for the addresses that need any.
+fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
+    let mut all = BTreeMap::new();
+    for port in &desired.service_proxy_ports {
+        let flags = all.entry(port.0).or_insert(PROXIED);
+        if !desired.frontends.contains_key(port) {
+            *flags |= HELD;
+        }
+    }
+    all
 }
 
 /// Sets the filter bits of new VIPs and local backends.

@@ -7,8 +7,8 @@ use std::sync::{Arc, PoisonError};
 use std::thread::{self, ScopedJoinHandle, available_parallelism};
 
 use kube_vip_common::frontend::{
-    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HOST_ADDRESS, Protocol,
-    RESTRICTED, SILENT,
+    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HOST_ADDRESS, PROXY_SERVES_PODS,
+    Protocol, RESTRICTED, SILENT,
 };
 use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
@@ -367,10 +367,12 @@ impl MapSync {
             let affinity = frontend.affinity == Affinity::ClientIp;
             // The service proxy may have connections that were never recorded here, or were evicted.
             let is_shared = frontend.host_address || frontend.delegated.is_some();
+            let leaves_pods = !self.redirects_pods && self.removed_ports.is_service_port(port);
             let flags = if affinity { CLIENT_AFFINITY } else { 0 }
                 | if is_shared { HOST_ADDRESS } else { 0 }
                 | if frontend.from_node { FROM_NODE } else { 0 }
                 | if frontend.sources.is_some() { RESTRICTED } else { 0 }
+                | if leaves_pods { PROXY_SERVES_PODS } else { 0 }
                 | if frontend.silent { SILENT } else { 0 };
             let (seed, slots) = (frontend.seed, frontend.size.slots());
             let interval = frontend.rate_limit.map_or(0, rate::interval);

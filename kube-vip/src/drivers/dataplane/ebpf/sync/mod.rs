@@ -68,9 +68,10 @@ use super::sys::{MapTemplate, SysError, network_namespace};
 use super::table_pins::TablePins;
 use super::table_pool::TablePool;
 use super::tables::TableSpec;
-use crate::config::{Limits, LocalClients, ServicePorts, TransportAddr};
+use crate::config::{Limits, LocalClients, TransportAddr};
 use crate::linux::memory::pack;
 use crate::plan::{self, DataPlane, OpenFlows};
+use crate::view::View;
 
 /// A map could not be written.
 #[derive(Debug, thiserror::Error)]
@@ -152,6 +153,8 @@ pub struct MapSync {
     drains: Drains,
     replaced: Replaced,
     removed_ports: RemovedPorts,
+    /// See [`View::redirects_pods`].
+    redirects_pods: bool,
     affinities: Affinities,
     table_pins: TablePins,
     /// Tables are built and installed on several threads.
@@ -236,6 +239,7 @@ impl MapSync {
             drains: Drains::default(),
             replaced: Replaced::default(),
             removed_ports: RemovedPorts::default(),
+            redirects_pods: false,
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
             pool: RwLock::new(TablePool::new(maps)?),
@@ -251,9 +255,10 @@ impl MapSync {
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, ports: &ServicePorts) {
+    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         self.open_flows = flows;
-        self.removed_ports.follow(ports, &self.frontends_from, Instant::now());
+        self.redirects_pods = view.redirects_pods();
+        self.removed_ports.follow(&view.ports, &self.frontends_from, Instant::now());
     }
 
     /// Pins tables from now on.

@@ -117,7 +117,7 @@ impl<'a> Admission<'a> {
     }
 
     /// The error message if `address` is outside the namespace's allowed networks.
-    fn forbidden(&self, namespace: &str, address: IpAddr) -> Option<String> {
+    pub(super) fn forbidden(&self, namespace: &str, address: IpAddr) -> Option<String> {
         let own = self.namespaces.get(namespace).filter(|text| !text.0.trim().is_empty());
         let (all, whose) = match own {
             Some(text) => {

@@ -1,0 +1,50 @@
+//! Services at a node's own address. They only get a status: the node has the address, and its proxy serves it.
+
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::services::Service;
+
+use super::Pools;
+use crate::config::ServiceCondition;
+
+impl Pools<'_> {
+    pub(in super::super) fn has_node_address(self, addresses: &[IpAddr]) -> bool {
+        addresses.iter().any(|address| self.policy.node_ports(*address).is_some())
+    }
+
+    /// Returns the note for a Service at such addresses.
+    ///
+    /// # Errors
+    /// It has other addresses too, or a port that the pool does not allow.
+    pub(in super::super) fn node_address(
+        self,
+        service: &Service,
+        addresses: &[IpAddr],
+    ) -> Result<Option<ServiceCondition>, ServiceCondition> {
+        let Some(own) = addresses.iter().find(|it| self.policy.node_ports(**it).is_some()) else {
+            return Ok(None);
+        };
+
+        for address in addresses {
+            let Some(allowed) = self.policy.node_ports(*address) else {
+                let text = format!(
+                    "{own} is a node's own address, and {address} is not; use two Services"
+                );
+                return Err(ServiceCondition::new("AddressRefused", text));
+            };
+
+            if let Some(port) = service.ports.iter().find(|port| !allowed.contains(&port.port)) {
+                let text = format!(
+                    "{address} is a node's own address, and its pool does not allow port {}; allow \
+                     it there, or use another address",
+                    port.port
+                );
+                return Err(ServiceCondition::new("AddressRefused", text));
+            }
+        }
+
+        let text =
+            format!("{own} is a node's own address, so only that node's service proxy serves it");
+        Ok(Some(ServiceCondition { reason: "AllocatedOnly", text, waits: true }))
+    }
+}

@@ -1,0 +1,66 @@
+//! Checks MetalLB's objects before a migration, and its leftovers afterwards.
+
+use anyhow::Result;
+use kube_vip_kubernetes::Client;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::inspect::{Query, items, list, text};
+use kube_vip_kubernetes::pools::policy::{PolicyWatch, Sources};
+
+use super::cluster::client;
+use crate::status::finding::split;
+use crate::status::{Finding, Topic};
+
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+
+pub(super) async fn check(
+    namespace: &str,
+    access: &Access,
+    is_running: bool,
+) -> Result<Vec<Finding>> {
+    // Another check reports an API server that does not answer.
+    let Ok(client) = client(access).await else { return Ok(Vec::new()) };
+    let mut findings = Vec::from_iter(dead_conversion_webhook(&client).await?);
+
+    // A running agent has these in its status.
+    if !is_running {
+        findings.extend(unsupported_fields(namespace, access).await?);
+    }
+    Ok(findings)
+}
+
+async fn unsupported_fields(namespace: &str, access: &Access) -> Result<Vec<Finding>> {
+    let sources = Sources { metallb: Some(namespace.to_owned()), ..Sources::default() };
+    let mut watch = PolicyWatch::start(access.clone(), sources);
+    let policy = watch.policy.wait_for(Option::is_some).await?;
+
+    let mut findings = Vec::new();
+    for problem in policy.iter().flat_map(|policy| &policy.problems) {
+        let message = problem.to_string();
+        let (evidence, fix) = split(&message, "correct the object");
+        let report = if problem.is_refused { Topic::error } else { Topic::warning };
+        findings.push(report(Topic::OtherBalancer, evidence, fix));
+    }
+    Ok(findings)
+}
+
+async fn dead_conversion_webhook(client: &Client) -> Result<Option<Finding>> {
+    let crd =
+        list(client, CRDS, Query::Name("bgppeers.metallb.io")).await?.pop().unwrap_or_default();
+    let service = &crd["spec"]["conversion"]["webhook"]["clientConfig"]["service"];
+    if service.is_null() {
+        return Ok(None);
+    }
+
+    let namespace = text(&service["namespace"]);
+    let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
+    let label = format!("kubernetes.io/service-name={}", text(&service["name"]));
+    let slices = list(client, &path, Query::Labels(&label)).await?;
+    if slices.iter().any(|slice| items(&slice["endpoints"]).next().is_some()) {
+        return Ok(None);
+    }
+
+    Ok(Some(Topic::OtherBalancer.warning(
+        "MetalLB's conversion webhook has no Pod, so v1beta1 BGPPeers cannot be read or applied",
+        r#"kubectl patch crd bgppeers.metallb.io --type merge -p '{"spec":{"conversion":null}}'"#,
+    )))
+}

@@ -1,0 +1,116 @@
+//! Lists the Services that would behave differently once kube-vip balances them instead of kube-proxy.
+
+use anyhow::Result;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::inspect::{Query, items, list, text};
+use kube_vip_kubernetes::services::boolean;
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+
+use super::cluster::client;
+use super::network_policies::NetworkPolicies;
+use crate::config::{Protocol, TransportAddr};
+use crate::linux::netfilter::Filter;
+use crate::settings::Services;
+use crate::sources::firewall::for_each_rule;
+use crate::status::finding::announce_only_command;
+use crate::status::{Finding, Topic};
+
+pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Finding>> {
+    // Another check reports an API server that does not answer.
+    let Ok(client) = client(access).await else { return Ok(Vec::new()) };
+    let scope = rules.namespace.as_ref().map(|it| format!("namespaces/{it}/")).unwrap_or_default();
+    let mut services = list(&client, &format!("/api/v1/{scope}services"), Query::All).await?;
+    services.retain(|service| would_balance(rules, service));
+    if services.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let policies = NetworkPolicies::read(&client, &scope).await?;
+    let mut findings = Vec::new();
+    for service in &services {
+        if let Some(policy) = policies.admitting_nodes(&client, service).await? {
+            let cause = format!(
+                "NetworkPolicy {policy} admits the nodes but not all clients, whose addresses the Pods would see"
+            );
+            findings.push(warning(service, &cause, "admit the clients"));
+        }
+        if service["spec"]["trafficDistribution"].is_string() {
+            let cause = "its trafficDistribution would not apply to clients outside the cluster";
+            findings.push(warning(service, cause, "accept that"));
+        }
+    }
+
+    match spawn_blocking(move || firewall_rules(&services)).await? {
+        Ok(more) => findings.extend(more),
+        Err(error) => findings.push(
+            Topic::Firewall.note(format!("not checked: {error:#}"), "run this as root on a node"),
+        ),
+    }
+    Ok(findings)
+}
+
+fn would_balance(rules: &Services, service: &Value) -> bool {
+    let annotations = &service["metadata"]["annotations"];
+    let is_exempt = ["kube-vip.io/ignore", "kube-vip.io/announce-only"]
+        .iter()
+        .any(|key| boolean(text(&annotations[key])) == Some(true));
+
+    service["spec"]["type"] == "LoadBalancer"
+        && rules.class.serves(service["spec"]["loadBalancerClass"].as_str())
+        && !is_exempt
+}
+
+/// Blocks.
+fn firewall_rules(services: &[Value]) -> Result<Vec<Finding>> {
+    let ports: Vec<_> = services.iter().map(ports).collect();
+
+    let mut findings = Vec::new();
+    for_each_rule(&Filter::open()?, true, |rule| {
+        for (service, ports) in services.iter().zip(&ports) {
+            if let Some(cause) = ports.iter().find_map(|port| rule.needs_nat(port)) {
+                let evidence = format!(
+                    "{}: this node would leave it to kube-proxy, because {cause}",
+                    name(service)
+                );
+                findings.push(Topic::Service.note(evidence, "keep kube-proxy running"));
+            } else if ports.iter().any(|port| rule.names(port)) {
+                let cause = format!(
+                    "a rule in chain `{}` names its address, which netfilter would not see",
+                    rule.chain
+                );
+                findings.push(warning(service, &cause, "use loadBalancerSourceRanges"));
+            }
+        }
+    })?;
+    Ok(findings)
+}
+
+fn ports(service: &Value) -> Vec<TransportAddr> {
+    let mut all = Vec::new();
+    for entry in items(&service["status"]["loadBalancer"]["ingress"]) {
+        let Ok(address) = text(&entry["ip"]).parse() else { continue };
+        for port in items(&service["spec"]["ports"]) {
+            let protocol = match text(&port["protocol"]) {
+                "UDP" => Protocol::Udp,
+                "SCTP" => Protocol::Sctp,
+                _ => Protocol::Tcp,
+            };
+            all.extend(port["port"].as_u64().map(|number| (address, number as u16, protocol)));
+        }
+    }
+    all
+}
+
+fn name(service: &Value) -> String {
+    format!("{}/{}", text(&service["metadata"]["namespace"]), text(&service["metadata"]["name"]))
+}
+
+fn warning(service: &Value, cause: &str, remedy: &str) -> Finding {
+    let metadata = &service["metadata"];
+    let command = announce_only_command(text(&metadata["namespace"]), text(&metadata["name"]));
+    Topic::Service.warning(
+        format!("{}: {cause}", name(service)),
+        format!("{remedy}, or leave it to kube-proxy: {command}"),
+    )
+}
