@@ -11,12 +11,19 @@ use super::{backend, burst, clear_firewall, expect_steps, handshakes, serve, set
 /// Twice the time in which a failing backend is excluded.
 const OBSERVATION: Duration = Duration::from_secs(4);
 
-fn expect_no_verdict(cluster: &Services) -> Result<()> {
+fn expect_no_exclusion(cluster: &Services) -> Result<()> {
     for node in cluster.node_names() {
         let status = cluster.status_of(&node)?;
-        let has_condition = status["services"][0]["troubles"][0].is_object();
-        ensure!(status["ready"] == true && !has_condition, "{status}");
+        ensure!(status["ready"] == true, "{status}");
         ensure!(!status["frontends"].to_string().contains("not ready"), "{status}");
+    }
+    Ok(())
+}
+
+fn expect_no_condition(cluster: &Services) -> Result<()> {
+    for node in cluster.node_names() {
+        let status = cluster.status_of(&node)?;
+        ensure!(status["services"][0]["troubles"][0].is_null(), "{status}");
     }
     Ok(())
 }
@@ -25,7 +32,7 @@ fn observe(cluster: &mut Services, mut traffic: impl FnMut(&Services) -> Result<
     let end = Instant::now() + OBSERVATION;
     while Instant::now() < end {
         traffic(cluster)?;
-        expect_no_verdict(cluster)?;
+        expect_no_exclusion(cluster)?;
     }
     cluster.node_names().iter().try_for_each(|node| cluster.agent(node).cli(&["doctor"]).map(drop))
 }
@@ -64,7 +71,8 @@ pub(super) fn rolling_update(cluster: &mut Services) -> Result<()> {
         for _ in 0..10 {
             cluster.client.connect(burst(vips()[0]))?;
             cluster.client.send(burst(vips()[1]))?;
-            expect_no_verdict(cluster)?;
+            expect_no_exclusion(cluster)?;
+            expect_no_condition(cluster)?;
         }
         cluster.end_pod(&old)?;
     }
@@ -76,7 +84,10 @@ pub(super) fn scans_and_floods(cluster: &mut Services) -> Result<()> {
     let (client, [vip, _]) = (cluster.lab.host("c1").clone(), vips());
     // A SYN scanner's kernel resets each answer.
     set_firewall(&client, "input", "tcp sport 80 reject with tcp reset")?;
-    observe(cluster, |cluster| cluster.client.connect(burst(vip)).map(drop))?;
+    observe(cluster, |cluster| {
+        cluster.client.connect(burst(vip))?;
+        expect_no_condition(cluster)
+    })?;
     clear_firewall(&client)?;
     let status = cluster.status_of("n1")?;
     let entry = backend(&status, "tcp", (pod, 8080))?;
@@ -85,9 +96,9 @@ pub(super) fn scans_and_floods(cluster: &mut Services) -> Result<()> {
     let owner = cluster.lab.host(&cluster.lab.owner_of(vip)?).mac();
     let _floods = [Transport::Tcp, Transport::Udp]
         .map(|it| Flood::start(&client, owner, (vip, 80).into(), it, Some(3000)));
-    observe(cluster, |_| {
+    observe(cluster, |cluster| {
         sleep(Duration::from_millis(200));
-        Ok(())
+        expect_no_condition(cluster)
     })?;
     let status = cluster.status_of("n1")?;
     let entry = backend(&status, "tcp", (pod, 8080))?;
