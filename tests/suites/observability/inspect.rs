@@ -110,10 +110,12 @@ const UNFILLED: [&str; 13] = [
 #[test]
 fn every_map_shows_its_fields_by_name() -> Result<()> {
     Cluster::run(2, web, |cluster| {
-        for vip in VIPS {
-            cluster.client.connect(Burst::new((vip, 80), 50))?.expect_all(50)?;
-        }
         for node in ["n1", "n2"] {
+            // Closed flows expire while the other node is inspected.
+            for vip in VIPS {
+                cluster.client.connect(Burst::new((vip, 80), 50))?.expect_all(50)?;
+            }
+
             let host = cluster.host(node);
             host.run(&[env!("CARGO_BIN_EXE_visitor"), "tcp", "10.77.0.100:80", "1"])?;
             let pins = host.pins()?.into_iter().filter(|path| path.matches('/').count() == 7);
