@@ -32,8 +32,8 @@ pub(super) enum Problem {
     NoRange { key: String, family: Family },
     #[error(
         "{address} of address pool {key} belongs to a node or the control plane; to use a node's own \
-         address, list the allowed ports in the pool's field nodeAddressPorts, or in an \
-         IPAddressPool's annotation kube-vip.io/node-address-ports"
+         address, {}",
+        super::policy::NODE_ADDRESS_REMEDY
     )]
     Reserved { key: String, address: IpAddr },
     /// The address was removed from its pool, or came from `loadBalancerIP`.

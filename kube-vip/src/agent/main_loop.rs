@@ -167,7 +167,9 @@ impl Agent {
         }
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
-        let events = self.connection_events.due_events(&state.connections, &state.desired);
+        let events = self
+            .connection_events
+            .due_events(&state.connections, &state.desired, |vip| state.is_off_link(vip));
         if let Some(cluster) = &mut state.cluster {
             events.into_iter().for_each(|event| cluster.reporter.event(event));
             cluster.reporter.sessions(&state.drivers.sessions());

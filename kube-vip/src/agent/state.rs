@@ -1,5 +1,6 @@
 //! The agent's state.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use super::local_connections::LocalConnections;
 use super::peers::PeerVerdicts;
 use super::sources::Sources;
 use super::status::SavedSnapshot;
-use crate::config::{Config, ServicePorts};
+use crate::config::{Config, ServicePorts, is_network};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::election::{Election, LoopIteration};
@@ -184,6 +185,12 @@ impl State {
     /// Whether the last plan had routes to announce.
     pub(super) fn has_routes(&self) -> bool {
         self.desired.announcements.routing.as_ref().is_some_and(Routing::has_routes)
+    }
+
+    /// Whether a VIP is announced on a network on which this host has no address.
+    pub(super) fn is_off_link(&self, vip: IpAddr) -> bool {
+        let mut networks = self.view.links.values().flat_map(|link| &link.addresses);
+        !self.has_routes() && !networks.any(|network| is_network(network) && network.contains(&vip))
     }
 
     /// Whether routes await the first health check of the local API server. Success raises no event, so the caller

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use super::report::{Amount, Evidence, Traffic};
 use super::{Backend, Fault, Port, Verdict};
+use crate::status::finding::announce_only_command;
 use crate::status::{Finding, Severity, Topic};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -181,9 +182,16 @@ pub(super) fn traffic_finding(
             format!(
                 "{backend} of {name} has answered recent connections, but no client has completed one"
             ),
-            "unless this is a scan or a SYN flood, let switches and stateful firewalls pass its host's replies",
+            "unless this is a scan or a SYN flood, give its host a route to the clients, and let switches and stateful firewalls pass its replies",
         ),
     };
+
+    let mut fix = fix.to_owned();
+    if let (Traffic::Incomplete(_), Some((namespace, name))) = (traffic, name.split_once('/')) {
+        fix += ". Or let kube-proxy reply through the owner: ";
+        fix += &announce_only_command(namespace, name);
+    }
+
     let report = if stands_out && amount != Amount::Few { Topic::error } else { Topic::warning };
     Some(report(Topic::Backend, evidence, fix))
 }

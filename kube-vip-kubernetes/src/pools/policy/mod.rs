@@ -34,6 +34,10 @@ pub use self::task::{PolicyWatch, Sources};
 use super::config_map::Pools;
 use super::pool::{Family, Pool};
 
+/// How to let Services use a node's own address.
+pub const NODE_ADDRESS_REMEDY: &str = "list the allowed ports in the pool's field nodeAddressPorts, or \
+                                       in an IPAddressPool's annotation kube-vip.io/node-address-ports";
+
 /// The pools in force, and the cluster state that their selectors need.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]

@@ -67,8 +67,9 @@ fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
             (Some(OutageRule::Link), node.map(reason))
         }
         Some(Rule::UnverifiedLink) if report.as_ref().is_some_and(|it| !it.has_dead_link) => {
-            let reason = "no other agent's frames arrive on the addresses' link; disable port \
-                          isolation between the nodes, and allow broadcasts of EtherType 0x88b5";
+            let reason = "no other agent's frames arrive on the addresses' link; if other nodes \
+                          are on it, disable port isolation between the nodes, and allow \
+                          broadcasts of EtherType 0x88b5";
             (Some(OutageRule::Majority), Some(reason.to_owned()))
         }
         Some(Rule::Strict(reason)) => (Some(OutageRule::Strict), Some(reason.clone())),

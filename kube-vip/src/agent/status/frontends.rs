@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Snapshot;
 use crate::agent::state::State;
-use crate::config::{Config, TransportAddr};
+use crate::config::{Config, ServiceCondition, TransportAddr};
 use crate::connections::{Port, Verdict};
 use crate::drivers::dataplane::{self, Balancer};
 use crate::drivers::proxy::Traffic;
@@ -133,8 +133,15 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
     let has_no_endpoint = frontend.pods.as_ref().is_some_and(|pods| {
         !pods.balancer.serving_endpoints().any(|pod| pod.address.is_ipv4() == key.0.is_ipv4())
     });
+    let has_placeholder = || {
+        let inputs = snapshot.connections.inputs();
+        let service = port.and_then(|port| inputs.service(port));
+        service.is_some_and(|service| {
+            service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED)
+        })
+    };
     let unavailable = match &snapshot.balancer {
-        Balancer::Programs | Balancer::Rules if has_no_endpoint => {
+        Balancer::Programs | Balancer::Rules if has_no_endpoint && !has_placeholder() => {
             Some("the Pod does not serve; only its open sessions continue".to_owned())
         }
         Balancer::Programs | Balancer::Rules => None,

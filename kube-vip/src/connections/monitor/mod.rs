@@ -125,6 +125,19 @@ impl Monitor {
         traffic_finding(inputs.name(port), backend, traffic, false)
     }
 
+    /// The frontends with a local backend whose answers no client has acknowledged lately.
+    pub(crate) fn incomplete_ports(&self) -> Vec<Port> {
+        let inputs = self.inputs();
+        let counts = self.shared.counts();
+        if !counts.has_streaks() {
+            return Vec::new();
+        }
+
+        let targets = inputs
+            .targets(|backend| matches!(counts.traffic(backend), Some(Traffic::Incomplete(_))));
+        targets.into_iter().map(|(port, _)| port).collect()
+    }
+
     /// The problems of all nodes and backends.
     pub(crate) fn problems(&self) -> Vec<Finding> {
         let (inputs, verdicts) = (self.inputs(), self.verdicts());

@@ -1,6 +1,7 @@
 //! Failing connections, as log lines and events of their Services.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tracing::{info, warn};
 
 use crate::connections::{Inputs, Monitor, Port, Verdicts};
 use crate::plan::Desired;
-use crate::status::finding::PROXY_FALLBACK;
+use crate::status::finding::{CONNECTIONS_FAIL, PROXY_FALLBACK, announce_only_command};
 
 /// By then all hosts have probed, and a Pod that was being replaced is gone.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -32,6 +33,8 @@ struct Condition {
     port: Port,
     reason: &'static str,
     note: String,
+    /// The Service's owner, which otherwise reports, does not know of it.
+    is_local: bool,
 }
 
 #[derive(Default)]
@@ -44,14 +47,29 @@ pub(crate) struct ConnectionEvents {
 
 impl ConnectionEvents {
     /// Logs changes, and returns the events that are due.
-    pub(crate) fn due_events(&mut self, monitor: &Monitor, desired: &Desired) -> Vec<Event> {
+    pub(crate) fn due_events(
+        &mut self,
+        monitor: &Monitor,
+        desired: &Desired,
+        is_off_link: impl Fn(IpAddr) -> bool,
+    ) -> Vec<Event> {
         let inputs = monitor.inputs();
         let now = Instant::now();
         let mut messages =
             BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.message())));
 
+        let mut all = conditions(&inputs, &monitor.verdicts());
+        for port in monitor.incomplete_ports() {
+            // On the address's own network, the likelier cause is a scan.
+            if is_off_link(port.address().ip())
+                && let Some(condition) = lost_replies(&inputs, port)
+            {
+                all.entry(inputs.name(port)).or_insert(condition);
+            }
+        }
+
         let mut events = Vec::new();
-        for (name, Condition { port, reason, note }) in conditions(&inputs, &monitor.verdicts()) {
+        for (name, Condition { port, reason, note, is_local }) in all {
             messages.insert(name.to_owned(), note.clone());
             let Some(service) = inputs.service(port) else { continue };
 
@@ -60,7 +78,7 @@ impl ConnectionEvents {
             episode.last = now;
             let is_due = (SETTLE..EVENT_WINDOW).contains(&(now - episode.since));
             if is_due
-                && desired.news.contains_key(&service.name)
+                && (is_local || desired.news.contains_key(&service.name))
                 && !std::mem::replace(&mut episode.has_event, true)
             {
                 let about =
@@ -92,7 +110,12 @@ impl ConnectionEvents {
 fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Condition> {
     let mut all = BTreeMap::new();
     for (port, note) in inputs.left_for_firewall() {
-        all.entry(inputs.name(port)).or_insert(Condition { port, reason: PROXY_FALLBACK, note });
+        all.entry(inputs.name(port)).or_insert(Condition {
+            port,
+            reason: PROXY_FALLBACK,
+            note,
+            is_local: false,
+        });
     }
 
     let mut alarms = BTreeMap::<_, Vec<_>>::new();
@@ -101,8 +124,20 @@ fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, 
     }
     for (name, ports) in alarms {
         if let Some((reason, note)) = verdicts.condition(inputs, ports.iter().copied()) {
-            all.insert(name, Condition { port: ports[0], reason, note });
+            all.insert(name, Condition { port: ports[0], reason, note, is_local: false });
         }
     }
     all
+}
+
+fn lost_replies(inputs: &Inputs, port: Port) -> Option<Condition> {
+    let name = &inputs.service(port)?.name;
+    let note = format!(
+        "no client completes a connection to a Pod on {}, which is not on the network of {}; \
+         give that node a route to the clients, or let kube-proxy reply through the owner: {}",
+        inputs.host(),
+        port.address().ip(),
+        announce_only_command(&name.namespace, &name.name)
+    );
+    Some(Condition { port, reason: CONNECTIONS_FAIL, note, is_local: true })
 }

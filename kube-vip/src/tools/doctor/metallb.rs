@@ -1,10 +1,13 @@
 //! Checks MetalLB's objects before a migration, and its leftovers afterwards.
 
+use std::net::IpAddr;
+
 use anyhow::Result;
 use kube_vip_kubernetes::Client;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::inspect::{Query, items, list, text};
-use kube_vip_kubernetes::pools::policy::{PolicyWatch, Sources};
+use kube_vip_kubernetes::pools::policy::{NODE_ADDRESS_REMEDY, Policy, PolicyWatch, Sources};
+use serde_json::Value;
 
 use super::cluster::client;
 use crate::status::finding::split;
@@ -23,12 +26,14 @@ pub(super) async fn check(
 
     // A running agent has these in its status.
     if !is_running {
-        findings.extend(unsupported_fields(namespace, access).await?);
+        findings.extend(differences(&client, namespace, access).await?);
     }
     Ok(findings)
 }
 
-async fn unsupported_fields(namespace: &str, access: &Access) -> Result<Vec<Finding>> {
+async fn differences(client: &Client, namespace: &str, access: &Access) -> Result<Vec<Finding>> {
+    let nodes = list(client, "/api/v1/nodes", Query::All).await?;
+
     let sources = Sources { metallb: Some(namespace.to_owned()), ..Sources::default() };
     let mut watch = PolicyWatch::start(access.clone(), sources);
     let policy = watch.policy.wait_for(Option::is_some).await?;
@@ -40,7 +45,29 @@ async fn unsupported_fields(namespace: &str, access: &Access) -> Result<Vec<Find
         let report = if problem.is_refused { Topic::error } else { Topic::warning };
         findings.push(report(Topic::OtherBalancer, evidence, fix));
     }
+    if let Some(policy) = &*policy {
+        findings.extend(nodes.iter().flat_map(|node| node_addresses(policy, node)));
+    }
     Ok(findings)
+}
+
+fn node_addresses(policy: &Policy, node: &Value) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for entry in items(&node["status"]["addresses"]) {
+        let Ok(address) = text(&entry["address"]).parse::<IpAddr>() else { continue };
+        let Some((pool, _)) = policy.pool_of(address) else { continue };
+
+        if policy.node_ports(address).is_none() {
+            let node = text(&node["metadata"]["name"]);
+            findings.push(Topic::OtherBalancer.warning(
+                format!(
+                    "pool {pool} contains {address} of node {node}, which a Service would lose"
+                ),
+                format!("if one uses it, give it a pool of its own, and {NODE_ADDRESS_REMEDY}"),
+            ));
+        }
+    }
+    findings
 }
 
 async fn dead_conversion_webhook(client: &Client) -> Result<Option<Finding>> {

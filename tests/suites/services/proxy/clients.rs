@@ -1,10 +1,12 @@
 //! Clients that need their packets to reach netfilter unchanged.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::{Host, Server, Services, eventually};
+use lab::{Connection, Host, Server, Services, eventually};
+use serde_json::json;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::super::{NODES, TIMEOUT, VISITOR, WEB, addresses, annotated, visit};
@@ -126,4 +128,38 @@ fn ask_in_reverse(vip: Ipv4Addr) -> Result<()> {
 
     socket.recv(&mut [0; 100])?;
     Ok(())
+}
+
+/// As when MetalLB is removed, long after the agents have started.
+pub(super) fn opened_under_a_predecessor(cluster: &mut Services) -> Result<()> {
+    const ADDRESS: &str = "10.77.0.140";
+    const PATH: &str = "/api/v1/namespaces/default/services/old";
+
+    serve(cluster, "")?;
+    let owner = cluster.lab.host(&cluster.lab.owner_of(addresses()[0])?);
+    let client = cluster.lab.host("c1");
+    client.shell(&format!("ip route add {ADDRESS} via {}", owner.v4()))?;
+
+    let metadata = format!(
+        "annotations: {{kube-vip.io/ignore: 'true', kube-vip.io/loadbalancerIPs: {ADDRESS}}}"
+    );
+    cluster.serve("old", "web", &metadata)?;
+    cluster
+        .admin
+        .set_status(PATH, &json!({ "loadBalancer": { "ingress": [{ "ip": ADDRESS }] } }))?;
+    expect_served(cluster, ADDRESS, 80)?;
+    let mut connection = Connection::open(client, SocketAddr::new(ADDRESS.parse()?, 80))?;
+
+    for announce_only in ["true", "false"] {
+        let annotations =
+            json!({ "kube-vip.io/ignore": null, "kube-vip.io/announce-only": announce_only });
+        cluster.admin.merge(PATH, &json!({ "metadata": { "annotations": annotations } }))?;
+        cluster.expect_owner(ADDRESS)?;
+        connection.who()?;
+    }
+    cluster.expect_all_pods(ADDRESS.parse()?)?;
+
+    // Unknown segments are reset only once the table has settled.
+    sleep(Duration::from_secs(3));
+    connection.who().map(drop)
 }

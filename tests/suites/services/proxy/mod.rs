@@ -39,6 +39,8 @@ fn what_kube_proxy_serves_is_served() -> Result<()> {
         ("a rule on the original destination", nat::original_destination),
         ("a segment outside the window", nat::segment_outside_the_window),
         ("TFTP", nat::tftp),
+        ("a node without the clients' network", nat::node_without_the_clients_network),
+        ("connections of a predecessor", clients::opened_under_a_predecessor),
         ("svc_redirect_pods", clients::redirected_by_setting),
         ("too many ports", endpoints::too_many_ports),
     ])

@@ -177,3 +177,18 @@ pub(super) fn segment_outside_the_window(cluster: &mut Services) -> Result<()> {
     ensure!(!rules.contains("packets 0 "), "no segment was spoilt");
     Ok(())
 }
+
+/// The Pod's node is not on the address's network, and its gateway drops the replies.
+pub(super) fn node_without_the_clients_network(cluster: &mut Services) -> Result<()> {
+    cluster.run_pod("n3", "far")?;
+    let (node, client) = (cluster.lab.host("n3"), cluster.lab.host("c1"));
+    client.shell("ip address add 10.89.0.201/24 dev eth0")?;
+    node.shell(&format!("ip route add 10.89.0.0/24 via {}", cluster.server.host().v4()))?;
+    cluster.serve("far", "far", &annotated(&["10.89.0.100"]))?;
+
+    let target = "10.89.0.100:80".parse()?;
+    expect_advice(cluster, "far", || {
+        let _ = Attempt::to(client, target, Duration::from_millis(500));
+    })?;
+    cluster.expect_event("far", "ConnectionsFail", "n3, which is not on the network of")
+}

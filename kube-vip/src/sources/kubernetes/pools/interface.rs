@@ -46,7 +46,7 @@ pub(super) fn choose(
         if allowed.is_empty() && exposure.rule.routes.is_none() {
             let text = format!(
                 "{address} is in no subnet of this node, which would announce it on {first}; name the \
-                 clients' interface in the field interfaces"
+                 clients' interface in the field interfaces, or select only the nodes on that network"
             );
             exposure.warnings.push(ServiceCondition::new("InterfaceGuessed", text));
         }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use kube_vip_base::reuse;
 use kube_vip_common::lease::LEASES;
 use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::pools::policy::NODE_ADDRESS_REMEDY;
 use kube_vip_kubernetes::services::{Name, Omission, Service, Services as Objects, Slice, Slices};
 
 use self::reservation::Request;
@@ -346,7 +347,7 @@ impl<'a> Builder<'a, '_> {
         if let Some((vip, node)) = vips.iter().find_map(of_node) {
             let why = format!(
                 "{vip} is the address of node {node}, which would be cut off; set an unused \
-                 address (annotation kube-vip.io/loadbalancerIPs)"
+                 address (annotation kube-vip.io/loadbalancerIPs), or {NODE_ADDRESS_REMEDY}"
             );
             return Err(ServiceCondition::new("AddressRefused", why));
         }

@@ -1,6 +1,8 @@
 //! Keeps the connections that the service proxy accepted before this host balanced their port.
 //!
-//! That happens under Go kube-vip, without eBPF, for a port that appears while no agent runs, and for one that returns.
+//! That happens under Go kube-vip or MetalLB, without eBPF, for a port that appears while no agent runs, and for one
+//! that returns.
+//!
 //! Each connection gets the records that it would have from a delegated port, so its packets still reach conntrack
 //! unchanged.
 
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::removed_ports::RemovedPorts;
-use crate::config::TransportAddr;
+use crate::config::{Protocol, TransportAddr};
 use crate::drivers::dataplane::ebpf::clock;
 use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
 use crate::drivers::dataplane::ebpf::records::Flow;
@@ -23,9 +25,16 @@ use crate::plan::DataPlane;
 /// A new agent has planned all existing ports within this time.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
 
+/// Most later ports have no connections, and a large conntrack table is slow to read. They get this much of each
+/// [`BUDGET_PERIOD`].
+const BUDGET: Duration = Duration::from_millis(500);
+const BUDGET_PERIOD: Duration = Duration::from_secs(20);
+
 #[derive(Default)]
 pub(super) struct Adoption {
     first_update: Option<Instant>,
+    period_start: Option<Instant>,
+    spent: Duration,
     /// The new ports of this update that have such connections.
     pub(super) ports: BTreeSet<TransportAddr>,
 }
@@ -42,10 +51,23 @@ impl Adoption {
         let is_starting =
             self.first_update.get_or_insert_with(Instant::now).elapsed() < STARTUP_TIME;
         let has_service_proxy = desired.clients.leaves_udp;
-        if has_service_proxy {
-            let ports = new_ports.filter(|port| is_starting || removed.was_deleted(port));
-            self.ports = adopt(tables, desired, &ports.collect())?;
+        if !has_service_proxy {
+            return Ok(());
         }
+
+        let now = Instant::now();
+        if self.period_start.is_none_or(|start| now > start + BUDGET_PERIOD) {
+            self.period_start = Some(now);
+            self.spent = Duration::ZERO;
+        }
+
+        // A later UDP port's entries may lead to a deleted Service's Pods.
+        let has_time = self.spent < BUDGET;
+        let ports = new_ports.filter(|port| {
+            is_starting || removed.was_deleted(port) || has_time && port.2 == Protocol::Tcp
+        });
+        self.ports = adopt(tables, desired, &ports.collect())?;
+        self.spent += now.elapsed();
         Ok(())
     }
 

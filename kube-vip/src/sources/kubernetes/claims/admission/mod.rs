@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::networks::{ALLOWED, Namespaces, ServiceNetworks};
+use kube_vip_kubernetes::pools::policy::NODE_ADDRESS_REMEDY;
 use kube_vip_kubernetes::services::{Ingress, Name, Services};
 
 use super::super::link_addresses::LinkAddresses;
@@ -101,6 +102,9 @@ impl<'a> Admission<'a> {
     /// The reason why Services in `namespace` cannot use `address`, or `None` if they can.
     pub(super) fn refusal(&self, namespace: &str, address: IpAddr) -> Option<String> {
         const FREE: &str = "set an unused address (annotation kube-vip.io/loadbalancerIPs)";
+        if let Some(holder @ AddressOwner::Node(_)) = self.addresses.get(&address) {
+            return Some(format!("{address} is {holder}; {FREE}, or {NODE_ADDRESS_REMEDY}"));
+        }
         if let Some(holder) = self.addresses.get(&address) {
             return Some(format!("{address} is {holder}; {FREE}"));
         }
