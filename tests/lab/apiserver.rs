@@ -288,8 +288,10 @@ impl ApiServer {
     pub(crate) fn wait_ready(&mut self) -> Result<()> {
         eventually(TIMEOUT, "the API server is ready", || {
             self.server.expect_running()?;
-            self.ask("asking for kube-system", async move |client| {
-                Api::<Namespace>::all(client).get(NAMESPACE).await.map(drop)
+            self.ask("asking for the first namespaces", async move |client| {
+                let namespaces = Api::<Namespace>::all(client);
+                namespaces.get(NAMESPACE).await?;
+                namespaces.get("default").await.map(drop)
             })
         })?;
         self.server.prefer();

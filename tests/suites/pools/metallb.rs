@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::{MetalLb, Reader, Router, Services, eventually};
+use lab::{MetalLb, Router, Services, eventually};
 use serde_json::{Value, json};
 
 use super::{
@@ -197,9 +197,13 @@ fn node_address(cluster: &Services) -> Result<()> {
     )?;
     serve(cluster, "own", "metallb.io/address-pool: own")?;
     cluster.expect_event("own", "AddressPoolExhausted", "kube-vip.io/node-address-ports")?;
-    Reader::administrator(cluster.server.host(), &cluster.server)?.types(
-        "(kube-vip doctor --arp --services --metallb --interface eth0 || true) | grep '10.77.0.12 of node n2'",
-    )?;
+
+    let report = cluster.server.host().shell(&format!(
+        "KUBECONFIG='{}' '{}' doctor --arp --services --metallb --interface eth0 || true",
+        cluster.server.kubeconfig().display(),
+        lab::program()?.display()
+    ))?;
+    ensure!(report.contains("10.77.0.12 of node n2"), "{report}");
 
     allow("443")?;
     cluster.expect_event("own", "AddressRefused", "allows only the ports [443]")?;
