@@ -5,7 +5,9 @@
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::client::{ClientEnd, TO_BACKEND, TO_VIP};
 use kube_vip_common::filter::{Bit, TRANSPORT};
-use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, PROXY_SERVES_PODS, RESTRICTED};
+use kube_vip_common::frontend::{
+    CLIENT_AFFINITY, Frontend, HOST_ADDRESS, PROXY_SERVES_PODS, RESTRICTED,
+};
 use kube_vip_common::growth::Group;
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::PROBE_PRIORITY;
