@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use kube_vip_base::Symbol;
 
 use super::features::wireguard;
+use super::frontends::side_networks;
 use super::vips::Vips;
 use super::{
     AlternatePath, Backend, ForwardingPath, HopKind, Node, NodePaths, nat, nodes, peers, seed,
@@ -34,6 +36,8 @@ pub(super) struct Topology<'a> {
     pub(super) vips: &'a Vips,
     /// The addresses of all hosts.
     pub(super) hosts: HashSet<IpAddr>,
+    /// See [`side_networks::of`].
+    pub(super) side_networks: Vec<(u32, IpNet)>,
     /// Host ids by MAC address, computed lazily.
     by_mac: OnceCell<BTreeMap<Mac, String>>,
     /// For IPv6 and IPv4, computed lazily.
@@ -58,6 +62,7 @@ impl<'a> Topology<'a> {
             detours: alternate_paths,
             vips,
             hosts,
+            side_networks: side_networks::of(view),
             by_mac,
             is_cut_off: Default::default(),
             ways: paths,

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::backend_paths::Topology;
+use super::frontends::side_networks;
 use super::{Desired, Frontend, peers};
 use crate::config::{LoadBalancer, TransportAddr};
 use crate::view::View;
@@ -32,6 +33,7 @@ impl<'a> PreviousPlan<'a> {
                 == (&new.local_peer, &new.remote_peers, new.single_node)
                 && (&old.interface, &old.uplinks) == (&new.interface, &new.uplinks)
                 && old.nat_ports == new.nat_ports
+                && old.link_addresses == new.link_addresses
                 && !old
                     .features
                     .rules
@@ -55,6 +57,7 @@ impl<'a> PreviousPlan<'a> {
             && self.view.proxy_ports() == view.proxy_ports()
             && self.view.dead_links() == view.dead_links()
             && links(self.view) == links(view)
+            && side_networks::of(self.view) == topology.side_networks
             && assigned_local_addresses(self.view) == assigned_local_addresses(view)
             && obstacles(self.view) == obstacles(view)
     }

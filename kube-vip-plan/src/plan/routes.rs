@@ -174,7 +174,15 @@ fn withhold_reason(
     // Services may share an address: one that can be served here is enough.
     let ports = view.ports.starting_at(&(*address, 0, Protocol::Tcp));
     let ports = ports.take_while(|(port, _)| port.0 == *address);
-    let mut lacks = ports.map(|(_, balancer)| missing_endpoint_reason(view, balancer, address));
+    let ports: Vec<_> = ports.collect();
+
+    // A port without a frontend reaches the service proxy only where the address is assigned.
+    if !owns && !vip.is_routed() && ports.iter().any(|(_, balancer)| balancer.lacks_frontend()) {
+        return Some(Withheld::NotOwner);
+    }
+
+    let mut lacks =
+        ports.into_iter().map(|(_, balancer)| missing_endpoint_reason(view, balancer, address));
     let first = lacks.next()??;
     lacks.all(|it| it.is_some()).then_some(first)
 }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use super::side_networks;
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
 use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
@@ -24,6 +25,12 @@ pub(super) fn apply(
     frontend.delegated = match balancer.forwarding {
         Forwarding::Bypass => Some("kube-vip only announces the address".into()),
         _ if let Some(rule) = firewall_rule(topology.view, balancer, vip) => Some(rule.into()),
+        _ if topology.view.has_service_proxy
+            && !nat::preserves_client_ip(balancer)
+            && let Some(reason) = side_networks::missing_on_peer(topology, vip, frontend) =>
+        {
+            Some(reason.into())
+        }
         _ if topology.view.has_service_proxy => {
             let reason = reason(topology, balancer, frontend);
             if reason.is_some() && bypass_dead_pods(topology, balancer, frontend) {

@@ -2,6 +2,7 @@
 
 mod delegation;
 mod offline_nodes;
+pub(super) mod side_networks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -192,3 +192,22 @@ pub(super) fn node_without_the_clients_network(cluster: &mut Services) -> Result
     })?;
     cluster.expect_event("far", "ConnectionsFail", "n3, which is not on the network of")
 }
+
+/// Only n1 has a card on the clients' network, and the Pod's node has no route there.
+pub(super) fn second_card_on_one_node(cluster: &mut Services) -> Result<()> {
+    const ADDRESS: &str = "10.77.200.110";
+
+    cluster.lab.side_network(&["n1", "c1"])?;
+    cluster.run_pod("n2", "edge")?;
+    let annotations = format!(
+        "annotations: {{kube-vip.io/loadbalancerIPs: {ADDRESS}, kube-vip.io/serviceInterface: eth1, \
+         kube-vip.io/forcePerServiceElection: 'true'}}"
+    );
+    cluster.serve("edge", "edge", &annotations)?;
+
+    expect_served(cluster, ADDRESS, 80)?;
+    ask(cluster.lab.host("c1"), &format!("{ADDRESS}:80"))?;
+    let status = cluster.status_of("n1")?["services"].to_string();
+    ensure!(status.contains("n2 has Pods, but no address in 10.77.200.0/24"), "{status}");
+    Ok(())
+}

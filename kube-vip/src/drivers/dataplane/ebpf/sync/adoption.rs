@@ -26,7 +26,7 @@ use crate::plan::DataPlane;
 const STARTUP_TIME: Duration = Duration::from_secs(10);
 
 /// Most later ports have no connections, and a large conntrack table is slow to read. They get this much of each
-/// [`BUDGET_PERIOD`].
+/// [`BUDGET_PERIOD`], unless the last reading has shown connections.
 const BUDGET: Duration = Duration::from_millis(500);
 const BUDGET_PERIOD: Duration = Duration::from_secs(20);
 
@@ -35,6 +35,8 @@ pub(super) struct Adoption {
     first_update: Option<Instant>,
     period_start: Option<Instant>,
     spent: Duration,
+    /// All ports that the proxy had connections for at the last reading.
+    in_use: BTreeSet<TransportAddr>,
     /// The new ports of this update that have such connections.
     pub(super) ports: BTreeSet<TransportAddr>,
 }
@@ -64,9 +66,11 @@ impl Adoption {
         // A later UDP port's entries may lead to a deleted Service's Pods.
         let has_time = self.spent < BUDGET;
         let ports = new_ports.filter(|port| {
-            is_starting || removed.was_deleted(port) || has_time && port.2 == Protocol::Tcp
+            let is_worth_reading = has_time || self.in_use.contains(port);
+            is_starting || removed.was_deleted(port) || is_worth_reading && port.2 == Protocol::Tcp
         });
-        self.ports = adopt(tables, desired, &ports.collect())?;
+        let ports = ports.collect();
+        self.ports = adopt(tables, desired, &ports, &mut self.in_use)?;
         self.spent += now.elapsed();
         Ok(())
     }
@@ -77,7 +81,7 @@ impl Adoption {
         tables: &FlowTables,
         desired: &DataPlane,
     ) -> Result<(), SysError> {
-        let ports = adopt(tables, desired, &std::mem::take(&mut self.ports))?;
+        let ports = adopt(tables, desired, &std::mem::take(&mut self.ports), &mut self.in_use)?;
         if !ports.is_empty() {
             info!(ports = ports.len(), "keeping the service proxy's open connections");
         }
@@ -90,13 +94,14 @@ fn adopt(
     tables: &FlowTables,
     desired: &DataPlane,
     ports: &BTreeSet<TransportAddr>,
+    in_use: &mut BTreeSet<TransportAddr>,
 ) -> Result<BTreeSet<TransportAddr>, SysError> {
     let mut used = BTreeSet::new();
     if ports.is_empty() {
         return Ok(used);
     }
 
-    for flow in proxied_flows(ports) {
+    for flow in proxied_flows(ports, in_use) {
         // A former owner's entry would draw the session away from its present Pod.
         let is_held = desired.vips.get(&flow.vip.ip()).is_some_and(|vip| vip.held);
         if is_local(desired, flow.client.ip()) || flow.is_udp() && !is_held {
@@ -112,15 +117,24 @@ fn adopt(
     Ok(used)
 }
 
-fn proxied_flows(ports: &BTreeSet<TransportAddr>) -> Vec<Flow> {
+/// Returns the connections to `ports`, and sets `in_use` to all ports that have any.
+fn proxied_flows(
+    ports: &BTreeSet<TransportAddr>,
+    in_use: &mut BTreeSet<TransportAddr>,
+) -> Vec<Flow> {
+    in_use.clear();
+
     let mut flows = Vec::new();
     let result = Filter::open().and_then(|filter| {
         filter.connections(|connection| {
             let client = SocketAddr::new(connection.addresses[0], connection.client_port);
             let flow = Flow { client, vip: connection.target, protocol: connection.protocol };
             let is_proxied = !connection.is_closed && connection.server != connection.target;
-            if is_proxied && flow.port().is_some_and(|port| ports.contains(&port)) {
-                flows.push(flow);
+            if is_proxied && let Some(port) = flow.port() {
+                in_use.insert(port);
+                if ports.contains(&port) {
+                    flows.push(flow);
+                }
             }
         })
     });

@@ -1,0 +1,67 @@
+//! Finds the Pods whose node lacks the network of a VIP on a second card.
+//!
+//! Such a node would reply through its default gateway, which may have no way to the clients, or drop a connection of
+//! which it sees only one direction.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::config::is_network;
+use crate::plan::backend_paths::Topology;
+use crate::plan::{ForwardingPath, Frontend, vips};
+use crate::view::View;
+
+/// The networks in which this node has an address that its Node object does not list, with their interfaces' indices.
+pub(in crate::plan) fn of(view: &View) -> Vec<(u32, IpNet)> {
+    let listed = &view.config.local_peer.addresses;
+    let mut networks = Vec::new();
+    for link in view.links.values() {
+        for network in link.addresses.iter().filter(|network| is_network(network)) {
+            if !listed.iter().any(|address| network.contains(address)) {
+                networks.push((link.index, network.trunc()));
+            }
+        }
+    }
+    networks
+}
+
+/// Names a node that has ready Pods, but is not on the VIP's network.
+pub(super) fn missing_on_peer(
+    topology: &Topology<'_>,
+    vip: IpAddr,
+    frontend: &Frontend,
+) -> Option<String> {
+    let view = topology.view;
+    let (interface, network) =
+        topology.side_networks.iter().find(|(_, network)| network.contains(&vip))?;
+    if frontend.routed || vips::link(view, &vip)?.index != *interface {
+        return None;
+    }
+
+    for pod in frontend.served_by().values() {
+        if let Some(node) = pod.node.as_deref()
+            && pod.weight > 0
+            && pod.way == ForwardingPath::Peer
+            && lacks_network(topology, node, *interface, network) == Some(true)
+        {
+            return Some(format!("{node} has Pods, but no address in {network} to reply from"));
+        }
+    }
+    None
+}
+
+/// `None` if the node has not published its addresses.
+fn lacks_network(
+    topology: &Topology<'_>,
+    name: &str,
+    interface: u32,
+    network: &IpNet,
+) -> Option<bool> {
+    let node = topology.nodes.get(name)?;
+    let published = topology.view.config.link_addresses.get(name)?;
+
+    let is_on_link = node.hop(network.addr().is_ipv4())?.interface == interface;
+    let has_address = node.addresses.iter().chain(published).any(|own| network.contains(own));
+    Some(!is_on_link && !has_address)
+}
