@@ -25,6 +25,7 @@ mod outage;
 mod overflow;
 mod plan;
 mod profile;
+mod refusals;
 mod report;
 mod routers;
 mod seed;
@@ -87,7 +88,7 @@ struct Arguments {
 }
 
 /// Section names, in execution order.
-const SECTIONS: [&str; 21] = [
+const SECTIONS: [&str; 22] = [
     "packets",
     "profile",
     "verifier",
@@ -101,6 +102,7 @@ const SECTIONS: [&str; 21] = [
     "services",
     "changes",
     "kubeProxy",
+    "refusals",
     "egress",
     "routers",
     "memory",
@@ -112,12 +114,13 @@ const SECTIONS: [&str; 21] = [
 ];
 
 /// Slow sections, which run only when named.
-const LONG: [&str; 12] = [
+const LONG: [&str; 13] = [
     "egress",
     "failover",
     "services",
     "changes",
     "kubeProxy",
+    "refusals",
     "routers",
     "memory",
     "metallb",
@@ -181,7 +184,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 21] = [
+    let sections: [(&str, &dyn Fn() -> Section); 22] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -195,6 +198,11 @@ fn measure(arguments: &Arguments) {
         ("services", &|| services(arguments.only.as_deref(), arguments.peer.as_deref())),
         ("changes", &|| changes(quick)),
         ("kubeProxy", &|| beside_kube_proxy(quick)),
+        ("refusals", &|| Section {
+            key: "refusals",
+            title: "Stopping backends, at 200 new connections a second".to_owned(),
+            rows: reason(refusals::measure()),
+        }),
         ("egress", &|| Section {
             key: "egress",
             title: "Egress, beside nftables SNAT".to_owned(),

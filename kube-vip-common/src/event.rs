@@ -37,13 +37,16 @@ pub const ARP_CONFLICT: u32 = 1;
 pub const ND_CONFLICT: u32 = 2;
 /// No source port was free for a new NAT flow.
 pub const PORTS_EXHAUSTED: u32 = 3;
+/// A backend's refusal was withheld from its client.
+#[doc(hidden)]
+pub const REFUSAL_WITHHELD: u32 = 4;
 /// A line for the log; the lower bits are a [`Reason`](crate::stats::Reason). Not limited by [`INTERVAL`].
 pub const LOG_LINE: u32 = 1 << 16;
 
 /// Minimum nanoseconds between events of one kind. Excess events are only counted.
 pub const INTERVAL: u64 = 100_000_000;
 
-/// Number of rate-limited event kinds, and the size of `EVENT_TIMES`.
+/// The size of `EVENT_TIMES`, which limits the rate of the kinds below this number.
 pub const KINDS: usize = 4;
 
 assert_size!(EventTime: 8, Event: 40);

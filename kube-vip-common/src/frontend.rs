@@ -118,6 +118,10 @@ pub const SILENT: u32 = 1 << 8;
 /// Flag of [`Frontend`]: if there is a service proxy, sockets in other network namespaces are not redirected.
 pub const PROXY_SERVES_PODS: u32 = 1 << 9;
 
+/// Flag of [`Frontend`]: a refused connection could go to another backend.
+#[doc(hidden)]
+pub const HAS_SPARE_BACKEND: u32 = 1 << 10;
+
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
 
 #[deprecated = "renamed to `CACHE_BUCKETS`"]

@@ -21,7 +21,8 @@ pub struct Handshakes {
     pub refused: u32,
     /// Those of `opened` that repeat an earlier packet's addresses and ports.
     pub retried: u32,
-    pad: u32,
+    /// Those of `refused` that were dropped, so that the client retries.
+    pub withheld: u32,
 }
 
 assert_size!(Handshakes: 24);

@@ -76,6 +76,10 @@ pub const UNATTENDED: u32 = 16384;
 /// A peer's programs run without an agent, which would report their UDP sessions.
 pub const HAS_UNATTENDED_PEER: u32 = 32768;
 
+/// The agent excludes backends that refuse connections, so their first refusal can be withheld.
+#[doc(hidden)]
+pub const EXCLUDES_BACKENDS: u32 = 1 << 16;
+
 assert_size!(Settings: 40);
 
 #[deprecated = "renamed to `REDIRECT_WITHOUT_AGENT`"]

@@ -12,6 +12,7 @@ pub(crate) const ANSWERED: u32 = 1 << 1;
 pub(crate) const COMPLETED: u32 = 1 << 2;
 pub(crate) const REFUSED: u32 = 1 << 3;
 pub(crate) const RETRIED: u32 = 1 << 4;
+pub(crate) const WITHHELD: u32 = 1 << 5;
 
 #[inline(always)]
 pub(crate) fn count(backend: u32, events: u32) {
@@ -35,6 +36,7 @@ extern "C" fn count_handshake(backend: u32, events: u32) -> u32 {
     add(&mut counts.completed, COMPLETED);
     add(&mut counts.refused, REFUSED);
     add(&mut counts.retried, RETRIED);
+    add(&mut counts.withheld, WITHHELD);
     1
 }
 

@@ -32,6 +32,7 @@ pub mod ownership;
 pub mod packet;
 mod plain;
 pub mod record;
+pub mod refusal;
 mod relay_cache;
 pub mod tc;
 mod virtual_mac;

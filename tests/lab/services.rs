@@ -263,6 +263,26 @@ impl Services {
         self.admin.delete_within(&path_of_pod(name), 30)
     }
 
+    /// Replaces each Pod by one on the next node. An old Pod closes its listener as soon as it is deleted.
+    pub fn roll_pods(&mut self, app: &str) -> Result<()> {
+        const STEP: Duration = Duration::from_millis(1500);
+
+        let nodes = self.node_names();
+        for _ in 0..self.pods.len() {
+            let old = self.pods[0].name().to_owned();
+            let position = nodes.iter().position(|node| node == self.pods[0].node().name());
+            self.run_pod(&nodes[(position.unwrap_or(0) + 1) % nodes.len()], app)?;
+            // As with `minReadySeconds`.
+            std::thread::sleep(STEP / 3);
+
+            self.drain_pod(&old)?;
+            self.set_listening(&old, false)?;
+            std::thread::sleep(STEP);
+            self.end_pod(&old)?;
+        }
+        Ok(())
+    }
+
     /// Kills and deletes a Pod.
     pub fn end_pod(&mut self, name: &str) -> Result<()> {
         self.pods.retain(|pod| pod.name() != name);

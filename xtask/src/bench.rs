@@ -40,7 +40,7 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 9] = [
+const WITH_KUBERNETES: [&str; 10] = [
     "--kubernetes",
     "changes",
     "egress",
@@ -48,6 +48,7 @@ const WITH_KUBERNETES: [&str; 9] = [
     "kubeProxy",
     "memory",
     "metallb",
+    "refusals",
     "routers",
     "services",
 ];

@@ -241,7 +241,7 @@ fn peers(args: &Args) -> Result<Variables> {
     let mut variables = vec![("KUBE_VIP_KUBERNETES", kubernetes.directory().into())];
     let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
     variables.extend(kernels.map(|kernels| (kernels::VARIABLE, kernels.into())));
-    for tools in [kernels::gateways, kernels::wireguard] {
+    for tools in [kernels::gateways, kernels::servers, kernels::wireguard] {
         variables.extend(tools(&args.arguments)?.map(|(name, directory)| (name, directory.into())));
     }
     if kernels::need_routers(&args.arguments) {

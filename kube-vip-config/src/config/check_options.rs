@@ -16,8 +16,10 @@ pub struct CheckOptions {
     /// Replaces the period while results contradict the backend's state.
     pub fast_period: Option<Duration>,
     pub proxy_protocol: Option<ProxyProtocol>,
-    /// For a dialogue. An HTTP probe has its own.
+    /// For a dialogue or a database. An HTTP probe has its own.
     pub tls: Option<Trust>,
+    /// The name that `tls` asks for and verifies. Without one, any name passes.
+    pub server_name: Option<String>,
     pub test: Option<Test>,
 }
 

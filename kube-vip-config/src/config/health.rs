@@ -42,6 +42,16 @@ impl HealthCheck {
         self.options.as_ref()?.test.as_ref()
     }
 
+    /// The configured TLS server name.
+    #[doc(hidden)]
+    pub fn server_name(&self) -> Option<&str> {
+        let host = match &self.probe {
+            Probe::Http(http) => http.host.as_deref()?,
+            Probe::Tcp => self.options.as_ref()?.server_name.as_deref()?,
+        };
+        Some(host.rsplit_once(':').map_or(host, |(name, _port)| name))
+    }
+
     /// How the server is verified, if the check uses TLS.
     pub fn trust(&self) -> Option<&Trust> {
         match &self.probe {

@@ -33,6 +33,10 @@ pub struct BalancerOptions {
     pub is_proxied: bool,
     /// Further addresses, on which the TCP proxy listens.
     pub listen: Vec<IpAddr>,
+    /// `::` in `listen` does not include IPv4.
+    pub is_ipv6_only: bool,
+    /// The proxies with this name give a client the same server.
+    pub affinity_group: Option<String>,
     pub algorithm: Algorithm,
     pub proxy_protocol: Option<ProxyProtocol>,
     /// A backend that fails its check loses its connections.
@@ -107,9 +111,11 @@ pub struct VipRoute {
 }
 
 impl BalancerOptions {
-    /// Whether a wildcard in [`Self::listen`] includes an address. `::` includes both IP versions.
+    /// Whether a wildcard in [`Self::listen`] includes an address.
     pub fn covers(&self, address: IpAddr) -> bool {
-        self.listen.iter().any(|it| it.is_unspecified() && (it.is_ipv6() || address.is_ipv4()))
+        self.listen.iter().filter(|listen| listen.is_unspecified()).any(|wildcard| {
+            wildcard.is_ipv4() == address.is_ipv4() || wildcard.is_ipv6() && !self.is_ipv6_only
+        })
     }
 
     pub fn backup_rank(&self, backend: &SocketAddr) -> Option<usize> {

@@ -1,14 +1,16 @@
 //! Parses a load balancer's keys for the TCP proxy, backups and slow start.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use super::reader::Section;
-use crate::config::{Algorithm, BalancerOptions, Protocol, ProxyProtocol};
+use crate::config::{Algorithm, BalancerOptions, LoadBalancer, Protocol, ProxyProtocol};
 use crate::text::quote;
 
-pub(super) const KEYS: [&str; 7] = [
+pub(super) const KEYS: [&str; 9] = [
     "listen",
+    "ipv6Only",
+    "affinityGroup",
     "algorithm",
     "proxyProtocol",
     "closeFailed",
@@ -28,9 +30,12 @@ pub(super) fn read(
     protocol: Option<Protocol>,
     vips: &[IpAddr],
 ) -> BalancerOptions {
+    let is_ipv6_only = entry.boolean("ipv6Only").unwrap_or(false);
     let options = BalancerOptions {
         is_proxied: entry.is("forwardingMethod", "proxy"),
-        listen: listen(entry, vips),
+        listen: listen(entry, vips, is_ipv6_only),
+        is_ipv6_only,
+        affinity_group: entry.name("affinityGroup"),
         algorithm: entry.choice("algorithm", &ALGORITHMS).unwrap_or_default(),
         proxy_protocol: proxy_protocol(entry),
         closes_failed: entry.boolean("closeFailed").unwrap_or(false),
@@ -39,7 +44,13 @@ pub(super) fn read(
         slow_start: entry.duration("slowStart", Duration::from_secs(1)..=Duration::from_hours(1)),
         ..BalancerOptions::default()
     };
+
+    if options.affinity_group.is_some() && !entry.is("sessionAffinity", "ClientIP") {
+        entry.problem("affinityGroup", "needs `sessionAffinity: ClientIP`");
+    }
     for (key, is_set) in [
+        ("ipv6Only", is_ipv6_only),
+        ("affinityGroup", options.affinity_group.is_some()),
         ("algorithm", options.algorithm != Algorithm::RoundRobin),
         ("proxyProtocol", options.proxy_protocol.is_some()),
         ("closeFailed", options.closes_failed),
@@ -70,7 +81,7 @@ pub(super) fn proxy_protocol(section: &Section<'_>) -> Option<ProxyProtocol> {
     section.choice("proxyProtocol", &[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])
 }
 
-fn listen(entry: &Section<'_>, vips: &[IpAddr]) -> Vec<IpAddr> {
+fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
     for word in entry.string_list("listen").into_iter().map(|it| it.value) {
         let all = word.eq_ignore_ascii_case("all").then_some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
@@ -90,8 +101,40 @@ fn listen(entry: &Section<'_>, vips: &[IpAddr]) -> Vec<IpAddr> {
     }
     addresses.sort_unstable();
     addresses.dedup();
-    if let Some(wildcard) = addresses.iter().copied().rfind(IpAddr::is_unspecified) {
-        addresses.retain(|it| *it == wildcard || wildcard.is_ipv4() && it.is_ipv6());
+
+    if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
+        addresses
+            .retain(|other| if other.is_ipv4() { is_ipv6_only } else { other.is_unspecified() });
+    }
+    if addresses.contains(&Ipv4Addr::UNSPECIFIED.into()) {
+        addresses.retain(|other| other.is_ipv6() || other.is_unspecified());
     }
     addresses
+}
+
+/// Rejects a backend that is the proxy's own listener. The plan finds the loops that depend on the host.
+pub(super) fn reject_loops(
+    entry: &Section<'_>,
+    balancer: &LoadBalancer,
+    options: &BalancerOptions,
+) {
+    let mut backends =
+        Vec::from_iter(balancer.backends.iter().map(|backend| (backend.address, backend.port)));
+    for backend in &options.names {
+        if options.is_proxied && backend.name == "localhost" {
+            backends.push((Ipv4Addr::LOCALHOST.into(), backend.port));
+        }
+    }
+
+    for (address, port) in backends {
+        let is_listener =
+            options.listen.contains(&address) || address.is_loopback() && options.covers(address);
+        if is_listener && port == balancer.port {
+            let message = format!(
+                "{address} port {port} is this load balancer's own listener; give the server \
+                 another port, or name other addresses in `listen`"
+            );
+            entry.problem("backends", message);
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Parses `loadBalancers`.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,7 +82,11 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
             Kind::Http => {
                 if let Some(lb) = http::read(&entry, defaults) {
                     seen.name(&entry, &lb.name);
-                    seen.port(&entry, (lb.bind_to_vip, Protocol::Tcp, lb.port), None);
+                    if lb.bind_to_vip {
+                        seen.vip_port(&entry, Protocol::Tcp, lb.port, None);
+                    } else {
+                        seen.host_port(&entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
+                    }
                     found.proxied.push(lb);
                 }
                 continue;
@@ -94,16 +98,10 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
         if let Some(lb) = load_balancer(&entry, protocol, defaults, &mut options) {
             seen.name(&entry, &lb.name);
             if lb.bind_to_vip {
-                seen.port(&entry, (true, lb.protocol, lb.port), lb.vips.as_deref());
+                seen.vip_port(&entry, lb.protocol, lb.port, lb.vips.as_deref());
             }
             if !lb.bind_to_vip || !options.listen.is_empty() {
-                let is_specific =
-                    |all: &&[IpAddr]| all.first().is_some_and(|it| !it.is_unspecified());
-                seen.port(
-                    &entry,
-                    (false, lb.protocol, lb.port),
-                    Some(&options.listen[..]).filter(is_specific),
-                );
+                seen.host_port(&entry, lb.protocol, lb.port, &options);
             }
             if options != BalancerOptions::default() {
                 found.options.insert(Arc::clone(&lb.name), options);
@@ -119,7 +117,14 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
 struct Seen {
     names: BTreeMap<String, String>,
     /// The load balancers of each port by VIP; `None` stands for all addresses.
-    frontends: BTreeMap<(bool, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
+    frontends: BTreeMap<(Place, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    Vips,
+    /// The host's addresses of this wildcard's IP version.
+    Host(IpAddr),
 }
 
 impl Seen {
@@ -133,29 +138,71 @@ impl Seen {
         }
     }
 
-    fn port(
+    fn vip_port(
         &mut self,
         entry: &Section<'_>,
-        frontend: (bool, Protocol, u16),
+        protocol: Protocol,
+        port: u16,
         vips: Option<&[IpAddr]>,
     ) {
-        let users = self.frontends.entry(frontend).or_default();
-        let mut other =
-            if vips.is_some() { users.get(&None) } else { users.values().next() }.cloned();
-        for vip in vips.map_or(vec![None], |vips| vips.iter().copied().map(Some).collect()) {
-            other = other.or(users.insert(vip, entry.path.clone()));
-        }
-        if let Some(other) = other {
-            let (on_vip, protocol, port) = frontend;
-            let place = if on_vip { "the VIP" } else { "the hosts" };
-            let message = format!(
-                "{} port {port} of {place} is already used by {other}; choose another port, or merge \
-                 the two load balancers",
-                protocol.name()
-            );
-            entry.problem("port", message);
+        if let Some(other) = self.claim(entry, (Place::Vips, protocol, port), vips) {
+            entry.problem("port", port_in_use(protocol, port, "the VIP", &other));
         }
     }
+
+    fn host_port(
+        &mut self,
+        entry: &Section<'_>,
+        protocol: Protocol,
+        port: u16,
+        options: &BalancerOptions,
+    ) {
+        let mut other = None;
+        for wildcard in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
+            let frontend = (Place::Host(wildcard), protocol, port);
+            let mut addresses = options.listen.clone();
+            addresses.retain(|address| address.is_ipv4() == wildcard.is_ipv4());
+
+            if options.listen.is_empty() || options.covers(wildcard) {
+                other = other.or(self.claim(entry, frontend, None));
+            } else if !addresses.is_empty() {
+                other = other.or(self.claim(entry, frontend, Some(&addresses)));
+            }
+        }
+
+        if let Some(other) = other {
+            entry.problem("port", port_in_use(protocol, port, "the hosts", &other));
+        }
+    }
+
+    /// Returns the load balancer that already has one of the addresses. `None` stands for all of them.
+    fn claim(
+        &mut self,
+        entry: &Section<'_>,
+        frontend: (Place, Protocol, u16),
+        addresses: Option<&[IpAddr]>,
+    ) -> Option<String> {
+        let users = self.frontends.entry(frontend).or_default();
+        let Some(addresses) = addresses else {
+            let other = users.values().next().cloned();
+            users.insert(None, entry.path.clone());
+            return other;
+        };
+
+        let mut other = users.get(&None).cloned();
+        for address in addresses {
+            other = other.or(users.insert(Some(*address), entry.path.clone()));
+        }
+        other
+    }
+}
+
+fn port_in_use(protocol: Protocol, port: u16, place: &str, other: &str) -> String {
+    format!(
+        "{} port {port} of {place} is already used by {other}; choose another port, or merge \
+         the two load balancers",
+        protocol.name()
+    )
 }
 
 fn load_balancer(
@@ -219,6 +266,8 @@ fn load_balancer(
         entry.problem("backends", refusal);
     }
     keeps_ports(entry, &lb);
+    balancer_options::reject_loops(entry, &lb, options);
+
     // The proxy connects across IP versions.
     let is_plain = !options.is_proxied && options.listen.is_empty() || lb.backends.is_empty();
     let notices =

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::backends::is_dns_name;
 use super::reader::Section;
 use super::{balancer_options, command, dialogue};
 use crate::config::rules::CHECK_PERIODS;
@@ -42,9 +43,10 @@ const TYPES: [&str; 10] =
     ["tcp", "http", "https", "tls", "tls-hello", "mysql", "postgresql", "redis", "command", "none"];
 
 /// The keys that only some types have.
-const TYPE_KEYS: [(&[&str], &[&str]); 7] = [
-    (&["path", "host", "status", "method", "headers"], &["http", "https"]),
-    (&["caFile", "insecureSkipVerify"], &["https", "tls"]),
+const TYPE_KEYS: [(&[&str], &[&str]); 8] = [
+    (&["host"], &["http", "https", "tls", "mysql", "postgresql", "redis"]),
+    (&["path", "status", "method", "headers"], &["http", "https"]),
+    (&["caFile", "insecureSkipVerify"], &["https", "tls", "mysql", "postgresql", "redis"]),
     (&["send", "sendHex", "steps"], &["tcp", "tls"]),
     (&["expect", "expectRegex", "rejectRegex"], &["tcp", "tls", "http", "https"]),
     (&["user"], &["mysql", "postgresql", "redis"]),
@@ -74,7 +76,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     };
     for (keys, types) in TYPE_KEYS.iter().filter(|(_, types)| !types.contains(&kind)) {
         for key in keys.iter().filter(|key| section.has(key)) {
-            let types = types.join(" and ");
+            let types = if types.len() > 2 { types.join(", ") } else { types.join(" and ") };
             section
                 .problem(key, format!("only valid for type {types}; remove it or change the type"));
         }
@@ -82,7 +84,8 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(HealthCheck::TCP.period);
     let timeout = section.duration("timeout", Duration::from_millis(10)..=*CHECK_PERIODS.end());
     let timeout = timeout.unwrap_or(HealthCheck::TCP.timeout.min(period));
-    let mut tls = if matches!(kind, "https" | "tls") { Some(trust(section)?) } else { None };
+
+    let mut tls = if uses_tls(section, kind) { Some(trust(section)?) } else { None };
     let (probe, test) = match kind {
         "http" | "https" => http(section, tls.take()),
         _ => (Probe::Tcp, test(section, kind, timeout)),
@@ -91,6 +94,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         down_period: section.duration("downPeriod", CHECK_PERIODS),
         fast_period: section.duration("fastPeriod", CHECK_PERIODS),
         proxy_protocol: balancer_options::proxy_protocol(section),
+        server_name: if tls.is_some() { server_name(section) } else { None },
         tls,
         test,
     };
@@ -104,6 +108,27 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         held: false,
         options: (options != CheckOptions::default()).then(|| options.into()),
     })
+}
+
+fn uses_tls(section: &Section<'_>, kind: &str) -> bool {
+    match kind {
+        "https" | "tls" => true,
+        "mysql" | "postgresql" | "redis" => {
+            section.has("caFile")
+                || section.has("host")
+                || section.boolean("insecureSkipVerify") == Some(true)
+        }
+        _ => false,
+    }
+}
+
+fn server_name(section: &Section<'_>) -> Option<String> {
+    let name = section.text("host")?.value;
+    if !is_dns_name(&name) {
+        let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(&name));
+        section.problem("host", message);
+    }
+    Some(name)
 }
 
 fn test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {

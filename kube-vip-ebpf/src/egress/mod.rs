@@ -14,6 +14,7 @@ mod fast;
 mod fence;
 mod fragments;
 mod reply;
+mod reset;
 pub mod slow_path;
 
 /// Return value of the egress program, valid for both TCX and clsact in direct-action mode.
@@ -38,6 +39,8 @@ impl Action {
 trait SlowPath {
     /// Clamps the MSS of a SYN-ACK.
     fn clamp(ctx: &TcContext);
+    /// Decides on a rewritten RST-ACK from this backend.
+    fn reset(ctx: &TcContext, backend: u32) -> Action;
     /// Handles any IP packet whose header is at offset `network`.
     fn unusual(ctx: &TcContext, network: usize) -> Action;
 }
@@ -46,6 +49,11 @@ impl SlowPath for V4 {
     #[inline(always)]
     fn clamp(ctx: &TcContext) {
         clamp::clamp4(ctx.skb.skb);
+    }
+
+    #[inline(always)]
+    fn reset(ctx: &TcContext, backend: u32) -> Action {
+        Action::from_number(reset::reset_leaving4(ctx.skb.skb, backend))
     }
 
     #[inline(always)]
@@ -62,6 +70,11 @@ impl SlowPath for V6 {
     #[inline(always)]
     fn clamp(ctx: &TcContext) {
         clamp::clamp6(ctx.skb.skb);
+    }
+
+    #[inline(always)]
+    fn reset(ctx: &TcContext, backend: u32) -> Action {
+        Action::from_number(reset::reset_leaving6(ctx.skb.skb, backend))
     }
 
     #[inline(always)]

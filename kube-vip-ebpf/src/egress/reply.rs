@@ -14,7 +14,7 @@ use crate::family::{Family, Ports, Record as _, protocol, sequence};
 use crate::frame::{Cursor, Word};
 use crate::ingress::transport;
 use crate::maps::{self, FILTER};
-use crate::plain::{TCP_CHECK, UDP_CHECK};
+use crate::plain::{ACK, FLAGS, RST, SYN, TCP_CHECK, UDP_CHECK};
 use crate::{count, handshake, helpers, record};
 
 /// SCTP chunk type (RFC 9260 §3.3.3).
@@ -31,12 +31,17 @@ pub(super) fn handle<F: Family + SlowPath>(
     };
     match F::plain(ip, &mut cursor) {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
-            let answers = protocol == protocol::TCP && is_syn_ack(&cursor);
+            let flags = if protocol == protocol::TCP { handshake_flags(&cursor) } else { 0 };
             let outcome = rewrite::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, true);
-            if answers && outcome.is_rewritten() && clamp::is_wanted::<F>() {
+            let Outcome::Rewritten(origin) = &outcome else { return outcome.action() };
+
+            if flags == RST | ACK {
+                return <F as SlowPath>::reset(ctx, F::parts(origin).2);
+            }
+            if flags == SYN | ACK && clamp::is_wanted::<F>() {
                 F::clamp(ctx);
             }
-            outcome.action()
+            Action::Next
         }
         _ => F::unusual(ctx, size_of::<EthHdr>()),
     }
@@ -44,7 +49,7 @@ pub(super) fn handle<F: Family + SlowPath>(
 
 /// The result of trying to rewrite a reply.
 pub(super) enum Outcome<E> {
-    /// Not a reply of a balanced connection.
+    /// Not a reply that needs translation.
     None,
     /// Rewritten according to this reply record.
     Rewritten(E),
@@ -53,16 +58,11 @@ pub(super) enum Outcome<E> {
 }
 
 #[inline(always)]
-fn is_syn_ack(cursor: &Cursor<'_, false>) -> bool {
-    cursor.peek::<TcpHdr>().is_some_and(|tcp| tcp.syn() != 0 && tcp.ack() != 0)
+fn handshake_flags(cursor: &Cursor<'_, false>) -> u8 {
+    cursor.peek::<[u8; size_of::<TcpHdr>()]>().map_or(0, |tcp| tcp[FLAGS] & (SYN | ACK | RST))
 }
 
 impl<E> Outcome<E> {
-    #[inline(always)]
-    fn is_rewritten(&self) -> bool {
-        matches!(self, Self::Rewritten(_))
-    }
-
     #[inline(always)]
     pub(super) fn action(self) -> Action {
         match self {
@@ -124,6 +124,12 @@ pub(super) fn rewrite<F: Family>(
         client_port => Ports { source: port, destination: client_port, ..ports },
     };
     let (packets, bytes) = size(ctx, network);
+    if plain && source == vip && to.wire() == ports.wire() {
+        // The service proxy's replies leave as they are.
+        count::replied(backend, packets, bytes);
+        return Outcome::None;
+    }
+
     let rewritten = match F::store_source(ctx, network, ip, vip) {
         Ok(()) => rewrite_transport::<F>(ctx, segment, source, ports, vip, to),
         failed => failed,

@@ -4,17 +4,17 @@
 //! owner.
 
 use kube_vip_common::egress;
-use kube_vip_common::nat::FIRST_PORT;
+use kube_vip_common::nat::{FIRST_PORT, REPLIED};
 use kube_vip_common::settings::TRANSLATES;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::EGRESS;
 
 use super::{Action, Verdict, is_for_other_host, locate, nat};
-use crate::family::{Family, NatEntry as _};
+use crate::family::{Family, NatEntry as _, protocol};
 use crate::hook::Hook;
 use crate::maps::{self, SETTINGS};
 use crate::packet::Packet;
-use crate::{count, ownership};
+use crate::{count, handshake, ownership, refusal};
 
 stage!(run[nat_reply4, nat_reply6, tc_nat_reply4, tc_nat_reply6] = raw(stage));
 
@@ -55,5 +55,29 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
     }
+    if transport.signs.rst
+        && !is_for_other_host(ctx, ethernet)
+        && withhold_refusal::<F>(&flow, transport.acknowledges)
+    {
+        return Some(Verdict::done(Action::Drop));
+    }
     nat::known::<F>(ctx, ethernet, ip, transport, &flow, to, None)
+}
+
+/// Returns whether a reset must be dropped. Its flow is then gone, so the next SYN selects a backend afresh.
+#[inline(never)]
+fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledges: u64) -> bool {
+    let Some(to) = F::translation(reply) else { return false };
+    if to.tracking().state & REPLIED != 0 || acknowledges == 0 {
+        return false;
+    }
+
+    let frontend = F::frontend_key(to.source(), to.ports(protocol::TCP).reversed());
+    if !refusal::withhold(frontend, to.backend(), acknowledges as u32) {
+        return false;
+    }
+
+    handshake::count(to.backend(), handshake::REFUSED);
+    nat::forget::<F>(reply, to);
+    true
 }

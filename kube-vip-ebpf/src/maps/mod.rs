@@ -42,7 +42,7 @@ pub use self::flow_tables::*;
 use crate::frame::{Key, numbers, octets};
 use crate::helpers::{boot_time, look_up};
 use crate::ingress::loops;
-use crate::{budget, direct_flows, plain};
+use crate::{budget, direct_flows, plain, refusal};
 
 /// `BPF_F_INNER_MAP` (Linux 5.10): tables of different lengths fit into one outer map.
 const INNER_MAP: usize = 0x1000;
@@ -222,6 +222,14 @@ pub static BACKEND_STATS: PerCpuArray<BackendTraffic, 16> = PerCpuArray::new();
 #[btf_map]
 pub static HANDSHAKES: PerCpuHashMap<u32, Handshakes, { handshake::MAX_BACKENDS }, NO_PREALLOC> =
     PerCpuHashMap::new();
+
+/// The refusals that were withheld lately.
+#[btf_map]
+pub static WITHHELD: Array<refusal::Withheld, 1> = Array::new();
+
+/// The frontends with a refusing backend that the agent has failed to exclude. The values are unused.
+#[btf_map]
+pub static NO_RETRY: HashMap<FrontendKey, u32, 1024, NO_PREALLOC> = HashMap::new();
 
 /// The record of the packet that is being captured; too large for the stack.
 #[btf_map]

@@ -30,6 +30,7 @@ mod paths;
 mod peers;
 mod previous;
 mod proxies;
+mod proxy_loops;
 mod reply_devices;
 mod reporter;
 mod routes;

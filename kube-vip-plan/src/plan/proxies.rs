@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use super::vips::{Vips, is_owned};
-use super::{Proxy, Upstream, backups, checks};
+use super::{Proxy, Upstream, backups, checks, proxy_loops};
 use crate::config::{AllDown, HttpBackend, HttpBalancer, LoadBalancer};
 use crate::view::{Check, Health, View};
 
@@ -38,6 +38,8 @@ pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
             );
         }
     }
+
+    proxy_loops::exclude(view, &mut proxies);
     proxies
 }
 

@@ -52,13 +52,20 @@ pub(super) struct Tasks {
     pub(super) claims: mpsc::Sender<Claim>,
     /// Clients of NAT flows whose packets arrive from a new MAC address.
     pub(super) moved: mpsc::Sender<IpAddr>,
+    /// Signalled when a backend's refusal was withheld.
+    pub(super) refused: Arc<Notify>,
 }
 
 impl Tasks {
     /// Reads the events of newly loaded programs.
     pub(super) fn spawn_event_listener(&mut self, dataplane: &mut Driver) {
         if let Some(buffer) = dataplane.events() {
-            self.set.spawn(ebpf_events::listen(buffer, self.claims.clone(), self.moved.clone()));
+            self.set.spawn(ebpf_events::dispatch(
+                buffer,
+                self.claims.clone(),
+                self.moved.clone(),
+                Arc::clone(&self.refused),
+            ));
         }
     }
 }

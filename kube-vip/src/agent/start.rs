@@ -387,7 +387,8 @@ impl Agent {
     ) -> (Tasks, mpsc::Receiver<Claim>) {
         let ((claims, heard), (moved, to_verify)) =
             (mpsc::channel(EVENT_QUEUE_LEN), mpsc::channel(EVENT_QUEUE_LEN));
-        let mut tasks = Tasks { set: JoinSet::new(), claims, moved };
+        let refused = self.state.lock().await.connections.refusal_signal();
+        let mut tasks = Tasks { set: JoinSet::new(), claims, moved, refused };
         let Drivers { dataplane, peers, .. } = &mut self.state.lock().await.drivers;
         tasks.spawn_event_listener(dataplane);
         if let Some(records) = dataplane.records() {

@@ -24,6 +24,8 @@ pub(super) enum Sign {
     Answers,
     Refuses,
     Ignores,
+    /// It has refused a client, which does not know yet.
+    Withheld,
 }
 
 /// The handshakes that have failed since a backend last completed one.
@@ -63,6 +65,7 @@ struct Sums {
     completed: u64,
     refused: u64,
     retried: u64,
+    withheld: u64,
 }
 
 #[derive(Default)]
@@ -177,8 +180,10 @@ impl History {
         sums.completed += delta(old.completed, new.completed);
         sums.refused += delta(old.refused, new.refused);
         sums.retried += delta(old.retried, new.retried);
+        sums.withheld += delta(old.withheld, new.withheld);
         let (before, totals) = (self.totals, &mut self.totals);
         totals.refused = sums.refused;
+        totals.withheld = sums.withheld;
         if is_udp {
             // Many protocols have no reply, or no second request.
             totals.accepted = sums.answered;
@@ -227,6 +232,9 @@ impl History {
             Some(Sign::Refuses)
         } else if last.opened - earlier.opened > 2 * ended {
             Some(Sign::Ignores)
+        } else if now.withheld > last.withheld {
+            // Its answers may be older than its refusal.
+            None
         } else {
             (2 * answered > now.opened - last.opened).then_some(Sign::Answers)
         }

@@ -30,7 +30,7 @@ pub(super) enum Effect {
     CutOff,
 }
 
-/// Revises each verdict in the light of the others, and excludes up to `limit` backends.
+/// Revises each verdict in the light of the others, and excludes the refusing backends and up to `limit` others.
 pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Option<usize>) {
     let any = |test: fn(&Evidence) -> bool| all.values().any(|it| test(&it.evidence));
     let has_listener = any(|it| !matches!(it.verdict, Verdict::Fails(_)));
@@ -81,6 +81,8 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
         };
         *effect = match (&evidence.verdict, &mut limit) {
             (Verdict::NeedsProxy(_), _) if unreachable.contains_key(address) => Effect::CutOff,
+            // The limit protects against overload, but an overloaded server does not close its port.
+            (Verdict::Fails(Fault::Refused), Some(_)) if *stands_out => Effect::Excluded,
             (Verdict::Fails(_), Some(0)) if *stands_out => Effect::OverLimit,
             (Verdict::Fails(_), Some(limit)) if *stands_out => {
                 *limit -= 1;

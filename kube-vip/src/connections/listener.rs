@@ -17,10 +17,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::report::Evidence;
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
-use crate::sources::health::connect;
+use crate::sources::health::half_open;
 use crate::status::{Finding, Severity};
 
-/// A refusal must last this long. A Pod may stop at once, and the EndpointSlice controller take a second to notice.
+/// Where no exclusion can follow, a refusal must last this long. A Pod may stop at once, and the EndpointSlice
+/// controller take a second to notice.
 const REFUSAL_TIME: Duration = Duration::from_millis(1200);
 
 /// A backend fails only if all attempts do, because packets get lost.
@@ -45,9 +46,11 @@ pub(super) async fn probe(
     if let Some(fault) = sysctl.filter(|_| forwarding::is_forwarded(&backend)) {
         return Err(fault);
     }
+
+    let is_urgent = inputs.may_exclude(port) && inputs.backends(port).len() > 1;
     let result = match port {
         Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
-            match tcp(backend.address, Some(vip.ip())).await {
+            match tcp(backend.address, Some(vip.ip()), is_urgent).await {
                 Err(error)
                     if is_unreachable_error(&error)
                         && accepts_connection(backend.address).await =>
@@ -57,7 +60,7 @@ pub(super) async fn probe(
                 result => result,
             }
         }
-        Port::Tcp(_) => tcp(backend.address, None).await,
+        Port::Tcp(_) => tcp(backend.address, None, is_urgent).await,
         Port::Udp(_) => udp(backend.address, is_suspect).await,
     };
     let Err(error) = result else { return Ok(()) };
@@ -83,7 +86,7 @@ fn is_unreachable_error(error: &io::Error) -> bool {
 }
 
 async fn accepts_connection(address: SocketAddr) -> bool {
-    matches!(timeout(REPLY_TIMEOUT, connect(address, None)).await, Ok(Ok(_)))
+    matches!(timeout(REPLY_TIMEOUT, half_open(address, None)).await, Ok(Ok(())))
 }
 
 /// Probes a backend whose own host's agent cannot be asked. Silence may then be due to a NetworkPolicy.
@@ -124,30 +127,34 @@ pub(super) async fn behind_proxy(
     if let Some(pod) = unrouted.filter(|_| verdict.failure().is_none()) {
         return Verdict::Fails(Fault::NoRouteTo(pod.ip())).into();
     }
-    let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None)).collect();
+    let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None, false)).collect();
     let results = by_node.into_values().zip(join_all(probes).await);
     let silent = results.filter(|(_, result)| result.as_ref().is_err_and(is_unreachable_error));
     Evidence { unreachable: silent.map(|(pod, _)| pod).collect(), ..verdict.into() }
 }
 
-async fn tcp(address: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
+/// `is_urgent`: the first refusal is final.
+async fn tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io::Result<()> {
     let start = Instant::now();
     let attempt = |number: u32| async move {
         sleep(SPACING * number).await;
         // Each attempt has its own timeout, so that a pause of this process fails none that has not begun.
         let result =
-            timeout(TCP_TIMEOUT.saturating_sub(SPACING * number), connect(address, source)).await;
+            timeout(TCP_TIMEOUT.saturating_sub(SPACING * number), half_open(address, source)).await;
         result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
     };
     let mut attempts: FuturesUnordered<_> = (0..ATTEMPTS).map(attempt).collect();
     let mut first = Ok(());
     while let Some(result) = attempts.next().await {
         let Err(error) = result else { return Ok(()) };
+        if is_urgent && error.kind() == io::ErrorKind::ConnectionRefused {
+            return Err(error);
+        }
         first = first.and(Err(error));
     }
     if first.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
         sleep_until(start + REFUSAL_TIME).await;
-        return attempt(0).await.map(drop);
+        return attempt(0).await;
     }
     first
 }

@@ -16,6 +16,7 @@ mod judgement;
 mod listener;
 mod monitor;
 mod path;
+mod refusals;
 mod report;
 mod schedule;
 #[cfg(test)]

@@ -12,6 +12,9 @@ use super::{Backend, Fault, Inputs, Port, Route, Verdict};
 /// The pause between probes of a listener that fails or is suspected to.
 const LISTENER_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The pause between probes for withheld refusals, which clients can cause at any rate.
+const URGENT_INTERVAL: Duration = Duration::from_millis(200);
+
 /// A trace changes the ruleset, so the pause between two grows while their result stays the same.
 const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(60);
@@ -84,6 +87,8 @@ pub(super) struct Entry {
     /// Clients of its frontend have failed. Otherwise a failed probe is only reported.
     affects_clients: bool,
     has_refused: bool,
+    /// A refusal was withheld since the last probe of its listener began.
+    is_urgent: bool,
     /// It has answered clients since it was last suspected, so earlier results say nothing.
     has_answered: bool,
     listener: Probe<Result<(), Fault>>,
@@ -157,6 +162,15 @@ impl Schedule {
         self.0.get(&(port, backend.address))
     }
 
+    /// The backends that refuse all clients, or their probe.
+    pub(super) fn refusing(&self) -> impl Iterator<Item = Target> {
+        let refusing = self.0.iter().filter(|(_, entry)| {
+            entry.traffic == Some(Traffic::Refused)
+                || entry.is_alarm() && entry.listener.result == Some(Err(Fault::Refused))
+        });
+        refusing.map(|(target, _)| *target)
+    }
+
     /// Schedules the probes that `reason` calls for. Returns whether their results are there.
     pub(super) fn request_probes(
         &mut self,
@@ -173,6 +187,7 @@ impl Schedule {
             expires: now,
             affects_clients: false,
             has_refused: false,
+            is_urgent: false,
             has_answered: true,
             listener: Probe::new(now),
             path: Probe::new(now),
@@ -181,6 +196,7 @@ impl Schedule {
         let (listener, path) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
             Reason::Counts(Sign::Ignores) if port.is_udp() => (None, Some(entry.path.backoff())),
+            Reason::Counts(Sign::Withheld) => (Some(URGENT_INTERVAL), None),
             Reason::Counts(_) if entry.has_answered => {
                 // A firewall may be half loaded, so a long run of equal results must not delay the next trace.
                 entry.path.changed = now;
@@ -200,7 +216,9 @@ impl Schedule {
         let is_suspect = matches!(reason, Reason::Counts(_));
         entry.expires = entry.expires.max(now + if is_suspect { MEMORY } else { LINGER });
         entry.affects_clients |= is_suspect || matches!(reason, Reason::Alarm { .. });
-        entry.has_answered &= !is_suspect;
+        let is_withheld = reason == Reason::Counts(Sign::Withheld);
+        entry.is_urgent |= is_withheld;
+        entry.has_answered &= !is_suspect || is_withheld;
         entry.has_refused |= reason == Reason::Counts(Sign::Refuses);
         match reason {
             Reason::Request(since) if entry.is_alarm() => since <= entry.failure_time(),
@@ -238,6 +256,10 @@ impl Schedule {
         self.0.retain(|target, entry| {
             own.get(target) == Some(&entry.backend) && (now < entry.expires || entry.is_alarm())
         });
+
+        for entry in self.0.values_mut().filter(|entry| entry.is_urgent) {
+            entry.listener.refresh(URGENT_INTERVAL, now);
+        }
         for entry in self.0.values_mut().filter(|entry| entry.is_alarm()) {
             match entry.listener.result {
                 Some(Err(_)) => entry.listener.refresh(LISTENER_INTERVAL, now),
@@ -254,6 +276,7 @@ impl Schedule {
         };
         let start = |(port, entry): (Port, &mut Entry)| {
             entry.listener.phase = Phase::Running;
+            entry.is_urgent = false;
             let has_failed = matches!(entry.listener.result, Some(Err(_)));
             (port, entry.backend, std::mem::take(&mut entry.has_refused) || has_failed)
         };

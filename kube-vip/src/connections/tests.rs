@@ -82,7 +82,8 @@ fn a_possible_policy_is_a_fault_if_it_stops_the_clients_of_only_one_backend() {
 
 #[test]
 fn at_most_half_are_excluded_regardless_of_report_order() {
-    let mut reports = [(0, 0, Verdict::Works), (1, 1, REFUSED), (2, 2, REFUSED), (3, 3, REFUSED)];
+    const SILENT: Verdict = Verdict::Fails(Fault::Silent);
+    let mut reports = [(0, 0, Verdict::Works), (1, 1, SILENT), (2, 2, SILENT), (3, 3, SILENT)];
     for _ in 0..reports.len() {
         reports.rotate_left(1);
         assert_eq!(excluded(true, &reports), [1, 2]);
@@ -150,4 +151,28 @@ fn only_a_majority_of_failures_raises_a_suspicion() {
     assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Sign::Answers)], [2, 1, 2, 4]));
     assert_eq!(count(&[[9, 4, 4, 5]]).0, [Some(Sign::Refuses)]);
     assert_eq!(count(&[[9, 1, 1, 0], [0; 4]]).0, [None, Some(Sign::Ignores)]);
+}
+
+#[test]
+fn all_refusing_backends_are_excluded_while_one_listens() {
+    let reports = [(0, 0, Verdict::Listens), (1, 1, REFUSED), (2, 2, REFUSED), (3, 3, REFUSED)];
+    assert_eq!(excluded(true, &reports), [1, 2, 3]);
+}
+
+#[test]
+fn a_flood_of_withheld_refusals_causes_five_probes_a_second() {
+    let inputs = inputs();
+    let backend = inputs.backends(port())[&address(0)];
+    let mut schedule = Schedule::default();
+    let mut now = Instant::now();
+
+    let mut probes = 0;
+    for _ in 0..1000 {
+        schedule.request_probes(port(), backend, Reason::Counts(Sign::Withheld), now);
+        schedule.retry_and_prune(&inputs, now);
+        probes += schedule.start_listeners(8).len();
+        schedule.finish_listener((port(), address(0)), Ok(()), now);
+        now += std::time::Duration::from_millis(1);
+    }
+    assert_eq!(probes, 5);
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::judgement::{Effect, Judgement, compare};
-use super::report::Report;
+use super::report::{Report, Target};
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
 use crate::status::finding::{CONNECTIONS_FAIL, PROXY_FALLBACK};
@@ -78,6 +78,10 @@ impl Verdicts {
         self.get(port, backend).map(|judgement| &judgement.evidence.verdict)
     }
 
+    pub(super) fn is_excluded(&self, (port, backend): Target) -> bool {
+        self.get(port, backend).is_some_and(|judgement| judgement.effect == Effect::Excluded)
+    }
+
     /// The part that can change the plan.
     pub(super) fn effects(&self) -> impl PartialEq + use<'_> {
         let judgements = |port| self.ports.get(port).into_iter().flatten();
@@ -123,8 +127,7 @@ impl Verdicts {
         } else {
             judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
             for (address, backend) in &mut backends {
-                backend.excluded |=
-                    self.get(port, *address).is_some_and(|it| it.effect == Effect::Excluded);
+                backend.excluded |= self.is_excluded((port, *address));
             }
             // The plan may be newer than the verdicts.
             backends

@@ -146,7 +146,7 @@ impl Driver for dataplane::Driver {
             self.audit();
         }
         let flows = OpenFlows::plan(transition.view, &from.dataplane, &to.dataplane);
-        self.set_open_flows(flows, transition.view);
+        self.prepare_update(flows, transition.view, has_peers);
 
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {

@@ -1,4 +1,6 @@
-//! Raises the limit on open files.
+//! The limit on open files, and other resources that this process can run out of.
+
+use std::io;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -15,4 +17,14 @@ pub(crate) fn raise_limit() -> usize {
     };
     // The limit may be `RLIM_INFINITY`.
     usize::try_from(limit).unwrap_or(usize::MAX)
+}
+
+/// Whether this host lacks descriptors, memory, processes or ports.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
+    use libc::{EADDRNOTAVAIL, EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM};
+
+    matches!(
+        error.raw_os_error(),
+        Some(EMFILE | ENFILE | ENOBUFS | ENOMEM | EADDRNOTAVAIL | EAGAIN)
+    )
 }

@@ -11,25 +11,34 @@ const BACKLOG: i32 = 1024;
 
 /// Listens on an address. `[::]` is dual-stack, and falls back to `0.0.0.0` if IPv6 is disabled.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = open(address, |_| Ok(()))?;
+    let socket = open(address, false, |_| Ok(()))?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
 /// Like [`bind`], with sockets over which the kernel spreads the connections. The host need not have the address yet.
-pub(crate) fn bind_group(address: SocketAddr, count: usize) -> io::Result<Vec<Socket>> {
+pub(crate) fn bind_group(
+    address: SocketAddr,
+    count: usize,
+    is_ipv6_only: bool,
+) -> io::Result<Vec<Socket>> {
     let sockets = (0..count).map(|index| {
         // `IP_FREEBIND` serves both IP versions. The first socket binds alone, so that it joins no other program's.
-        let socket =
-            open(address, |it| it.set_freebind_v4(true).and(it.set_reuse_port(index > 0)))?;
+        let socket = open(address, is_ipv6_only, |it| {
+            it.set_freebind_v4(true).and(it.set_reuse_port(index > 0))
+        })?;
         socket.set_reuse_port(count > 1)?;
         socket.listen(BACKLOG).map(|()| socket)
     });
     sockets.collect()
 }
 
-fn open(address: SocketAddr, prepare: impl Fn(&Socket) -> io::Result<()>) -> io::Result<Socket> {
-    let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified();
+fn open(
+    address: SocketAddr,
+    is_ipv6_only: bool,
+    prepare: impl Fn(&Socket) -> io::Result<()>,
+) -> io::Result<Socket> {
+    let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only;
     let attempt = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;

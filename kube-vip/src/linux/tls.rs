@@ -12,7 +12,7 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
 use crate::config::Trust;
@@ -20,12 +20,18 @@ use crate::config::Trust;
 /// A health check's TLS configuration. The CA file is reloaded when it changes.
 pub(crate) struct Settings {
     trust: Trust,
+    verifies_name: bool,
     made: Option<(Option<SystemTime>, Arc<ClientConfig>)>,
 }
 
 impl Settings {
     pub(crate) fn new(trust: Trust) -> Self {
-        Self { trust, made: None }
+        Self { trust, verifies_name: true, made: None }
+    }
+
+    /// Accepts any certificate that the CA has issued.
+    pub(crate) fn for_any_name(self) -> Self {
+        Self { verifies_name: false, ..self }
     }
 
     /// Returns the current configuration, rebuilding it if needed.
@@ -41,7 +47,7 @@ impl Settings {
         match &self.made {
             Some((at, config)) if *at == changed => Ok(Arc::clone(config)),
             _ => {
-                let config = Arc::new(build_config(&self.trust)?);
+                let config = Arc::new(build_config(&self.trust, self.verifies_name)?);
                 self.made = Some((changed, Arc::clone(&config)));
                 Ok(config)
             }
@@ -49,7 +55,7 @@ impl Settings {
     }
 }
 
-fn build_config(trust: &Trust) -> Result<ClientConfig, String> {
+fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Trust::Anybody => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),
@@ -57,7 +63,9 @@ fn build_config(trust: &Trust) -> Result<ClientConfig, String> {
             let roots = Arc::new(read_roots(path)?);
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            verifier.build().map_err(|error| format!("{}: {error}", path.display()))?
+            let verifier =
+                verifier.build().map_err(|error| format!("{}: {error}", path.display()))?;
+            if verifies_name { verifier } else { Arc::new(AcceptAnyName(verifier)) }
         }
     };
     let config = ClientConfig::builder_with_provider(provider)
@@ -128,5 +136,49 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         let usual = self.0.signature_verification_algorithms.supported_schemes();
         [&usual[..], &[SignatureScheme::ECDSA_NISTP521_SHA512]].concat()
+    }
+}
+
+#[derive(Debug)]
+struct AcceptAnyName(Arc<WebPkiServerVerifier>);
+
+impl ServerCertVerifier for AcceptAnyName {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        // rustls compares the name only after it has verified the chain.
+        match self.0.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+            Err(Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => Ok(ServerCertVerified::assertion()),
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
     }
 }

@@ -1,13 +1,14 @@
 //! Reads events from the eBPF ring buffer.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use aya::maps::{MapData, RingBuf};
 use kube_vip_common::event::{
-    ARP_CONFLICT, CLIENT_ELSEWHERE, Event, LOG_LINE, ND_CONFLICT, PORTS_EXHAUSTED,
+    ARP_CONFLICT, CLIENT_ELSEWHERE, Event, LOG_LINE, ND_CONFLICT, PORTS_EXHAUSTED, REFUSAL_WITHHELD,
 };
 use nix::net::if_::if_indextoname;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tracing::{info, warn};
 
 use crate::drivers::dataplane::{event, poll};
@@ -21,6 +22,16 @@ pub async fn listen(
     claims: mpsc::Sender<Claim>,
     moved: mpsc::Sender<IpAddr>,
 ) {
+    dispatch(events, claims, moved, Arc::default()).await;
+}
+
+/// Like [`listen`], and notifies `refused` when the programs have withheld a refusal.
+pub(crate) async fn dispatch(
+    events: RingBuf<MapData>,
+    claims: mpsc::Sender<Claim>,
+    moved: mpsc::Sender<IpAddr>,
+    refused: Arc<Notify>,
+) {
     let Ok(mut events) = poll(events) else { return };
     while let Ok(mut ready) = events.readable_mut().await {
         while let Some(record) = ready.get_inner_mut().next() {
@@ -28,6 +39,7 @@ pub async fn listen(
             match decode(&record) {
                 Some(Notification::Claim(claim)) => drop(claims.try_send(claim)),
                 Some(Notification::ClientMoved(client)) => drop(moved.try_send(client)),
+                Some(Notification::Refusal) => refused.notify_one(),
                 None => {}
             }
         }
@@ -38,6 +50,7 @@ pub async fn listen(
 enum Notification {
     Claim(Claim),
     ClientMoved(IpAddr),
+    Refusal,
 }
 
 fn decode(record: &[u8]) -> Option<Notification> {
@@ -50,6 +63,7 @@ fn decode(record: &[u8]) -> Option<Notification> {
             return None;
         }
         CLIENT_ELSEWHERE => return Some(Notification::ClientMoved(event.address.to_ip())),
+        REFUSAL_WITHHELD => return Some(Notification::Refusal),
         kind if kind & LOG_LINE != 0 => {
             let (reason, mac) = (kind ^ LOG_LINE, Mac(event.mac.octets));
             info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);

@@ -15,6 +15,8 @@ pub(crate) const NOT_READY: &str = "the agent is not ready";
 pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 112 between the hosts and give them \
                                       the same group id, otherwise remove the address there";
 
+pub(crate) const PROXY_LOOP: &str = "this address leads back to the proxy itself";
+
 const CHECK_API: &str = "kubectl get --raw '/readyz?verbose'";
 /// How the plan and health checks describe a host that is down.
 const UNREACHABLE: [&str; 3] = [" does not answer", "no ARP/NDP reply", "No route to host"];
@@ -39,9 +41,7 @@ pub(crate) fn diagnose(status: &Status) -> Vec<Finding> {
         found.extend(unhealthy(frontend));
         found.extend(frontend.backends.iter().filter_map(|it| it.connections.problem.clone()));
     }
-    let is_balanced = |name: &String| status.frontends.iter().any(|it| it.name == *name);
-    found.extend(status.proxies.iter().filter(|it| !is_balanced(&it.name)).flat_map(proxy));
-    found.extend(status.proxies.iter().filter_map(|it| unserved_proxy(status, it)));
+    found.extend(status.proxies.iter().flat_map(|each| proxy(status, each)));
     let unresolved = status.notices.iter().filter(|it| it.starts_with("backend "));
     found.extend(
         unresolved
@@ -291,9 +291,22 @@ fn unserved_proxy(status: &Status, proxy: &ProxyStatus) -> Option<Finding> {
     })
 }
 
-fn proxy(proxy: &ProxyStatus) -> Vec<Finding> {
-    let states = proxy.backends.iter().map(|it| {
-        (it.address, it.reason.as_deref().filter(|_| it.state == BackendState::NotReady))
+pub(crate) fn proxy(status: &Status, proxy: &ProxyStatus) -> Vec<Finding> {
+    let is_balanced = status.frontends.iter().any(|frontend| frontend.name == proxy.name);
+    let mut found = if is_balanced { Vec::new() } else { proxied_backends(proxy) };
+    found.extend(unserved_proxy(status, proxy));
+    found
+}
+
+fn proxied_backends(proxy: &ProxyStatus) -> Vec<Finding> {
+    let states = proxy.backends.iter().map(|backend| {
+        let error = match &backend.health {
+            _ if backend.state == BackendState::NotReady => backend.reason.as_deref(),
+            // A proxy that fails open keeps its unhealthy backends ready.
+            Some(health) if !health.up => health.error.as_deref(),
+            _ => None,
+        };
+        (backend.address, error)
     });
     backends(&proxy.name, &states.collect::<Vec<_>>())
 }
@@ -316,6 +329,8 @@ pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec
         let (error, host) = ((*error)?, address.ip());
         let fix = if stages.iter().any(|stage| error.starts_with(stage)) {
             format!("unless {host} is a standby, compare its answer with `healthCheck`")
+        } else if error == PROXY_LOOP {
+            "give the server another port, or name other addresses in `listen`".to_owned()
         } else if error.contains(" has no agent") {
             "run an agent on that node, or move the Pod".to_owned()
         } else if error.starts_with("the Pod does not serve") {

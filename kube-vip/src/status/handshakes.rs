@@ -34,6 +34,9 @@ pub struct HandshakeStatus {
     pub unanswered: u64,
     /// Answers that the client had not acknowledged after a second.
     pub incomplete: u64,
+    /// Those of `refused` that were dropped, so that the client retried.
+    #[serde(default)]
+    pub withheld: u64,
 }
 
 impl ConnectionStatus {
@@ -44,7 +47,7 @@ impl ConnectionStatus {
 
 impl HandshakeStatus {
     pub(crate) fn outcomes(self) -> [(&'static str, u64); 4] {
-        let Self { accepted, refused, unanswered, incomplete } = self;
+        let Self { accepted, refused, unanswered, incomplete, .. } = self;
         [
             ("accepted", accepted),
             ("refused", refused),
@@ -56,7 +59,8 @@ impl HandshakeStatus {
 
 /// Renders a row for each backend with failed handshakes; in wide style, with any.
 pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Style) {
-    let mut table = Table::new(&["HANDSHAKES", "ACCEPTED", "REFUSED", "UNANSWERED", "INCOMPLETE"]);
+    let mut table =
+        Table::new(&["HANDSHAKES", "ACCEPTED", "REFUSED", "UNANSWERED", "INCOMPLETE", "WITHHELD"]);
     let mut listed = BTreeSet::new();
     for frontend in frontends {
         for backend in &frontend.backends {
@@ -65,8 +69,9 @@ pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Styl
                 format!("{}/{}", SocketAddr::new(backend.address, backend.port), frontend.protocol);
             let has_failed = counts.refused + counts.unanswered + counts.incomplete > 0;
             if (style.wide || has_failed) && listed.insert(name.clone()) {
+                let withheld = Cell::right(&counts.withheld);
                 let counts = counts.outcomes().map(|(_, count)| Cell::right(&count));
-                table.row([Cell::plain(name)].into_iter().chain(counts));
+                table.row([Cell::plain(name)].into_iter().chain(counts).chain([withheld]));
             }
         }
     }

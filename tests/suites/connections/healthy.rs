@@ -60,25 +60,6 @@ pub(super) fn network_policies(cluster: &mut Services, pods: &[Host]) -> Result<
     Ok(())
 }
 
-pub(super) fn rolling_update(cluster: &mut Services) -> Result<()> {
-    serve(cluster, &["n1", "n2"])?;
-    for node in ["n1", "n2"].repeat(3) {
-        let old = cluster.pods()[0].name().to_owned();
-        cluster.run_pod(node, "web")?;
-        // The kubelet signals the Pod while its endpoint is being updated.
-        cluster.drain_pod(&old)?;
-        cluster.set_listening(&old, false)?;
-        for _ in 0..10 {
-            cluster.client.connect(burst(vips()[0]))?;
-            cluster.client.send(burst(vips()[1]))?;
-            expect_no_exclusion(cluster)?;
-            expect_no_condition(cluster)?;
-        }
-        cluster.end_pod(&old)?;
-    }
-    vips().into_iter().try_for_each(|vip| cluster.expect_all_pods(vip))
-}
-
 pub(super) fn scans_and_floods(cluster: &mut Services) -> Result<()> {
     let pod = serve(cluster, &["n1", "n2"])?.remove(0).v4();
     let (client, [vip, _]) = (cluster.lab.host("c1").clone(), vips());

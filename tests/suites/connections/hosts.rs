@@ -96,7 +96,7 @@ fn failing_servers_and_firewalls_are_avoided() -> Result<()> {
         Doctor::on(n1).expect("firewall", "in chain `inet site input` on n2 drops connections to port 8080")?;
         recovery("a firewall", || client.connect(burst(VIPS[0])))?;
 
-        // Three of four fail, and only two may be excluded.
+        // Three of four fail, and the limit of half does not count those that refuse.
         cluster.servers.pop();
         let shares = |agent: &mut lab::Agent| -> Result<Vec<_>> {
             let status = agent.status()?;
@@ -105,7 +105,7 @@ fn failing_servers_and_firewalls_are_avoided() -> Result<()> {
             ensure!(entries.iter().all(|it| it["state"] == "not ready"), "{entries:?}");
             Ok(entries.iter().map(|it| it["share"].to_string()).collect())
         };
-        for (setting, expected) in [("", ["0.0", "0.0", "0.5"]), ("outlierDetection: false\n", ["0.25"; 3])] {
+        for (setting, expected) in [("", ["0.0"; 3]), ("outlierDetection: false\n", ["0.25"; 3])] {
             for agent in cluster.agents.all() {
                 let mut config = Config::of(lab, agent.host(), &balancers);
                 by_quorum(&mut config);

@@ -4,6 +4,7 @@ mod healthy;
 mod hosts;
 mod nodes;
 mod pods;
+mod refusals;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -130,9 +131,11 @@ fn faults_of_pods_and_nodes_are_named_and_avoided() -> Result<()> {
 }
 
 #[test]
-fn rolling_updates_scans_and_floods_exclude_nothing() -> Result<()> {
+fn stopping_pods_refuse_no_client_and_floods_exclude_none() -> Result<()> {
     start()?.cases(&[
-        ("a rolling update", healthy::rolling_update),
+        ("a rolling update", refusals::rolling_update),
+        ("two of three Pods stop", refusals::most_pods_stop),
+        ("session affinity", refusals::session_affinity),
         ("scans and floods", healthy::scans_and_floods),
     ])
 }

@@ -1,11 +1,12 @@
-//! Five kinds of setup, each taken through the same faults before and after its import.
+//! Common kinds of setup, each taken through the same faults before and after its import.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::{Connection, Host, Process, VIPS, eventually};
+use lab::{Arrivals, Connection, Host, Process, Server, VIPS, eventually};
 
 use super::pair::{compare, instance};
 use super::{TIMEOUT, expect_output, expect_served, haproxy, health_page, servers};
@@ -227,4 +228,70 @@ fn a_router_with_a_sync_group() -> Result<()> {
         n1.shell("ip link set eth1 up")?;
         expect(n1, n2, "BACKUP").map(drop)
     })
+}
+
+#[test]
+fn redispatch_and_several_ports_of_one_section() -> Result<()> {
+    const PROXY: &str = "listen web
+        bind :80
+        option redispatch
+        server a 10.77.0.151:8080 check
+        server c 10.77.0.153:8080 check
+      listen hashed
+        bind :21,:5000
+        balance source
+        server a 10.77.0.151
+        server b 10.77.0.152
+      listen sticky
+        bind :22,:5001
+        balance leastconn
+        stick-table type ip size 100
+        stick on src
+        server a 10.77.0.151:-1
+        server b 10.77.0.152:-1
+      listen six
+        bind :::7000 v6only
+        server a 127.0.0.1:7000";
+    compare(|pair| {
+        let [c1, n1, x1, x2] = ["c1", "n1", "x1", "x2"].map(|name| pair.lab.host(name));
+        let mut web = servers(pair.lab)?;
+        let mut others = vec![Server::start(n1, &[(Ipv4Addr::LOCALHOST, 7000).into()])?];
+        for host in [x1, x2] {
+            others.push(Server::start(host, &[(host.v4(), 21).into(), (host.v4(), 5000).into()])?);
+        }
+
+        pair.start(&plain_instance(), Some(PROXY))?;
+        expect_owners(pair.lab, VIPS[0], &["n1"])?;
+        expect_served(c1, (n1.v6(), 7000), &["n1"])?;
+        expect_served(c1, (VIPS[0], 80), &["x1", "x3"])?;
+        expect_one_server_per_client(c1, [21, 5000])?;
+        expect_one_server_per_client(c1, [22, 5001])?;
+
+        web.pop();
+        let arrivals = Arrivals::start(c1, (VIPS[0], 80), 200)?;
+        sleep(Duration::from_secs(1));
+        let counts = arrivals.finish()?;
+        ensure!(counts.refused + counts.cut_off + counts.unanswered == 0, "{counts:?}");
+        Ok(())
+    })
+}
+
+fn expect_one_server_per_client(host: &Host, ports: [u16; 2]) -> Result<()> {
+    let mut used = BTreeSet::new();
+    for number in 30..50 {
+        let address = Ipv4Addr::new(10, 77, 0, number);
+        host.shell(&format!("ip address replace {address}/24 dev eth0"))?;
+
+        let mut servers = BTreeSet::new();
+        for port in ports {
+            let source = Some((address, 0).into());
+            servers.insert(
+                Connection::open_from(host, (VIPS[0], port).into(), source, TIMEOUT)?.who()?.host,
+            );
+        }
+        ensure!(servers.len() == 1, "{address} has reached {servers:?} at {ports:?}");
+        used.extend(servers);
+    }
+    ensure!(used.len() == 2, "all clients have reached {used:?}");
+    Ok(())
 }

@@ -1,8 +1,10 @@
 //! Plain hosts in place of keepalived and HAProxy.
 
 mod balancing;
+mod checks;
 mod differential;
 mod pair;
+mod proxies;
 
 use std::fs;
 use std::net::SocketAddr;

@@ -91,7 +91,8 @@ const BARE: [&str; 16] = [
 
 /// Maps that stay empty because this test uses no NAT, rate limits, source ranges, fragments or other optional
 /// features.
-const UNFILLED: [&str; 13] = [
+const UNFILLED: [&str; 14] = [
+    "NO_RETRY",
     "AFFINITIES",
     "DEVICES",
     "FRAGS",

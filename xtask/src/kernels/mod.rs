@@ -185,6 +185,17 @@ pub(crate) fn wireguard(arguments: &[String]) -> Result<Option<(&'static str, Pa
     Ok(Some(("KUBE_VIP_WIREGUARD", Store::with(&[], &[WIREGUARD])?.join(WIREGUARD.name))))
 }
 
+const SERVERS: Tools =
+    Tools { name: "servers", packages: &["mariadb-server", "nginx", "postgresql-15"], ..ROUTERS };
+
+/// Like [`gateways`] for MariaDB, nginx and PostgreSQL.
+pub(crate) fn servers(arguments: &[String]) -> Result<Option<(&'static str, PathBuf)>> {
+    if !are_needed(arguments, "suites", &["haproxy::checks::"]) {
+        return Ok(None);
+    }
+    Ok(Some(("KUBE_VIP_SERVERS", Store::with(&[], &[SERVERS])?.join(SERVERS.name))))
+}
+
 /// The download cache, locked exclusively.
 struct Store {
     directory: PathBuf,

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use anyhow::{Result, ensure};
+use kube_vip_common::table::DEFAULT_TABLE_SLOTS;
+
 use super::map::Map;
 use super::statement::Statement;
 use crate::file::balancers::MAX_WEIGHT;
@@ -16,6 +19,8 @@ pub(super) struct Balancer<'a> {
     pub(super) listen: Vec<IpAddr>,
     pub(super) servers: Vec<Server<'a>>,
     pub(super) needs_proxy: bool,
+    /// The section whose session affinity it has. Other ports may have the same.
+    pub(super) affinity_of: Option<&'a Statement>,
 }
 
 #[derive(Clone)]
@@ -82,6 +87,16 @@ impl Balancer<'_> {
             .list("backends", backends)
             .node()
     }
+}
+
+/// Refuses more servers than a load balancer can have, before they are converted.
+pub(super) fn check_server_count(section: &Statement, count: usize) -> Result<()> {
+    ensure!(
+        count <= DEFAULT_TABLE_SLOTS as usize,
+        section
+            .error(format!("has {count} servers; at most {DEFAULT_TABLE_SLOTS} can be imported"))
+    );
+    Ok(())
 }
 
 /// Adds a check that greets a mail server (RFC 5321 §4.3).

@@ -66,9 +66,22 @@ impl<'a> Draft<'a> {
         self.entries += entries;
         ensure!(
             self.entries <= MAX_ENTRIES,
-            statement.error(format!("expands to more than {MAX_ENTRIES} entries"))
+            statement.error(format!(
+                "expands to more than {MAX_ENTRIES} entries; import fewer ports or servers"
+            ))
         );
         Ok(())
+    }
+
+    /// Counts the time in which each server searches its section's statements for settings.
+    pub(super) fn reserve_searches(
+        &mut self,
+        section: &Statement,
+        servers: usize,
+        statements: usize,
+    ) -> Result<()> {
+        const SEARCHED_PER_ENTRY: usize = 64;
+        self.reserve(section, servers.saturating_mul(statements) / SEARCHED_PER_ENTRY)
     }
 
     pub(super) fn add_vip(&mut self, statement: &Statement, vip: IpNet) {

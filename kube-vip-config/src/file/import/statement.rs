@@ -130,6 +130,20 @@ impl Statement {
         anyhow!("{}, line {}: {}: {text}", self.file, self.line, shorten(self.peek(0)))
     }
 
+    /// How many entries of the generated file it counts as, with its block. Patterns are slow to compile.
+    pub(super) fn size(&self) -> usize {
+        const BYTES_PER_ENTRY: usize = 128;
+        const PATTERN: usize = 20;
+
+        let bytes: usize = self.words.iter().map(String::len).sum();
+        let has_pattern = self
+            .words
+            .iter()
+            .any(|word| matches!(word.trim_start_matches('!'), "rstring" | "rstatus" | "regex"));
+        let own = bytes / BYTES_PER_ENTRY + if has_pattern { PATTERN } else { 1 };
+        own + self.children.iter().map(Self::size).sum::<usize>()
+    }
+
     pub(super) fn find(&self, id: u64) -> Option<&Self> {
         if self.id == id {
             Some(self)

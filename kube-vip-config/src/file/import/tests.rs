@@ -168,12 +168,11 @@ fn haproxy_stays_for_what_is_out_of_scope_and_is_tracked() {
 }
 
 #[test]
-fn v6only_differs_unless_the_port_is_bound_for_ipv4_too() {
-    for (port, differs) in [(8443, false), (9443, true)] {
+fn v6only_is_kept_unless_the_port_is_bound_for_ipv4_too() {
+    for (port, is_kept) in [(8443, false), (9443, true)] {
         let binds = format!("8443\nbind 0.0.0.0:8443\nbind :::{port} v6only");
         let result = run(&[("k", KEEPALIVED), ("h", &HAPROXY.replace("8443", &binds))]).unwrap();
-        let is_reported = result.different.iter().any(|it| it.contains("IPv4 clients too"));
-        assert_eq!(is_reported, differs, "{result:?}");
+        assert_eq!(result.yaml.contains("ipv6Only"), is_kept, "{result:?}");
     }
 }
 
@@ -294,4 +293,51 @@ fn only_scripts_that_need_haproxy_are_omitted() {
     let result =
         run(&[("k", &keepalived), ("h", HAPROXY), ("/up.sh", "service haproxy start")]).unwrap();
     assert!(result.breaking[0].contains("it starts HAProxy"));
+}
+
+#[test]
+fn a_script_that_looks_for_haproxys_socket_is_undecided() {
+    let keepalived = KEEPALIVED.replace("pgrep haproxy", "/check.sh");
+    for (script, is_undecided) in [
+        ("ss -ltn | grep -q :8443", true),
+        ("PORT=8443\n/usr/bin/lsof -i :$PORT", true),
+        ("netstat -l | grep :https || exit 1", true),
+        ("grep -q :20FB /proc/net/tcp", true),
+        ("ss -ltn | grep -q :6443", false),
+        ("curl -k https://localhost:8443/", false),
+    ] {
+        let result = run(&[("k", &keepalived), ("h", HAPROXY), ("/check.sh", script)]).unwrap();
+        assert_eq!(result.yaml.contains("\nundecided:"), is_undecided, "{script}");
+    }
+}
+
+#[test]
+fn what_a_client_could_notice_is_a_difference() {
+    for directive in [
+        "option redispatch",
+        "timeout client 5s",
+        "maxconn 9",
+        "option tcpka",
+        "option httpclose",
+        "stats uri /s",
+    ] {
+        let text =
+            format!("defaults\n{directive}\nlisten a\nmode http\nbind :1\nserver a 10.0.0.1");
+        let result = run(&[("h", &text)]).unwrap();
+        assert!(result.different.iter().any(|note| note.starts_with("h, line 2:")), "{result:?}");
+    }
+}
+
+#[test]
+fn large_sections_are_converted_or_refused_before_they_expand() {
+    let import = |ports: u16, servers: u16, steps: usize| {
+        let mut lines = vec![format!("listen a\nbind :1-{ports}\noption tcp-check")];
+        lines.extend(vec!["tcp-check send x".to_owned(); steps]);
+        lines.extend((1..=servers).map(|port| format!("server s{port} 10.0.0.1:{port} check")));
+        run(&[("h", &lines.join("\n"))]).map_err(|error| error.to_string())
+    };
+
+    assert!(import(200, 200, 60).unwrap_err().contains("line 1: listen: expands to more than"));
+    assert!(import(1, 19_000, 0).unwrap_err().contains("has 19000 servers"));
+    assert_eq!(import(1, 4000, 1).unwrap().yaml.matches("10.0.0.1").count(), 4000);
 }

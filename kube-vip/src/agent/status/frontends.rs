@@ -11,6 +11,7 @@ use crate::connections::{Port, Verdict};
 use crate::drivers::dataplane::{self, Balancer};
 use crate::drivers::proxy::Traffic;
 use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
+use crate::status::diagnosis::PROXY_LOOP;
 use crate::status::{
     BackendPath, BackendState, BackendStatus, ConnectionStatus, FrontendStatus, HealthStatus,
     ProxyBackendStatus, ProxyStatus,
@@ -95,7 +96,12 @@ fn failure(health: &Health) -> Option<String> {
 }
 
 fn proxied(state: &State, proxy: &Proxy, upstream: &Upstream, total: u32) -> ProxyBackendStatus {
-    let fails = upstream.health.as_ref().and_then(failure).filter(|_| upstream.excluded);
+    let fails = match &upstream.health {
+        _ if !upstream.excluded => None,
+        Some(health) if !health.up => failure(health),
+        _ => Some(PROXY_LOOP.to_owned()),
+    };
+
     ProxyBackendStatus {
         url: upstream.backend.url(),
         address: upstream.backend.address,

@@ -78,7 +78,10 @@ pub(in super::super) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<S
         frontends(snapshot, planned.frontends.iter().filter(|(_, it)| it.name == *name));
     let used =
         planned.vips.iter().filter(|(vip, _)| frontends.iter().any(|it| it.address == **vip));
-    Some(Status { vips: vips(snapshot, used), frontends, ..snapshot.head() })
+
+    let mut proxies = snapshot.summary.proxies.clone();
+    proxies.retain(|proxy| *proxy.name == **name);
+    Some(Status { vips: vips(snapshot, used), frontends, proxies, ..snapshot.head() })
 }
 
 /// Returns a chunked status, or `None` if the lists are short. Counters are read as each chunk is sent.

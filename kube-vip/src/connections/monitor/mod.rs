@@ -35,6 +35,7 @@ struct Shared {
     verdicts: watch::Sender<Arc<Verdicts>>,
     /// Notified when the verdicts call for another plan.
     changed: Notify,
+    refused: Arc<Notify>,
     counts: Mutex<Counts>,
 }
 
@@ -64,6 +65,7 @@ impl Monitor {
             inputs: watch::Sender::new(Arc::new(inputs)),
             verdicts: watch::Sender::default(),
             changed: Notify::new(),
+            refused: Arc::default(),
             counts: Mutex::default(),
         });
         let (requests, received) = mpsc::channel(MAX_REQUESTS);
@@ -88,6 +90,11 @@ impl Monitor {
     pub(crate) fn end_exclusions(&self) {
         let verdicts = Verdicts::clone(&self.verdicts()).without_exclusions();
         self.shared.verdicts.send_replace(Arc::new(verdicts));
+    }
+
+    /// To be notified when the programs have withheld a refusal.
+    pub(crate) fn refusal_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.shared.refused)
     }
 
     pub(crate) fn inputs(&self) -> Arc<Inputs> {

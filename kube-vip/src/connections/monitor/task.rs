@@ -7,14 +7,17 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
 use kube_vip_base::cadence::{ROUND, rounds};
+use kube_vip_common::handshake::Handshakes;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
 use super::{MAX_REQUESTS, Request, Shared};
+use crate::config::TransportAddr;
 use crate::connections::counts::{INTERVAL, Sign};
 use crate::connections::path::Tracer;
+use crate::connections::refusals::Refusals;
 use crate::connections::report::{Evidence, Report, Target};
 use crate::connections::schedule::{Entry, Reason, Schedule};
 use crate::connections::{
@@ -53,6 +56,9 @@ pub(super) struct Task {
     counters: Option<Arc<HandshakeCounters>>,
     bulletin: Option<Bulletin>,
     schedule: Schedule,
+    refusals: Refusals,
+    /// The contents of `NO_RETRY`; `None` while they may be an earlier agent's.
+    no_retry: Option<BTreeSet<TransportAddr>>,
     listeners: JoinSet<(Target, Result<(), Fault>)>,
     /// At most one, because all use the same table.
     traces: JoinSet<Vec<(Target, Evidence)>>,
@@ -85,6 +91,8 @@ impl Task {
             counters,
             bulletin,
             schedule: Schedule::default(),
+            refusals: Refusals::default(),
+            no_retry: None,
             listeners: JoinSet::new(),
             traces: JoinSet::new(),
             next_trace: Instant::now(),
@@ -121,6 +129,11 @@ impl Task {
                     due = None;
                     self.step();
                     continue;
+                }
+                () = self.shared.refused.notified() => {
+                    if let Some(reading) = self.reading() {
+                        self.probe_refusing_backends(&reading);
+                    }
                 }
                 Some(Ok((target, result))) = self.listeners.join_next() => {
                     if self.schedule.finish_listener(target, result, Instant::now()) {
@@ -175,12 +188,25 @@ impl Task {
         has_changed
     }
 
+    fn reading(&self) -> Option<Vec<(u32, Handshakes)>> {
+        let result = self.counters.as_ref()?.read();
+        result.inspect_err(|error| debug!(%error, "failed to read the handshake counters")).ok()
+    }
+
+    /// Probes the backends whose refusals the programs have withheld. Their clients return in a second.
+    fn probe_refusing_backends(&mut self, reading: &[(u32, Handshakes)]) {
+        let Some(counters) = &self.counters else { return };
+        let ids = self.refusals.update_counts(reading);
+        let backends = ids.into_iter().filter_map(|id| counters.backend(id));
+        self.request_probes(&backends.map(|backend| (backend, Sign::Withheld)).collect());
+    }
+
     fn read_counters(&mut self, is_audit: bool) {
-        let (Some(counters), now) = (&self.counters, Instant::now()) else { return };
-        let reading = match counters.read() {
-            Ok(reading) => reading,
-            Err(error) => return debug!(%error, "failed to read the handshake counters"),
-        };
+        let Some(reading) = self.reading() else { return };
+        self.probe_refusing_backends(&reading);
+
+        let Some(counters) = &self.counters else { return };
+        let now = Instant::now();
         let opened = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
         if opened != self.opened.0 {
             self.opened = (opened, now);
@@ -199,9 +225,15 @@ impl Task {
             now,
         );
         signs.retain(|_, sign| *sign != Sign::Answers);
+        self.request_probes(&signs);
+    }
+
+    fn request_probes(&mut self, signs: &BTreeMap<TransportAddr, Sign>) {
         if signs.is_empty() {
             return;
         }
+
+        let now = Instant::now();
         let inputs = self.inputs();
         let targets = inputs.targets(|backend| signs.contains_key(backend));
         for port in BTreeSet::from_iter(targets.into_iter().map(|(port, _)| port)) {
@@ -286,6 +318,7 @@ impl Task {
             self.shared.changed.notify_one();
         }
         self.answer_requests(&report, &verdicts, now);
+        self.update_no_retry(&verdicts, now);
 
         let mut shared_ports = requested;
         for (port, traces) in verdicts.alarms() {
@@ -301,6 +334,23 @@ impl Task {
         report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
         self.send(report, now);
         self.start_probes(&inputs, now);
+    }
+
+    fn update_no_retry(&mut self, verdicts: &Verdicts, now: Instant) {
+        let Some(counters) = &self.counters else { return };
+        let unresolved = self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
+        let ports = self.refusals.update_unresolved(unresolved, now);
+        if self.no_retry.as_ref() == Some(&ports) {
+            return;
+        }
+
+        self.no_retry = match counters.set_no_retry(&ports) {
+            Ok(()) => Some(ports),
+            Err(error) => {
+                debug!(%error, "failed to update the frontends that withhold no refusals");
+                None
+            }
+        };
     }
 
     /// Schedules the probes for all runs of `doctor`. Returns their frontends, and the runs that are finished.

@@ -25,6 +25,7 @@ use super::ebpf::pins::Pins;
 use super::ebpf::preload::PreloadedPrograms;
 use super::ebpf::records::{Records, ReplicationMaps};
 use super::ebpf::snapshot::MapSnapshot;
+use super::ebpf::sync::Options;
 use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, SyncError};
 use super::ebpf::vacated::is_vacated;
 use super::ebpf::{counters, hidden_pins, remedy};
@@ -316,9 +317,14 @@ impl Driver {
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
+    pub(crate) fn prepare_update(&mut self, flows: OpenFlows, view: &View, has_peers: bool) {
         if let Some(kernel) = &mut self.kernel {
             kernel.map_sync.set_open_flows(flows, view);
+            kernel.map_sync.set_options(Options {
+                redirects_pods: view.redirects_pods(),
+                outlier_detection: view.config.outlier_detection,
+                has_peers,
+            });
         }
     }
 

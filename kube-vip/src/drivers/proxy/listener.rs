@@ -2,42 +2,35 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use socket2::SockRef;
-use tokio::net::{TcpListener, TcpStream};
+use socket2::{SockRef, Socket};
+use tokio::io::unix::AsyncFd;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
+use super::budget::{self, Permit};
 use super::exchange::Exchange;
 use super::interim::{Connection, Interim};
 use super::tcp::Selector;
 use super::upstream::Pool;
+use crate::linux::poll::poll;
 
-use crate::linux::{descriptors, tcp};
+use crate::linux::tcp;
 use crate::plan::Proxy;
 
 /// A connection is closed if the next request's headers do not arrive within this time.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough for every browser's cookies.
 const MAX_HEADER_BYTES: usize = 64 << 10;
-/// File descriptors reserved for the rest of the agent.
-const RESERVED_FDS: usize = 320;
-/// Upper bound on concurrent connections.
-const MAX_CONNECTIONS: usize = 262_144;
-
-/// Limits concurrent connections across all listeners. Each needs a client socket and a backend socket.
-static CONNECTION_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
-    let permits = descriptors::raise_limit().saturating_sub(RESERVED_FDS) / 2;
-    Arc::new(Semaphore::new(permits.clamp(16, MAX_CONNECTIONS)))
-});
 
 /// A listener's traffic counters.
 #[derive(Debug, Default)]
@@ -54,10 +47,17 @@ pub struct Traffic {
 pub(super) struct Listener {
     proxy: watch::Sender<Arc<Proxy>>,
     /// Set in TCP mode.
-    pub(super) selector: Option<Arc<Selector>>,
+    selector: Option<Arc<Selector>>,
     traffic: Arc<Traffic>,
-    /// With a copy of each task's socket: the task ends later, and the port must be free at once for a successor.
-    tasks: Vec<(AbortHandle, socket2::Socket)>,
+    is_ipv6_only: bool,
+    acceptors: Vec<Acceptor>,
+}
+
+/// One socket of a listener, and its task.
+struct Acceptor {
+    task: AbortHandle,
+    socket: Arc<AsyncFd<Socket>>,
+    _permit: Option<Permit>,
 }
 
 impl Listener {
@@ -69,22 +69,35 @@ impl Listener {
         runtimes: impl ExactSizeIterator<Item = &'a Handle>,
     ) -> io::Result<Self> {
         let proxy = watch::Sender::new(Arc::new(proxy.clone()));
-        let mut listener = Self { proxy, selector, traffic: Arc::default(), tasks: Vec::new() };
-        for (socket, runtime) in tcp::bind_group(address, runtimes.len())?.into_iter().zip(runtimes)
+        let is_ipv6_only = selector.as_ref().is_some_and(|selector| selector.is_ipv6_only());
+        let mut listener =
+            Self { proxy, selector, traffic: Arc::default(), is_ipv6_only, acceptors: Vec::new() };
+
+        let count = if budget::is_scarce() { 1 } else { runtimes.len() };
+        for (socket, runtime) in
+            tcp::bind_group(address, count, is_ipv6_only)?.into_iter().zip(runtimes)
         {
-            let _in_runtime = runtime.enter();
             // Accepted sockets inherit them.
             set_options(&SockRef::from(&socket));
-            let copy = TcpListener::from_std(socket.try_clone()?.into())?;
+
+            let _in_runtime = runtime.enter();
+            let socket = Arc::new(poll(socket)?);
             let task = serve(
-                copy,
+                Arc::clone(&socket),
                 listener.proxy.subscribe(),
                 listener.selector.clone(),
                 listener.traffic(),
             );
-            listener.tasks.push((runtime.spawn(task).abort_handle(), socket));
+            let task = runtime.spawn(task).abort_handle();
+            listener.acceptors.push(Acceptor { task, socket, _permit: budget::for_listener() });
         }
         Ok(listener)
+    }
+
+    /// Whether it was started for this selector, with its present socket options.
+    pub(super) fn uses(&self, selector: Option<&Arc<Selector>>) -> bool {
+        self.selector.as_ref().map(Arc::as_ptr) == selector.map(Arc::as_ptr)
+            && selector.is_none_or(|selector| selector.is_ipv6_only() == self.is_ipv6_only)
     }
 
     pub(super) fn name(&self) -> String {
@@ -111,18 +124,34 @@ impl Listener {
     }
 }
 
-impl Drop for Listener {
+impl Drop for Acceptor {
     fn drop(&mut self) {
-        for (task, socket) in &self.tasks {
-            task.abort();
-            let _ = socket.shutdown(std::net::Shutdown::Both);
-        }
+        self.task.abort();
+        // The task ends later, and the port must be free at once for a successor.
+        let _ = self.socket.get_ref().shutdown(std::net::Shutdown::Both);
+    }
+}
+
+/// Takes a permit only once a client waits. At the limit, clients stay in the kernel's backlog.
+async fn accept(listener: &AsyncFd<Socket>) -> io::Result<(TcpStream, SocketAddr, Permit)> {
+    const FLAGS: i32 = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
+
+    loop {
+        let mut ready = listener.readable().await?;
+        let permit = budget::for_connection().await.map_err(io::Error::other)?;
+        let Ok(accepted) = ready.try_io(|listener| listener.get_ref().accept4(FLAGS)) else {
+            continue;
+        };
+
+        let (socket, client) = accepted?;
+        let client = client.as_socket().ok_or(io::ErrorKind::InvalidData)?;
+        return Ok((TcpStream::from_std(socket.into())?, client, permit));
     }
 }
 
 /// The accept loop. Aborting it also closes its connections.
 async fn serve(
-    socket: TcpListener,
+    socket: Arc<AsyncFd<Socket>>,
     proxy: watch::Receiver<Arc<Proxy>>,
     selector: Option<Arc<Selector>>,
     traffic: Arc<Traffic>,
@@ -130,11 +159,9 @@ async fn serve(
     let pool = Arc::new(Pool::default());
     let mut connections = JoinSet::new();
     loop {
-        // At the connection limit, clients wait in the kernel's backlog.
-        let Ok(permit) = Arc::clone(&CONNECTION_PERMITS).acquire_owned().await else { return };
-        let accepted = socket.accept().await;
+        let accepted = accept(&socket).await;
         while connections.try_join_next().is_some() {}
-        let Ok((stream, client)) =
+        let Ok((stream, client, permit)) =
             accepted.inspect_err(|error| tracing::debug!(%error, "failed to accept a connection"))
         else {
             sleep(Duration::from_millis(50)).await;

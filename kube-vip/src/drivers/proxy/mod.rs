@@ -2,6 +2,7 @@
 //!
 //! It has its own runtime, so that a high request rate cannot delay the agent's lease renewals (every 40 ms).
 
+mod budget;
 mod exchange;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 
 use self::listener::Listener;
 pub use self::listener::Traffic;
-use self::tcp::Selector;
+use self::tcp::{Groups, Selector};
 use self::threads::Threads;
 use crate::config::Config;
 use crate::plan::Proxy;
@@ -31,6 +32,7 @@ pub struct Proxies {
     listeners: BTreeMap<SocketAddr, Listener>,
     /// By name, the load balancers in TCP mode.
     selectors: BTreeMap<String, Arc<Selector>>,
+    groups: Groups,
     threads: Threads,
 }
 
@@ -51,10 +53,11 @@ impl Proxies {
         for balancer in &config.load_balancers {
             if let Some(proxy) = by_name.get(&*balancer.name) {
                 let selector = old.remove(&proxy.name).unwrap_or_default();
-                selector.update(proxy, balancer, config);
+                selector.update(proxy, balancer, config, &mut self.groups);
                 self.selectors.insert(proxy.name.clone(), selector);
             }
         }
+        self.groups.remove_unused();
     }
 
     /// Starts, updates and stops listeners to match `wanted`, and returns the errors. Stopping a listener closes its
@@ -62,14 +65,14 @@ impl Proxies {
     pub fn apply(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
         let mut failures = Vec::new();
         self.listeners.retain(|address, listener| {
-            let stays = wanted.get(address).is_some_and(|proxy| {
-proxy.here && self.selectors.get(&proxy.name).map(Arc::as_ptr) == listener.selector.as_ref().map(Arc::as_ptr)
-});
+            let stays = wanted.get(address).is_some_and(|proxy| proxy.here && listener.uses(self.selectors.get(&proxy.name)));
             if !stays {
-                tracing::info!(proxy = %listener.name(), %address, "{} proxy stopped listening", listener.mode());
+                let mode = listener.mode();
+                tracing::info!(proxy = %listener.name(), %address, "{mode} proxy stopped listening");
             }
             stays
         });
+
         for (address, proxy) in wanted.iter().filter(|(_, proxy)| proxy.here) {
             if let Some(listener) = self.listeners.get(address) {
                 listener.update(proxy);

@@ -1,6 +1,6 @@
 //! Runs a group's tracked checks, each in its own task.
 
-use std::time::Duration;
+use std::net::Ipv4Addr;
 
 use futures_util::future::select_all;
 use tokio::sync::watch;
@@ -9,7 +9,7 @@ use tracing::{info, warn};
 
 use super::inputs::Inputs;
 use crate::config::vrrp::{Tracked, Tracker};
-use crate::linux::command;
+use crate::config::{CheckOptions, HealthCheck, Test};
 use crate::sources::health::{Outcome, Prober, Threshold};
 use crate::view::Check;
 
@@ -34,7 +34,8 @@ impl Trackers {
         if let Some((_, result)) = self.running.iter_mut().find(|(running, _)| running == target) {
             return result.borrow_and_update().clone();
         }
-        let result = match target.clone() {
+
+        let check = match target.clone() {
             Tracked::Interface(interface) => {
                 return Some(if inputs.down.contains(&interface) {
                     Err("link is down".to_owned())
@@ -42,24 +43,25 @@ impl Trackers {
                     Ok(())
                 });
             }
-            Tracked::Server(backend, how) => {
-                spawn(name.clone(), how.period, (how.fall, how.rise), move || {
-                    let mut prober = Prober::new(&Check { backend, how: how.clone() });
-                    async move { prober.probe().await }
-                })
-            }
+            Tracked::Server(backend, how) => Check { backend, how },
             Tracked::Command { command, period, fall, rise } => {
-                spawn(name.clone(), period, (fall, rise), move || {
-                    let command = command.clone();
-                    async move {
-                        command::run(&command)
-                            .await
-                            .map_or_else(Outcome::Failed, |()| Outcome::Passed)
-                    }
-                })
+                let mut options = CheckOptions::default();
+                options.test = Some(Test::Command(command));
+                let options = Some(options.into());
+                let how = HealthCheck { period, fall, rise, options, ..HealthCheck::TCP };
+                Check { backend: (Ipv4Addr::UNSPECIFIED, 0).into(), how }
             }
         };
-        self.running.push((target.clone(), result));
+
+        let (sender, receiver) = watch::channel(None);
+        let name = name.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                () = track(&name, &check, &sender) => {}
+            }
+        });
+        self.running.push((target.clone(), receiver));
         None
     }
 
@@ -74,38 +76,38 @@ impl Trackers {
 }
 
 /// As in keepalived, the first result counts at once, and later ones after `fall` or `rise` in a row.
-fn spawn<F: Future<Output = Outcome> + Send>(
-    name: String,
-    period: Duration,
-    (fall, rise): (u32, u32),
-    check: impl Fn() -> F + Send + Sync + 'static,
-) -> watch::Receiver<TrackResult> {
-    let (sender, receiver) = watch::channel(None);
-    tokio::spawn(async move {
-        let (mut ticks, mut threshold) = (interval(period), None::<Threshold>);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let outcome = tokio::select! {
-                () = sender.closed() => return,
-                outcome = async { ticks.tick().await; check().await } => outcome,
-            };
-            let result = match outcome {
-                Outcome::Passed => Ok(()),
-                Outcome::Unknown(_) if threshold.is_some() => continue,
-                Outcome::Failed(error) | Outcome::Refused(error) | Outcome::Unknown(error) => {
-                    Err(error)
+async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) {
+    let HealthCheck { period, fall, rise, .. } = check.how;
+    let mut prober = Prober::new(check);
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut threshold: Option<Threshold> = None;
+    let mut could_run = true;
+    loop {
+        ticks.tick().await;
+        let result = match prober.probe().await {
+            Outcome::Passed => Ok(()),
+            Outcome::CouldNotRun(error) if threshold.is_some() => {
+                if could_run {
+                    warn!(name, %error, "tracked check could not run; keeping its last result");
                 }
-            };
-            if threshold.as_mut().is_some_and(|it| it.record(result.is_ok()).is_none()) {
+                could_run = false;
                 continue;
             }
-            threshold = Some(Threshold::new(result.is_ok(), fall, rise));
-            match &result {
-                Ok(()) => info!(name, "tracked check passes"),
-                Err(error) => warn!(name, %error, "tracked check fails"),
-            }
-            sender.send_replace(Some(result));
+            Outcome::Failed { error, .. } | Outcome::CouldNotRun(error) => Err(error),
+        };
+        could_run = true;
+
+        if threshold.as_mut().is_some_and(|threshold| threshold.record(result.is_ok()).is_none()) {
+            continue;
         }
-    });
-    receiver
+        threshold = Some(Threshold::new(result.is_ok(), fall, rise));
+
+        match &result {
+            Ok(()) => info!(name, "tracked check passes"),
+            Err(error) => warn!(name, %error, "tracked check fails"),
+        }
+        results.send_replace(Some(result));
+    }
 }

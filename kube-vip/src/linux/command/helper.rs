@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::UnixStream;
 use tokio::time::sleep;
 
+use super::CommandError;
 use crate::config::vrrp::Command;
 
 /// The variable in which the unit names the helper's socket.
@@ -22,17 +23,18 @@ pub(crate) static SOCKET: OnceLock<PathBuf> = OnceLock::new();
 
 const MAX_LINE_BYTES: u64 = 1 << 20;
 
-pub(super) async fn request(socket: &Path, command: &Command) -> Result<(), String> {
+pub(super) async fn request(socket: &Path, command: &Command) -> Result<(), CommandError> {
     let exchange = async {
         let mut stream = connect(socket).await?;
         write(&mut stream, &(&command.program, &command.arguments, command.timeout)).await?;
         read(&mut stream).await
     };
     exchange.await.map_err(|error| {
-        format!(
+        let message = format!(
             "failed to reach the command helper at {}: {error}; restart the unit",
             socket.display()
-        )
+        );
+        CommandError::new(message, &error)
     })?
 }
 
@@ -60,7 +62,9 @@ pub(crate) async fn answer(
             result = super::run_here(&command) => result,
             _ = stream.read_u8() => return Ok(()),
         },
-        false => Err("the configuration file does not list this command".to_owned()),
+        false => Err(CommandError::Failed(
+            "the configuration file does not list this command".to_owned(),
+        )),
     };
     write(&mut stream, &result).await
 }

@@ -2,45 +2,67 @@
 
 pub(crate) mod helper;
 
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{self, Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::config::vrrp::Command;
-use crate::linux::root_owned;
+use crate::linux::{descriptors, root_owned};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum CommandError {
+    #[error("{0}")]
+    Failed(String),
+    /// This host lacked the resources to start the command.
+    #[error("{0}")]
+    Shortage(String),
+}
+
+impl CommandError {
+    fn new(message: String, cause: &io::Error) -> Self {
+        if descriptors::is_shortage(cause) {
+            Self::Shortage(message)
+        } else {
+            Self::Failed(message)
+        }
+    }
+}
+
 /// Succeeds if the command exits with 0. If it has a timeout, that or dropping the future kills its process group.
-pub(crate) async fn run(command: &Command) -> Result<(), String> {
+pub(crate) async fn run(command: &Command) -> Result<(), CommandError> {
     match helper::SOCKET.get() {
         Some(socket) => helper::request(socket, command).await,
         None => run_here(command).await,
     }
 }
 
-async fn run_here(command: &Command) -> Result<(), String> {
+async fn run_here(command: &Command) -> Result<(), CommandError> {
     let (command, (sender, result)) = (command.clone(), oneshot::channel());
     // Even starting a program can block, on a hung file system.
     let thread = std::thread::Builder::new().spawn(move || match spawn(&command) {
         Ok(mut child) => {
             let status = wait(&mut child, command.timeout, || sender.is_closed());
             // A process in uninterruptible sleep must not delay the result.
-            let _ = (sender.send(status), child.wait());
+            let _ = (sender.send(status.map_err(CommandError::Failed)), child.wait());
         }
         Err(error) => drop(sender.send(Err(error))),
     });
-    thread.map_err(|error| format!("failed to start a thread: {error}"))?;
-    let status = result.await.map_err(|_| "cancelled".to_owned())??;
-    if status.success() { Ok(()) } else { Err(status.to_string()) }
+    thread.map_err(|error| CommandError::Shortage(format!("failed to start a thread: {error}")))?;
+
+    let status = result.await.map_err(|_| CommandError::Failed("cancelled".to_owned()))??;
+    if status.success() { Ok(()) } else { Err(CommandError::Failed(status.to_string())) }
 }
 
-fn spawn(command: &Command) -> Result<Child, String> {
-    process::Command::new(root_owned::program(&command.program)?)
+fn spawn(command: &Command) -> Result<Child, CommandError> {
+    process::Command::new(root_owned::program(&command.program).map_err(CommandError::Failed)?)
         .args(&command.arguments)
         // The agent's environment may hold secrets.
         .env_clear()
@@ -51,7 +73,9 @@ fn spawn(command: &Command) -> Result<Child, String> {
         .stderr(Stdio::null())
         .process_group(0)
         .spawn()
-        .map_err(|error| format!("failed to run {}: {error}", command.program))
+        .map_err(|error| {
+            CommandError::new(format!("failed to run {}: {error}", command.program), &error)
+        })
 }
 
 fn wait(
@@ -84,7 +108,9 @@ mod tests {
     async fn shell(script: &str, milliseconds: u64) -> Result<(), String> {
         let (arguments, timeout) =
             (vec!["-c".to_owned(), script.to_owned()], Duration::from_millis(milliseconds));
-        run(&Command { program: "sh".to_owned(), arguments, timeout }).await
+        run(&Command { program: "sh".to_owned(), arguments, timeout })
+            .await
+            .map_err(|error| error.to_string())
     }
 
     #[tokio::test]

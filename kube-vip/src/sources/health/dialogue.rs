@@ -5,7 +5,7 @@ use std::io;
 use regex::bytes::Regex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::probe::Stream;
+use super::stream::Stream;
 use crate::config::{Pattern, Step};
 use crate::text::quote;
 

@@ -8,6 +8,7 @@
 //! when the server closes the connection, and marks the backend down as soon as a connection is refused.
 
 pub(crate) mod api_server;
+mod connect;
 mod databases;
 mod dialogue;
 mod http;
@@ -15,6 +16,7 @@ mod probe;
 mod processes;
 pub(crate) mod saved;
 mod schedule;
+mod stream;
 mod task;
 mod threshold;
 
@@ -25,9 +27,10 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+pub(crate) use self::connect::half_open;
 #[cfg(feature = "testing")]
 pub(crate) use self::http::status as http_status;
-pub(crate) use self::probe::{Outcome, Prober, connect};
+pub(crate) use self::probe::{Outcome, Prober};
 use self::saved::Verdicts;
 pub(crate) use self::threshold::Threshold;
 use crate::view::{Check, Health};

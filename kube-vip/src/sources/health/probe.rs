@@ -1,60 +1,68 @@
-//! Performs a single health probe.
+//! Runs one check at a time, for a backend's health or for a VRRP tracker.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
 use kube_vip_kubernetes::client::Readiness;
-use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls;
-use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::{api_server, databases, dialogue, http, processes};
+use super::databases::{self, TlsChoice};
+use super::stream::{self, Stream, Tls};
+use super::{api_server, connect, dialogue, http, processes};
 use crate::config::{HttpProbe, HttpTest, Probe, Test, Trust};
-use crate::linux::{command, proxy_protocol, tls};
+use crate::linux::command::{self, CommandError};
+use crate::linux::{descriptors, proxy_protocol, tls};
 use crate::view::{Check, Health};
+
+/// A probe that overruns its timeout by this much was starved of CPU, so its failure is inconclusive.
+const MAX_OVERRUN: Duration = Duration::from_millis(500);
 
 /// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Passed,
-    Failed(String),
-    /// The connection was refused.
-    Refused(String),
-    /// A local error prevented the probe, so the backend's state is unknown.
-    Unknown(String),
+    Failed {
+        error: String,
+        is_refused: bool,
+    },
+    /// A problem on this host prevented the probe, so the last result stands.
+    CouldNotRun(String),
 }
 
-/// A probe that overruns its timeout by this much was starved of CPU, so its failure is inconclusive.
-const MAX_OVERRUN: Duration = Duration::from_millis(500);
+impl Outcome {
+    pub(super) fn failed(error: String) -> Self {
+        Self::Failed { error, is_refused: false }
+    }
+}
 
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// A probe's connection, which may be kept open until the next probe.
-pub(super) type Stream = Box<dyn Connection>;
-
-pub(super) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
-
-/// Runs the probes of one health check.
+/// Runs the probes of one check.
 pub(crate) struct Prober {
     check: Check,
     tls: Option<tls::Settings>,
+    /// For a database whose check leaves the use of TLS open.
+    tls_choice: Option<TlsChoice>,
     held: Option<Stream>,
     api_server: Option<Readiness>,
 }
 
+/// How far a probe has come.
+struct Progress {
+    /// The step that an error or a timeout has interrupted.
+    stage: String,
+    stream: Option<Stream>,
+}
+
 impl Prober {
     pub(crate) fn new(check: &Check) -> Self {
-        let for_hello = (check.how.test() == Some(&Test::TlsHello)).then_some(Trust::Anybody);
-        let tls = check.how.trust().cloned().or(for_hello).map(tls::Settings::new);
-        Self { check: check.clone(), tls, held: None, api_server: api_server::readiness(check) }
+        let has_choice = is_database(check) && check.how.trust().is_none();
+        Self {
+            check: check.clone(),
+            tls: tls_settings(check),
+            tls_choice: has_choice.then(TlsChoice::default),
+            held: None,
+            api_server: api_server::readiness(check),
+        }
     }
 
     /// Whether the last probe's connection is still open.
@@ -65,6 +73,7 @@ impl Prober {
     /// Waits until the server closes the held connection. Never returns if there is none.
     pub(super) async fn wait_for_close(&mut self) {
         let Some(held) = &mut self.held else { return std::future::pending().await };
+
         // Discard the rest of the response.
         let mut rest = [0; 1024];
         while held.read(&mut rest).await.is_ok_and(|length| length > 0) {}
@@ -72,184 +81,180 @@ impl Prober {
     }
 
     pub(crate) async fn probe(&mut self) -> Outcome {
-        let of_host =
-            |result: Result<(), String>| result.map_or_else(Outcome::Failed, |()| Outcome::Passed);
         match self.check.how.test() {
-            Some(Test::Command(it)) => {
-                of_host(command::run(it).await.map_err(|error| format!("command: {error}")))
-            }
-            Some(Test::Process { name, count }) => {
-                let (name, count) = (name.clone(), *count);
-                let search = tokio::task::spawn_blocking(move || processes::check(&name, count));
-                search.await.map_or_else(|error| Outcome::Unknown(error.to_string()), of_host)
-            }
+            Some(Test::Command(command)) => match command::run(command).await {
+                Ok(()) => Outcome::Passed,
+                Err(CommandError::Failed(error)) => Outcome::failed(format!("command: {error}")),
+                Err(CommandError::Shortage(error)) => Outcome::CouldNotRun(error),
+            },
+            Some(Test::Process { name, count }) => processes::check(name.clone(), *count).await,
             _ => self.probe_server().await,
         }
     }
 
     async fn probe_server(&mut self) -> Outcome {
         let tls = match self.tls.as_mut().map(tls::Settings::get).transpose() {
-            Ok(config) => config.map(TlsConnector::from),
-            Err(error) => return Outcome::Unknown(error),
+            Ok(config) => config.map(|config| Tls::new(&self.check, config)),
+            Err(error) => return Outcome::CouldNotRun(error),
         };
-        let (check, mut stage, mut stream) = (&self.check, Health::CONNECT.to_owned(), None);
-        let (started, limit) = (Instant::now(), check.how.timeout);
-        let probe = perform(check, tls, self.api_server.as_mut(), &mut stage, &mut stream);
-        let result = timeout(limit, probe).await;
-        if let Some(stream) = stream.take_if(|_| !check.how.held && result.is_ok()) {
-            tokio::spawn(timeout(CLOSE_TIMEOUT, close(stream)));
-        }
-        self.held = stream.filter(|_| result.is_ok());
-        let mut outcome = match result {
-            Ok(Ok(())) => Outcome::Passed,
-            Ok(Err(error)) if stage == Health::CONNECT => connect_failure(&error, &stage),
-            Ok(Err(error)) => Outcome::Failed(format!("{stage}: {}", error_text(&error))),
-            Err(_) => Outcome::Failed(format!("{stage}: timeout after {limit:?}")),
-        };
-        if check.address() != check.backend
-            && let Outcome::Failed(error) | Outcome::Refused(error) = &mut outcome
+
+        let started = Instant::now();
+        let limit = self.check.how.timeout;
+        let mut progress = Progress { stage: String::new(), stream: None };
+        let result = timeout(limit, self.attempts(tls.as_ref(), &mut progress)).await;
+
+        self.held = None;
+        if result.is_ok()
+            && let Some(stream) = progress.stream
         {
-            *error = format!("{error} (check port {})", check.address().port());
+            self.release(stream);
         }
-        match outcome {
-            Outcome::Failed(_) if started.elapsed() > limit + MAX_OVERRUN => {
-                Outcome::Unknown("this host is too busy".into())
-            }
-            outcome => outcome,
-        }
-    }
-}
 
-/// Leaves the connection in `used`, unless it can be reset at once.
-async fn perform(
-    check: &Check,
-    tls: Option<TlsConnector>,
-    api_server: Option<&mut Readiness>,
-    stage: &mut String,
-    used: &mut Option<Stream>,
-) -> io::Result<()> {
-    let (how, address) = (&check.how, check.address());
-    let mut stream = connect(address, None).await?;
-    if how.probe == Probe::Tcp
-        && how.test().is_none()
-        && !how.held
-        && tls.is_none()
-        && how.options.as_ref().is_none_or(|it| it.proxy_protocol.is_none())
-    {
-        return Ok(());
+        match result {
+            Ok(Ok(())) => Outcome::Passed,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                self.failure(&progress.stage, &error)
+            }
+            _ if started.elapsed() > limit + MAX_OVERRUN => {
+                Outcome::CouldNotRun("this host is too busy".into())
+            }
+            Ok(Err(error)) => self.failure(&progress.stage, &error),
+            Err(_) => {
+                self.failure(&progress.stage, &io::Error::other(format!("timeout after {limit:?}")))
+            }
+        }
     }
-    if let Some(version) = how.options.as_ref().and_then(|it| it.proxy_protocol) {
-        stream.write_all(&proxy_protocol::header(version, stream.local_addr()?, address)).await?;
+
+    /// Makes one attempt, or two for a database that wants TLS switched on or off.
+    async fn attempts(&mut self, tls: Option<&Tls>, progress: &mut Progress) -> io::Result<()> {
+        loop {
+            let skips_tls = self.tls_choice.as_ref().is_some_and(|choice| !choice.uses_tls());
+            let result = self.attempt(if skips_tls { None } else { tls }, progress).await;
+
+            if !self.tls_choice.as_mut().is_some_and(|choice| choice.record(&result)) {
+                return result;
+            }
+        }
     }
-    let stream = used.insert(match tls {
-        None => Box::new(stream),
-        Some(connector) => {
+
+    async fn attempt(&mut self, tls: Option<&Tls>, progress: &mut Progress) -> io::Result<()> {
+        let Progress { stage, stream } = progress;
+        let how = &self.check.how;
+        let address = self.check.address();
+        let proxy_protocol = how.options.as_ref().and_then(|options| options.proxy_protocol);
+
+        *stage = Health::CONNECT.into();
+        let has_payload =
+            how.probe != Probe::Tcp || how.test().is_some() || proxy_protocol.is_some();
+        if !has_payload && tls.is_none() && !how.held {
+            return connect::half_open(address, None).await;
+        }
+
+        let mut socket = connect::open(address).await?;
+        if let Some(version) = proxy_protocol {
+            socket
+                .write_all(&proxy_protocol::header(version, socket.local_addr()?, address))
+                .await?;
+        }
+        let stream = stream.insert(Box::new(socket));
+
+        // A database starts TLS within its own protocol.
+        if let Some(tls) = tls
+            && !is_database(&self.check)
+        {
             *stage = "tls".into();
-            match connector.connect(server_name(check), stream).await {
-                Err(error) if how.test() == Some(&Test::TlsHello) && is_tls_answer(&error) => {
-                    return Ok(());
-                }
-                result => Box::new(result?),
+            match tls.start(stream).await {
+                Err(error)
+                    if how.test() == Some(&Test::TlsHello) && stream::is_tls_answer(&error) => {}
+                result => result?,
             }
         }
-    });
-    match (&how.probe, how.test()) {
-        (Probe::Http(probe), test) => {
-            *stage = "http".into();
-            let test = if let Some(Test::Http(test)) = test { test } else { &HttpTest::default() };
-            let request = http::request(probe, test, address, how.held);
-            let status = http::perform(stream, &request, probe, test).await?;
-            match api_server {
-                // A check of another server should not carry this large future.
-                Some(server) => Box::pin(api_server::confirm(server, status)).await,
-                None => Ok(()),
+
+        // The futures are boxed, so that thousands of plain checks do not carry the largest.
+        match (&how.probe, how.test()) {
+            (Probe::Http(probe), _) => {
+                *stage = "http".into();
+                Box::pin(request(&self.check, probe, stream, self.api_server.as_mut())).await
             }
+            (_, Some(Test::Dialogue(steps))) => {
+                *stage = "send".into();
+                dialogue::perform(stream, steps, stage).await
+            }
+            (_, Some(Test::MySql { user })) => {
+                *stage = "mysql".into();
+                Box::pin(databases::mysql::check(stream, user.as_deref(), tls)).await
+            }
+            (_, Some(Test::PostgreSql { user })) => {
+                *stage = "postgresql".into();
+                Box::pin(databases::postgresql::check(stream, user, tls)).await
+            }
+            _ => Ok(()),
         }
-        (_, Some(Test::Dialogue(steps))) => {
-            *stage = "send".into();
-            dialogue::perform(stream, steps, stage).await
+    }
+
+    fn release(&mut self, stream: Stream) {
+        let how = &self.check.how;
+        if how.held {
+            self.held = Some(stream);
+            return;
         }
-        (_, Some(Test::MySql { user })) => {
-            *stage = "mysql".into();
-            databases::mysql(stream, user.as_deref()).await
+
+        // A web server closes first, and may take a half-close for an abort.
+        let says_goodbye = how.probe == Probe::Tcp && self.tls.is_some();
+        tokio::spawn(stream::close(stream, says_goodbye));
+    }
+
+    fn failure(&self, stage: &str, error: &io::Error) -> Outcome {
+        if descriptors::is_shortage(error) {
+            return Outcome::CouldNotRun(error_text(error));
         }
-        (_, Some(Test::PostgreSql { user })) => {
-            *stage = "postgresql".into();
-            databases::postgresql(stream, user).await
+
+        let mut text = format!("{stage}: {}", error_text(error));
+        if self.check.address() != self.check.backend {
+            text = format!("{text} (check port {})", self.check.address().port());
         }
-        _ => Ok(()),
+        Outcome::Failed {
+            error: text,
+            is_refused: error.kind() == io::ErrorKind::ConnectionRefused,
+        }
     }
 }
 
-/// Gives the server time to finish and close, since it would log a reset in the middle of its answer.
-async fn close(mut stream: Stream) {
-    let _ = dialogue::read_until(&mut stream, &mut Vec::new(), |_| false).await;
+fn is_database(check: &Check) -> bool {
+    matches!(check.how.test(), Some(Test::MySql { .. } | Test::PostgreSql { .. }))
 }
 
-fn server_name(check: &Check) -> ServerName<'static> {
-    let named = match &check.how.probe {
-        Probe::Http(HttpProbe { host: Some(host), .. }) => {
-            ServerName::try_from(host.rsplit_once(':').map_or(host.as_str(), |it| it.0).to_owned())
-                .ok()
-        }
-        _ => None,
+fn tls_settings(check: &Check) -> Option<tls::Settings> {
+    let how = &check.how;
+    let Some(trust) = how.trust() else {
+        let may_use_tls = is_database(check) || how.test() == Some(&Test::TlsHello);
+        return may_use_tls.then(|| tls::Settings::new(Trust::Anybody));
     };
-    named.unwrap_or_else(|| check.address().ip().into())
-}
 
-fn is_tls_answer(error: &io::Error) -> bool {
-    let cause = error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>());
-    cause.is_some_and(|it| !matches!(it, rustls::Error::InvalidMessage(_)))
-}
-
-fn connect_failure(error: &io::Error, stage: &str) -> Outcome {
-    if is_local_error(error) {
-        return Outcome::Unknown(error_text(error));
+    let settings = tls::Settings::new(trust.clone());
+    if how.probe == Probe::Tcp && how.server_name().is_none() {
+        return Some(settings.for_any_name());
     }
-    let why = format!("{stage}: {}", error_text(error));
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => Outcome::Refused(why),
-        _ => Outcome::Failed(why),
-    }
+    Some(settings)
 }
 
-/// Connects with zero linger, so that thousands of probes leave no TIME-WAIT sockets.
-pub(crate) async fn connect(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+async fn request(
+    check: &Check,
+    probe: &HttpProbe,
+    stream: &mut Stream,
+    api_server: Option<&mut Readiness>,
+) -> io::Result<()> {
+    let test = match check.how.test() {
+        Some(Test::Http(test)) => test,
+        _ => &HttpTest::default(),
     };
-    let options = SockRef::from(&socket);
-    match address {
-        SocketAddr::V4(_) => options.set_ttl_v4(PROBE_TTL.into())?,
-        SocketAddr::V6(_) => options.set_unicast_hops_v6(PROBE_TTL.into())?,
-    }
-    // Fails without `CAP_NET_ADMIN`, but then there are no cgroup programs to bypass.
-    let _ = options.set_priority(PROBE_PRIORITY);
-    socket.set_zero_linger()?;
-    source.map_or(Ok(()), |source| socket.bind((source, 0).into()))?;
-    let stream = socket.connect(address).await?;
-    // A socket can connect to itself if the target is a closed local port in the ephemeral range (RFC 9293 §3.5,
-    // simultaneous open).
-    if stream.local_addr()? == address {
-        return Err(io::ErrorKind::ConnectionRefused.into());
-    }
-    Ok(stream)
-}
+    let request = http::request(probe, test, check.address(), check.how.held)?;
+    let status = http::perform(stream, request, probe, test).await?;
 
-/// Whether `error` indicates resource exhaustion on this host.
-fn is_local_error(error: &io::Error) -> bool {
-    matches!(
-        error.raw_os_error(),
-        Some(
-            libc::EMFILE
-                | libc::ENFILE
-                | libc::ENOBUFS
-                | libc::ENOMEM
-                | libc::EADDRNOTAVAIL
-                | libc::EAGAIN
-        )
-    )
+    match api_server {
+        Some(server) => Box::pin(api_server::confirm(server, status)).await,
+        None => Ok(()),
+    }
 }
 
 /// A system error in lower case, without the errno suffix.

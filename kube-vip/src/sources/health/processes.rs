@@ -1,30 +1,54 @@
 //! Looks for local processes by name.
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
+
+use super::Outcome;
+use crate::linux::descriptors::is_shortage;
 
 /// `TASK_COMM_LEN`, less the NUL.
 const MAX_NAME_BYTES: usize = 15;
 
-pub(super) fn check(name: &str, wanted: u32) -> Result<(), String> {
-    let all =
-        fs::read_dir("/proc").map_err(|error| format!("failed to list /proc: {error}"))?.flatten();
-    let processes =
-        all.filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit));
-    let found = processes.filter(|entry| matches(&entry.path(), name) == Some(true));
-    match found.take(wanted as usize).count() {
-        0 => Err("no such process".to_owned()),
-        count if count < wanted as usize => Err(format!("{count} of {wanted} processes run")),
-        _ => Ok(()),
+pub(super) async fn check(name: String, wanted: u32) -> Outcome {
+    let search = tokio::task::spawn_blocking(move || count(&name, wanted));
+    match search.await.unwrap_or_else(|error| Err(error.into())) {
+        Ok(0) => Outcome::failed("no such process".to_owned()),
+        Ok(count) if count < wanted => {
+            Outcome::failed(format!("{count} of {wanted} processes run"))
+        }
+        Ok(_) => Outcome::Passed,
+        Err(error) => Outcome::CouldNotRun(format!("failed to read /proc: {error}")),
     }
 }
 
-fn matches(process: &Path, wanted: &str) -> Option<bool> {
-    if wanted.contains(['/', ' ']) {
-        let line = fs::read_to_string(process.join("cmdline")).ok()?.replace('\0', " ");
-        return Some(line.strip_prefix(wanted)?.starts_with(' '));
+fn count(name: &str, limit: u32) -> io::Result<u32> {
+    let mut count = 0;
+    for entry in fs::read_dir("/proc")?.flatten() {
+        if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
+            continue;
+        }
+
+        match matches(&entry.path(), name) {
+            Ok(true) => count += 1,
+            Err(error) if is_shortage(&error) => return Err(error),
+            // The process may have ended.
+            Ok(false) | Err(_) => {}
+        }
+        if count == limit {
+            break;
+        }
     }
-    let stat = fs::read_to_string(process.join("stat")).ok()?;
-    let (name, state) = stat.split_once('(')?.1.rsplit_once(") ")?;
-    Some(name.bytes().eq(wanted.bytes().take(MAX_NAME_BYTES)) && !state.starts_with(['Z', 'X']))
+    Ok(count)
+}
+
+fn matches(process: &Path, wanted: &str) -> io::Result<bool> {
+    if wanted.contains(['/', ' ']) {
+        let line = fs::read_to_string(process.join("cmdline"))?.replace('\0', " ");
+        return Ok(line.strip_prefix(wanted).is_some_and(|rest| rest.starts_with(' ')));
+    }
+
+    let stat = fs::read_to_string(process.join("stat"))?;
+    let fields = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(") "));
+    let Some((name, state)) = fields else { return Ok(false) };
+    Ok(name.bytes().eq(wanted.bytes().take(MAX_NAME_BYTES)) && !state.starts_with(['Z', 'X']))
 }

@@ -47,19 +47,20 @@ pub(super) async fn run(
         let Ok(_permit) = slots.acquire().await else { return };
         let (started, was_held) = (Instant::now(), prober.has_open_connection());
         let outcome = prober.probe().await;
-        let is_refused = how.held && matches!(outcome, Outcome::Refused(_));
+        let is_refused = how.held && matches!(outcome, Outcome::Failed { is_refused: true, .. });
         // A server that is shutting down may accept one more connection and close it without responding. A periodic
         // probe can run into that before the loss of the held connection is noticed.
         let is_dropped =
             was_held && !prober.has_open_connection() && started.elapsed() < how.timeout;
-        let is_ending = (is_lost || is_dropped) && matches!(outcome, Outcome::Failed(_));
+        let is_ending =
+            (is_lost || is_dropped) && matches!(outcome, Outcome::Failed { is_refused: false, .. });
         pace.probed(started, is_refused || is_ending);
         let before = health.clone();
         health.error = match outcome {
             Outcome::Passed => None,
-            Outcome::Failed(error) | Outcome::Refused(error) => Some(error),
-            Outcome::Unknown(error) if health.is_pending() => Some(error),
-            Outcome::Unknown(error) => {
+            Outcome::Failed { error, .. } => Some(error),
+            Outcome::CouldNotRun(error) if health.is_pending() => Some(error),
+            Outcome::CouldNotRun(error) => {
                 if local_error.replace(error.clone()).as_ref() != Some(&error) {
                     warn!(%error, "{check} could not run; keeping its last result");
                 }

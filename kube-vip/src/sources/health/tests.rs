@@ -176,7 +176,7 @@ async fn an_unreadable_ca_file_is_inconclusive() {
     let file = crate::config::Trust::CaFile("/does/not/exist".into());
     let check = check(address, Probe::Http(HttpProbe { tls: Some(file), ..http }));
     let outcome = Prober::new(&check).probe().await;
-    assert!(matches!(&outcome, Outcome::Unknown(why) if why.contains("/does/not/exist")));
+    assert!(matches!(&outcome, Outcome::CouldNotRun(why) if why.contains("/does/not/exist")));
 }
 
 #[tokio::test]
@@ -193,7 +193,20 @@ async fn a_failure_names_a_check_port_that_is_not_the_backends() {
 async fn each_check_type_distinguishes_good_and_bad_responses() {
     const CHUNKED: &[u8] =
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n0\r\n\r\n";
-    let cases: [(&str, &[u8], Option<&str>); 14] = [
+    let cases: [(&str, &[u8], Option<&str>); 19] = [
+        (
+            "type: http, expectRegex: '^lag=[0-9]$'",
+            b"HTTP/1.0 200 OK\r\n\r\nlag=1|20",
+            Some("does not match"),
+        ),
+        ("type: http, expectRegex: '^lag=[0-9]$'", b"HTTP/1.0 200 OK\r\n\r\nlag=|1", None),
+        (
+            "type: http, expect: ok",
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok",
+            Some("incomplete"),
+        ),
+        ("type: http", b"HTTP/1.1 103 Early Hints\r\n\r\n|HTTP/1.1 200 OK\r\n\r\n", None),
+        ("type: http, path: '/?q=<a>'", b"HTTP/1.1 200\nnot a header\n\n", None),
         ("type: mysql, user: u", b"\x01\0\0\0\x0a\x01\0\0\x02\0", None),
         ("type: mysql, user: u", b"\x01\0\0\0\x0a\x05\0\0\x02\xff\0\0No", Some("mysql: \"No\"")),
         ("type: mysql", b"\x07\0\0\0\xff\0\0Full", Some("mysql: \"Full\"")),
@@ -218,14 +231,20 @@ async fn each_check_type_distinguishes_good_and_bad_responses() {
             (config.health_checks().next().unwrap().1.clone(), listener().await);
         let server = async {
             let mut stream = listener.accept().await.unwrap().0;
-            stream.write_all(answer).await.unwrap();
+            // A bar separates two segments.
+            for (index, segment) in answer.split(|byte| *byte == b'|').enumerate() {
+                if index > 0 {
+                    tokio::time::sleep(Duration::from_millis(30)).await;
+                }
+                stream.write_all(segment).await.unwrap();
+            }
             stream.shutdown().await.unwrap();
             stream
         };
         let mut prober = Prober::new(&Check { backend, how });
         match (tokio::join!(prober.probe(), server).0, error) {
             (Outcome::Passed, None) => {}
-            (Outcome::Failed(text), Some(error)) if text.contains(error) => {}
+            (Outcome::Failed { error: text, .. }, Some(error)) if text.contains(error) => {}
             (outcome, _) => panic!("{keys}: {outcome:?}"),
         }
     }

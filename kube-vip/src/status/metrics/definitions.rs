@@ -163,6 +163,12 @@ pub(super) const HANDSHAKES: Definition = Definition::new(
     &["backend", "protocol", "node", "outcome"],
     "New connections that this host delivered: `accepted`, `refused`, `unanswered` or `incomplete`.",
 );
+pub(super) const REFUSALS_WITHHELD: Definition = Definition::new(
+    Kind::Counter,
+    "kube_vip_backend_refusals_withheld_total",
+    &["backend", "protocol", "node"],
+    "Refusals that were dropped, so that the client retried.",
+);
 pub(super) const BACKENDS_FAILING: Definition = Definition::new(
     Kind::Gauge,
     "kube_vip_backends_failing",
@@ -214,6 +220,7 @@ impl Definition {
             API_OUTAGE,
             KEPT_LEASES,
             HANDSHAKES,
+            REFUSALS_WITHHELD,
             BACKENDS_FAILING,
             FLOWS_EVICTED,
             FEATURE_PROBLEMS,

@@ -10,7 +10,9 @@ use std::net::SocketAddr;
 use kube_vip_common::stats::Reason;
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 
-use self::definitions::{API_OUTAGE, BACKENDS_FAILING, FEATURE_PROBLEMS, HANDSHAKES, KEPT_LEASES};
+use self::definitions::{
+    API_OUTAGE, BACKENDS_FAILING, FEATURE_PROBLEMS, HANDSHAKES, KEPT_LEASES, REFUSALS_WITHHELD,
+};
 pub use self::definitions::{Definition, Kind, Metric};
 use super::{
     BackendState, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole, SessionState,
@@ -267,6 +269,13 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
             .map(move |(outcome, count)| ([name.as_str(), protocol, node, outcome], count as f64))
     });
     page.put(HANDSHAKES, handshakes)?;
+
+    let withheld = backends.iter().filter_map(|([name, protocol], backend)| {
+        let node = backend.node.as_deref().unwrap_or_default();
+        Some(([name.as_str(), protocol, node], backend.connections.handshakes?.withheld as f64))
+    });
+    page.put(REFUSALS_WITHHELD, withheld)?;
+
     page.put(Metric::BackendPackets, each(|it| it.packets))?;
     page.put(Metric::BackendBytes, each(|it| it.bytes))?;
     page.put(Metric::ReplyPackets, each(|it| it.reply_packets))?;

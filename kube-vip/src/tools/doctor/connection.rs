@@ -17,7 +17,7 @@ use crate::features;
 use crate::plan::Frontend;
 use crate::sources::duplicates::{self, Segment};
 use crate::status::steps::{Outcome, Step};
-use crate::status::{Finding, Severity, Status, Topic, VipStatus, diagnosis};
+use crate::status::{Finding, ProxyStatus, Severity, Status, Topic, VipStatus, diagnosis};
 use crate::view::Mac;
 
 /// The steps on a backend's host, in the order in which they are probed.
@@ -60,6 +60,20 @@ pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Resul
     }
     found.extend(examination.remote.into_values().flatten());
     Ok(found)
+}
+
+/// A proxy's backends are known only from their health checks.
+fn proxy_steps(status: &Status, proxy: &ProxyStatus) -> Vec<Step> {
+    let mut outcomes =
+        Vec::from_iter(diagnosis::proxy(status, proxy).into_iter().map(Outcome::Finding));
+    if outcomes.is_empty() && proxy.listening {
+        outcomes.push(Outcome::Passed("listening".to_owned()));
+    } else if outcomes.is_empty() {
+        outcomes.push(Outcome::Skipped("only the VIP's owner listens".to_owned()));
+    }
+
+    let port = Port::Tcp((proxy.address, proxy.port).into());
+    outcomes.into_iter().map(|outcome| step(&port, "proxy", outcome)).collect()
 }
 
 impl Examination {
@@ -163,6 +177,10 @@ impl Examination {
             for port in self.ports.iter().filter(|port| port.address().ip() == address) {
                 steps.extend(self.port_steps(running, status, *port));
             }
+        }
+
+        for proxy in &status.proxies {
+            steps.extend(proxy_steps(status, proxy));
         }
         steps
     }

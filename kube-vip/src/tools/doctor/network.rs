@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::Subject;
 use crate::config::{Election, Peer, Protocol};
 use crate::sources::duplicates::{self, Segment};
+use crate::sources::health::half_open;
 use crate::status::{Finding, Topic, diagnosis};
 
 /// Allows for one retransmitted SYN.
@@ -20,6 +21,10 @@ pub(super) const MAX_TARGETS: usize = 64;
 
 pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await?
+}
+
+async fn probe_listener(address: SocketAddr) -> io::Result<()> {
+    timeout(CONNECT_TIMEOUT, half_open(address, None)).await?
 }
 
 /// Says so if a check covers only some of its targets.
@@ -108,7 +113,7 @@ pub(super) async fn backends(subject: &Subject) -> Vec<Finding> {
     }
     let mut found = Vec::from_iter(truncation(Topic::Backend, targets.len()));
     let attempts: Vec<_> =
-        targets.iter().take(MAX_TARGETS).map(|(_, address)| connect(*address)).collect();
+        targets.iter().take(MAX_TARGETS).map(|(_, address)| probe_listener(*address)).collect();
     let errors = join_all(attempts)
         .await
         .into_iter()

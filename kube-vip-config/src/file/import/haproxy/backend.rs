@@ -1,14 +1,17 @@
 //! Converts a backend's algorithm and servers, and decides whether they need the TCP proxy.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
 
+use super::effects::CHECKS;
 use super::server::{self, Options};
 use super::{Proxy, Time, out_of_scope};
-use crate::file::import::balancer::{Balancer, Server};
+use crate::file::import::balancer::{Balancer, Server, check_server_count};
 use crate::file::import::draft::Draft;
+use crate::file::import::statement::Statement;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -16,11 +19,10 @@ pub(super) fn complete<'a>(
     mut balancer: Balancer<'a>,
     backend: &Proxy<'a>,
     port: u16,
-    draft: &Draft<'_>,
+    draft: &mut Draft<'_>,
 ) -> Result<Balancer<'a>> {
     let lines = Options::of_servers(backend)?;
-    let mut servers: Vec<_> =
-        lines.iter().map(|it| server::convert(it, backend, port, draft)).collect::<Result<_>>()?;
+    let mut servers = servers(&lines, backend, port, draft)?;
     let choice = Choice::read(backend, &lines, &mut servers)?;
     let proxy_protocol = lines.first().and_then(Options::proxy_protocol);
     if let Some(other) = lines.iter().find(|it| it.proxy_protocol() != proxy_protocol) {
@@ -44,6 +46,7 @@ pub(super) fn complete<'a>(
             addresses().any(|it| balancer.vips.iter().any(|vip| vip.is_ipv4() != it.is_ipv4())),
             "changing the IP version",
         ),
+        (balancer.needs_proxy, "v6only"),
         (balancer.is_proxied(), "an address that no vrrp_instance holds"),
     ];
     if let Some((_, reason)) = reasons.iter().find(|it| it.0) {
@@ -60,7 +63,49 @@ pub(super) fn complete<'a>(
         .switch("closeBackups", closes_backups)
         .switch("allBackups", choice.uses_all_backups)
         .duration("slowStart", slow_start.filter(|it| *it >= SECOND));
-    Ok(Balancer { map, servers, ..balancer })
+
+    let affinity_of = choice.has_affinity.then_some(backend.section);
+    Ok(Balancer { map, servers, affinity_of, ..balancer })
+}
+
+fn servers<'a>(
+    lines: &[Options<'a>],
+    backend: &Proxy<'a>,
+    port: u16,
+    draft: &mut Draft<'_>,
+) -> Result<Vec<Server<'a>>> {
+    check_server_count(backend.section, lines.len())?;
+
+    let mut settings = backend.clone();
+    settings.statements.retain(|statement| !statement.is("server|server-template"));
+    draft.reserve_searches(backend.section, lines.len(), settings.statements.len())?;
+
+    // Each server gets a copy of the check.
+    let check =
+        settings.matching("tcp-check|http-check|default-server").chain(settings.matching(CHECKS));
+    let check_size: usize = check.map(Statement::size).sum();
+    draft.reserve(backend.section, lines.len() * check_size)?;
+
+    lines.iter().map(|line| server::convert(line, &settings, port, draft)).collect()
+}
+
+/// HAProxy's affinity belongs to a backend section, so a client gets one server on all ports that lead there.
+pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
+    let mut ports = BTreeMap::new();
+    for section in balancers.iter().filter_map(|balancer| balancer.affinity_of) {
+        *ports.entry(section.id).or_insert(0) += 1;
+    }
+
+    for balancer in balancers {
+        if let Some(section) = balancer.affinity_of
+            && ports[&section.id] > 1
+        {
+            section.differs("uses the TCP proxy, to give a client one server on all its ports");
+            balancer.needs_proxy = true;
+            balancer.map =
+                std::mem::take(&mut balancer.map).text("affinityGroup", Some(section.peek(1)));
+        }
+    }
 }
 
 /// How a server is chosen.

@@ -8,6 +8,7 @@ use super::effects::CHECKS;
 use super::server::Options;
 use super::{Proxy, Time, out_of_scope};
 use crate::config::Pattern;
+use crate::file::backends::is_dns_name;
 use crate::file::dialogue::from_hex;
 use crate::file::import::balancer::smtp;
 use crate::file::import::map::Map;
@@ -31,11 +32,11 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
             smtp(plain, &option.words.get(2..4).map_or("HELO localhost".into(), |it| it.join(" ")))
         }
         Some((_, "ssl-hello-chk")) if connection.is_tls => plain,
+        Some((_, "redis-check")) => of_type("redis"),
         Some((option, _)) if connection.is_tls => {
             return Err(out_of_scope(option, "this check over TLS"));
         }
         Some((_, "ssl-hello-chk")) => of_type("tls-hello"),
-        Some((_, "redis-check")) => of_type("redis"),
         Some((option, "mysql-check")) => of_type("mysql").text("user", option.words.get(3)),
         Some((option, "pgsql-check")) => of_type("postgresql").text("user", option.words.get(3)),
         Some((option, _)) => return Err(out_of_scope(option, "this check")),
@@ -44,13 +45,15 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
         && server.has("ca-file")
         && server.value::<String>("verify")?.is_none_or(|it| it != "none")
     {
-        server.line.differs(
-            "the check verifies no certificate; `caFile` does, but unlike HAProxy also its name",
-        );
+        server.line.differs("the check verifies no certificate; set `caFile` for that");
     }
     let period = server.time("inter")?.unwrap_or(Duration::from_secs(2));
     let timeout = backend.get("timeout check").map(|it| it.parse::<Time>(2)).transpose()?;
+    let is_http = option.is_some_and(|option| option.is("option httpchk"));
+    let server_name = if connection.is_tls && !is_http { connection.name } else { None };
+
     Ok(check
+        .text("host", server_name.filter(|name| is_dns_name(name)))
         .switch("insecureSkipVerify", connection.is_tls)
         .number("port", connection.port.filter(|it| *it != server_port))
         .text("proxyProtocol", connection.proxy_protocol)

@@ -1,11 +1,11 @@
 //! Converts a `frontend` or `listen` section to a load balancer for each of its ports.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
 
-use super::{Proxy, backend, effects, out_of_scope, split_address};
+use super::{Ports, Proxy, backend, effects, out_of_scope, split_address};
 use crate::file::import::balancer::Balancer;
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
@@ -15,12 +15,19 @@ use crate::text::{quote, shorten};
 
 const MAX_PORTS: usize = 256;
 
-/// Returns the ports that nothing will serve any more.
+/// The `bind` lines of one port.
+#[derive(Default)]
+struct Binding {
+    addresses: Vec<IpAddr>,
+    has_v6only: bool,
+}
+
 pub(super) fn convert<'a>(
     frontend: &Proxy<'a>,
     backends: &BTreeMap<&str, Proxy<'a>>,
     draft: &mut Draft<'a>,
-) -> Result<Vec<u16>> {
+    known: &mut Ports,
+) -> Result<()> {
     let section = frontend.section;
     if let Some(rule) =
         frontend.matching("use_backend").find(|it| it.words.len() > 2 || it.peek(1).contains('%'))
@@ -36,7 +43,7 @@ pub(super) fn convert<'a>(
         };
     let both = || frontend.statements.iter().chain(&backend.statements);
     if binds(section).next().is_none() {
-        return Ok(Vec::new());
+        return Ok(());
     }
     if !both().any(|it| it.is("server|server-template|redirect|http-request redirect"))
         && both().any(|it| {
@@ -45,9 +52,10 @@ pub(super) fn convert<'a>(
     {
         let reason = "is HAProxy's own page, and ends with it; see `kube-vip status`, `prometheusServer` and `healthCheckPort`";
         section.skip(Level::Different, format!("{} {reason}", shorten(section.peek(1))));
-        return Ok(binds(section)
-            .filter_map(|(it, index)| split_address(it.peek(index)).1.parse().ok())
-            .collect());
+        for (bind, index) in binds(section) {
+            known.closed.extend(split_address(bind.peek(index)).1.parse::<u16>());
+        }
+        return Ok(());
     }
     let (ports, is_http) = (ports(section, draft)?, frontend.is_http() | backend.is_http());
     if let Some(rule) = both().find(|it| effects::needs_haproxy(it, is_http)) {
@@ -56,15 +64,21 @@ pub(super) fn convert<'a>(
             if rule.is("option") { quote(rule.peek(1)) } else { "this rule".into() },
         ));
     }
-    section.all("maxconn").for_each(|it| it.skip(Level::Different, "connections are not limited"));
     if is_http {
         section.differs(
             "HTTP is balanced by connection instead of by request, and without error pages",
         );
+        for statement in both() {
+            if let Some(text) = effects::difference_in_http(statement) {
+                statement.differs(text);
+            }
+        }
     }
     section.take_all();
     backend.section.take_all();
-    for (port, addresses) in &ports {
+    known.imported.extend(ports.keys());
+
+    for (port, Binding { addresses, has_v6only }) in &ports {
         draft.reserve(section, backend.statements.len())?;
         let name = section.word(1)?;
         let name = if ports.len() == 1 { name.to_owned() } else { format!("{name}-{port}") };
@@ -72,16 +86,21 @@ pub(super) fn convert<'a>(
         let (vips, listen) = addresses.iter().partition(|it| {
             draft.vips.contains(it) || draft.has_flag("vip") && draft.adopts(section, **it)
         });
-        let map = Map::of(section).text("name", Some(name)).number("port", Some(*port));
+
+        let is_ipv6_only = *has_v6only && !addresses.contains(&Ipv4Addr::UNSPECIFIED.into());
+        let map = Map::of(section)
+            .text("name", Some(name))
+            .number("port", Some(*port))
+            .switch("ipv6Only", is_ipv6_only);
         let balancer = backend::complete(
-            Balancer { map, vips, listen, ..Balancer::default() },
+            Balancer { map, vips, listen, needs_proxy: is_ipv6_only, ..Balancer::default() },
             backend,
             *port,
             draft,
         )?;
         draft.balancers.push(balancer);
     }
-    Ok(Vec::new())
+    Ok(())
 }
 
 /// Each directive with addresses, and the index of that word. Before version 1.6, it could follow the section's name.
@@ -92,9 +111,8 @@ fn binds(section: &Statement) -> impl Iterator<Item = (&Statement, usize)> {
         .chain(section.peek(2).contains(':').then_some((section, 2)))
 }
 
-fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Vec<IpAddr>>> {
-    let mut ports: BTreeMap<u16, Vec<_>> = BTreeMap::new();
-    let mut only_ipv6 = Vec::new();
+fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Binding>> {
+    let mut ports: BTreeMap<u16, Binding> = BTreeMap::new();
     for (bind, index) in binds(section) {
         options(bind)?;
         for text in bind.word(index)?.split(',') {
@@ -113,14 +131,13 @@ fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Vec<IpA
             if ports.len() + (first..=last).len() > MAX_PORTS {
                 return Err(out_of_scope(bind, format!("a range of more than {MAX_PORTS} ports")));
             }
-            (first..=last).for_each(|port| ports.entry(port).or_default().push(address));
-            only_ipv6.extend(bind.option(2, "v6only").map(|_| (bind, first..=last)));
-        }
-    }
-    let any_ipv4 = IpAddr::from(Ipv4Addr::UNSPECIFIED);
-    for (bind, mut range) in only_ipv6 {
-        if range.any(|port| ports.get(&port).is_none_or(|all| !all.contains(&any_ipv4))) {
-            bind.differs("the port is open to IPv4 clients too");
+
+            let is_v6only = bind.option(2, "v6only").is_some() && address == Ipv6Addr::UNSPECIFIED;
+            for port in first..=last {
+                let binding = ports.entry(port).or_default();
+                binding.addresses.push(address);
+                binding.has_v6only |= is_v6only;
+            }
         }
     }
     Ok(ports)
@@ -133,12 +150,16 @@ fn options(bind: &Statement) -> Result<()> {
             return Err(out_of_scope(bind, format!("`{option}`")));
         }
     }
+
+    if bind.argument::<String>(2, "maxconn")?.is_some() {
+        bind.differs(effects::UNLIMITED);
+    }
+
     for tuning in ["v4v6", "transparent", "defer-accept", "tfo"] {
         bind.option(2, tuning);
     }
-    for tuning in [
-        "name", "id", "maxconn", "backlog", "process", "thread", "shards", "nice", "tcp-ut", "alpn",
-    ] {
+    for tuning in ["name", "id", "backlog", "process", "thread", "shards", "nice", "tcp-ut", "alpn"]
+    {
         bind.argument::<String>(2, tuning)?;
     }
     Ok(())

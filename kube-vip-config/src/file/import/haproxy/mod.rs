@@ -22,10 +22,17 @@ use crate::text::words;
 pub(super) enum Fate {
     /// Its file was not given.
     Unknown,
-    /// Its pages for statistics and monitoring are not imported.
-    Replaced { closed_ports: BTreeSet<u16> },
+    Replaced(Ports),
     /// With the reason.
     Kept(String),
+}
+
+/// What becomes of HAProxy's ports.
+#[derive(Default)]
+pub(super) struct Ports {
+    pub(super) imported: BTreeSet<u16>,
+    /// Those of its pages for statistics and monitoring.
+    pub(super) closed: BTreeSet<u16>,
 }
 
 /// Ends the conversion with [`Fate::Kept`].
@@ -110,11 +117,13 @@ fn replace<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
             frontends.extend(section.is("frontend|listen").then_some(proxy));
         }
     }
-    let mut closed_ports = BTreeSet::new();
+
+    let mut ports = Ports::default();
     for frontend in &frontends {
-        closed_ports.extend(frontend::convert(frontend, &backends, draft)?);
+        frontend::convert(frontend, &backends, draft, &mut ports)?;
     }
-    Ok(Fate::Replaced { closed_ports })
+    backend::share_affinity(&mut draft.balancers);
+    Ok(Fate::Replaced(ports))
 }
 
 /// HAProxy splits at the last colon, even without brackets.

@@ -114,6 +114,7 @@ pub(super) fn convert<'a>(
     }
     for (name, difference) in [
         ("maxconn", "connections beyond `maxconn` are passed on instead of queued"),
+        ("non-stick", "clients stay on this server as on any other"),
         ("resolvers", "names are looked up with the host's resolver"),
         ("observe", "failing connections count only by `outlierDetection`"),
     ] {

@@ -58,10 +58,31 @@ impl<'a> Script<'a> {
 
     /// Whether it depends on an HAProxy that will be gone: on its process, or a port that was not imported.
     pub(super) fn needs_haproxy(&self, fate: &Fate) -> bool {
-        let Fate::Replaced { closed_ports } = fate else { return false };
-        let mut numbers =
-            self.code.split(|c: char| !c.is_ascii_digit()).filter_map(|it| it.parse().ok());
-        self.names_haproxy() || numbers.any(|it| closed_ports.contains(&it))
+        let Fate::Replaced(ports) = fate else { return false };
+        self.names_haproxy() || self.numbers().any(|number| ports.closed.contains(&number))
+    }
+
+    /// Whether it may look for the listening socket of an imported port.
+    pub(super) fn looks_for_listener(&self, fate: &Fate) -> bool {
+        /// Smaller numbers are taken for counts and exit codes.
+        const FIRST_PORT: u16 = 20;
+
+        let Fate::Replaced(ports) = fate else { return false };
+        if self.code.contains("/proc/net/tcp") {
+            return true;
+        }
+
+        let mut words = self.code.split(|c: char| !c.is_ascii_alphanumeric());
+        let lists_sockets = words.any(|word| matches!(word, "ss" | "netstat" | "lsof" | "fuser"));
+
+        // A script without a port's number may use its name.
+        let is_port_unknown = self.numbers().all(|number| number < FIRST_PORT);
+        lists_sockets
+            && (is_port_unknown || self.numbers().any(|number| ports.imported.contains(&number)))
+    }
+
+    fn numbers(&self) -> impl Iterator<Item = u16> {
+        self.code.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok())
     }
 
     /// Whether some command applies one of the verbs to a daemon.

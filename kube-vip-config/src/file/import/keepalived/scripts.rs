@@ -159,6 +159,13 @@ impl Trackers<'_> {
                 .skip(level, "omitted, because it checks HAProxy; if it checks more, `track` that");
             return Ok(None);
         }
+        if script.looks_for_listener(self.context.haproxy) {
+            statement.report_breaking(
+                "it seems to look for HAProxy's listening socket, and a port that the kernel balances has none; \
+                 if so, remove it from `track`",
+            );
+        }
+
         let map = match bash_connect(statement.peek(1)) {
             Some((address, port)) => {
                 Map::of(statement).text("address", Some(address)).number("port", Some(port))
@@ -179,7 +186,7 @@ impl Trackers<'_> {
             definition.child("process").ok_or_else(|| definition.error("missing `process`"))?;
         let is_haproxy = statement.word(1)?.contains("haproxy");
         self.has_haproxy |= is_haproxy;
-        if is_haproxy && matches!(self.context.haproxy, Fate::Replaced { .. }) {
+        if is_haproxy && matches!(self.context.haproxy, Fate::Replaced(_)) {
             definition.ignore();
             return Ok(None);
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::{Context, checks, definition, seconds};
-use crate::file::import::balancer::{Balancer, Server};
+use crate::file::import::balancer::{Balancer, Server, check_server_count};
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
 use crate::file::import::messages::Level;
@@ -35,8 +35,14 @@ pub(super) fn convert<'a>(
     // Direct routing and tunnels cannot change the port.
     let keeps_port = block.value::<String>("lb_kind|lvs_method")?.is_some_and(|it| it != "NAT");
     block.differs("a backend without kube-vip is reached at its own address, and sees this host as its client");
+
+    let server_count = block.all("real_server").count();
+    check_server_count(block, server_count)?;
+
     for (port, vips) in ports {
-        draft.reserve(block, block.children.len())?;
+        draft.reserve(block, block.size())?;
+        draft.reserve_searches(block, server_count, block.children.len())?;
+
         let statements = block.all("real_server").chain(block.child("sorry_server"));
         let servers = statements.map(|it| server([it, block], (port, keeps_port), context, draft));
         let mut servers: Vec<_> = servers.collect::<Result<_>>()?;
@@ -61,7 +67,7 @@ pub(super) fn convert<'a>(
                 "sessionAffinityTimeout",
                 affinity.map(|it| it.min(Duration::from_hours(24))),
             );
-        draft.balancers.push(Balancer { map, vips, listen: Vec::new(), servers, needs_proxy });
+        draft.balancers.push(Balancer { map, vips, servers, needs_proxy, ..Balancer::default() });
     }
     Ok(())
 }

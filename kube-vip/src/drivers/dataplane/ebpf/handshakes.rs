@@ -1,11 +1,13 @@
-//! Reads `HANDSHAKES`.
+//! Reads `HANDSHAKES`, and writes `NO_RETRY`.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use aya::Ebpf;
 use kube_vip_common::backend::{Backend, IN_USE};
+use kube_vip_common::frontend::FrontendKey;
 use kube_vip_common::growth::Group;
 use kube_vip_common::handshake::Handshakes;
 
@@ -13,21 +15,46 @@ use super::flow_tables::FlowTables;
 use super::maps::owned_fd;
 use super::object::LoadError;
 use super::records::ip_version::{V4, V6, Version};
+use super::sync::frontend_key;
 use super::sys::{self, RawMap, SysError};
 use crate::config::{Protocol, TransportAddr};
 
 pub(super) const NAME: &str = "HANDSHAKES";
+pub(super) const WITHHELD: &str = "WITHHELD";
+pub(super) const NO_RETRY: &str = "NO_RETRY";
 
 pub(crate) struct HandshakeCounters {
     counters: RawMap,
     backends: OwnedFd,
+    no_retry: RawMap,
     flows: Arc<FlowTables>,
 }
 
 impl HandshakeCounters {
     pub(super) fn new(programs: &Ebpf, flows: Arc<FlowTables>) -> Result<Self, LoadError> {
         let counters = RawMap::of(owned_fd(programs, NAME)?, NAME)?;
-        Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, flows })
+        let no_retry = RawMap::of(owned_fd(programs, NO_RETRY)?, NO_RETRY)?;
+        Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, no_retry, flows })
+    }
+
+    /// Replaces the frontends whose refusals reach the clients at once.
+    pub(crate) fn set_no_retry(&self, ports: &BTreeSet<TransportAddr>) -> Result<(), SysError> {
+        let wanted: BTreeSet<FrontendKey> = ports.iter().map(frontend_key).collect();
+        let mut present = BTreeSet::new();
+        self.no_retry.read(|keys, _| {
+            present
+                .extend(keys.chunks(size_of::<FrontendKey>()).filter_map(sys::read::<FrontendKey>));
+            Ok(())
+        })?;
+
+        let map = self.no_retry.map().as_fd();
+        for key in present.difference(&wanted) {
+            sys::remove(map, NO_RETRY, key)?;
+        }
+        for key in wanted.difference(&present) {
+            sys::update(map, NO_RETRY, key, &0_u32)?;
+        }
+        Ok(())
     }
 
     /// The counts by backend id, summed over all CPUs.
@@ -84,6 +111,7 @@ fn sum(per_cpu: &[u8]) -> Handshakes {
         sum.completed = sum.completed.wrapping_add(counts.completed);
         sum.refused = sum.refused.wrapping_add(counts.refused);
         sum.retried = sum.retried.wrapping_add(counts.retried);
+        sum.withheld = sum.withheld.wrapping_add(counts.withheld);
     }
     sum
 }

@@ -130,6 +130,8 @@ const FIXED_MAPS: &[&str] = &[
     "FRONTEND_STATS",
     "BACKEND_STATS",
     handshakes::NAME,
+    handshakes::WITHHELD,
+    handshakes::NO_RETRY,
     "EVENTS",
     "EVENT_TIMES",
     "AFFINITIES",

@@ -16,7 +16,7 @@ use tracing::warn;
 use super::attach::chain;
 use super::sys::{self, MapInfo, map_info};
 use super::table_pins::TablePins;
-use super::{capture, hidden_pins, maps, xdp_chain};
+use super::{capture, handshakes, hidden_pins, maps, xdp_chain};
 
 const BPFFS: &str = "/sys/fs/bpf";
 
@@ -280,8 +280,9 @@ impl Pins {
     /// Whether each pinned map has the type and size that `wanted` returns for its name and present size. aya reuses
     /// pinned maps without checking.
     pub(crate) fn maps_match(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
-        // Loading adds these counters to the maps of a release that lacks them.
-        let is_new = |name| name == super::handshakes::NAME && !self.version.join(name).exists();
+        // Loading adds these to the maps of a release that lacks them.
+        let additions = [handshakes::NAME, handshakes::WITHHELD, handshakes::NO_RETRY];
+        let is_new = |name| additions.contains(&name) && !self.version.join(name).exists();
         maps::names().filter(|name| !is_new(*name)).all(|name| {
             let pinned = MapData::from_pin(self.version.join(name)).ok();
             let pinned = pinned.and_then(|it| map_info(it.fd().as_fd(), "a pinned map").ok());

@@ -141,6 +141,17 @@ impl TableSpec {
         Table { slots, nodes, locals }
     }
 
+    /// Whether a connection that this host delivers could have gone to another backend.
+    pub(crate) fn has_spare_backend(&self) -> bool {
+        let mut serving = self.entries().filter(|entry| entry.weight > 0);
+        let Some(first) = serving.next() else { return false };
+
+        // A peer with an older table still reaches a draining local backend.
+        serving.next().is_some()
+            || first.node != THIS_NODE
+                && self.entries().any(|entry| entry.node == THIS_NODE && !entry.is_down)
+    }
+
     /// The inputs that peers used before this host joined; `None` if it has no backend.
     pub(crate) fn without_this_host(&self) -> Option<Self> {
         let entries: Vec<_> = self.entries().filter(|entry| entry.node != THIS_NODE).collect();

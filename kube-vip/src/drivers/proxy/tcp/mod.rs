@@ -1,5 +1,6 @@
 //! The TCP mode, for what the kernel cannot do: counting connections, the PROXY protocol, and loopback.
 
+mod affinity;
 mod relay;
 mod selector;
 
@@ -13,6 +14,7 @@ use socket2::SockRef;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
+pub(super) use self::affinity::Groups;
 use self::selector::Assignment;
 pub(super) use self::selector::Selector;
 use super::listener::{Open, Traffic};

@@ -1,17 +1,16 @@
 //! Chooses the backend for each connection of one load balancer, across all its addresses.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::watch;
 
-use crate::config::{Affinity, Algorithm, Config, LoadBalancer, ProxyProtocol};
+use super::affinity::{Clients, Groups, ServerId};
+use crate::config::{Affinity, Algorithm, BalancerOptions, Config, LoadBalancer, ProxyProtocol};
 use crate::plan::{self, Proxy};
-
-const MAX_CLIENTS: usize = 65_536;
 
 #[derive(Default)]
 pub(in super::super) struct Selector(Mutex<State>);
@@ -24,13 +23,15 @@ struct State {
     sources: Option<Vec<IpNet>>,
     /// In the file's order, followed by removed ones that still have connections.
     backends: Vec<Backend>,
-    /// Each client's backend, and when that expires.
-    clients: HashMap<IpAddr, (SocketAddr, Instant)>,
-    last: Option<SocketAddr>,
+    group: Option<String>,
+    clients: Arc<Mutex<Clients>>,
+    last: Option<ServerId>,
+    is_ipv6_only: bool,
 }
 
 struct Backend {
     address: SocketAddr,
+    id: ServerId,
     share: u16,
     /// For smooth weighted round robin.
     credit: i64,
@@ -52,48 +53,42 @@ impl Assignment {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Selector {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(in super::super) fn is_ipv6_only(&self) -> bool {
+        lock(&self.0).is_ipv6_only
     }
 
-    pub(in super::super) fn update(&self, proxy: &Proxy, balancer: &LoadBalancer, config: &Config) {
-        let (state, options, now) =
-            (&mut *self.lock(), config.options_of(&balancer.name), Instant::now());
-        (state.algorithm, state.proxy_protocol) = (options.algorithm, options.proxy_protocol);
+    pub(in super::super) fn update(
+        &self,
+        proxy: &Proxy,
+        balancer: &LoadBalancer,
+        config: &Config,
+        groups: &mut Groups,
+    ) {
+        let mut state = lock(&self.0);
+        let options = config.options_of(&balancer.name);
+        let now = Instant::now();
+
+        state.algorithm = options.algorithm;
+        state.proxy_protocol = options.proxy_protocol;
+        state.is_ipv6_only = options.is_ipv6_only;
         state.affinity = (balancer.affinity != Affinity::None).then_some(balancer.affinity_timeout);
         state.sources.clone_from(&balancer.source_ranges);
-        state.clients.retain(|_, (_, until)| *until > now);
-        let mut old = BTreeMap::from_iter(state.backends.drain(..).map(|it| (it.address, it)));
-        for upstream in &proxy.upstreams {
-            let (address, is_drained) = (upstream.backend.address, upstream.backend.weight == 0);
-            let backend = old.remove(&address).unwrap_or_else(|| Backend::new(address));
-            if options.closes_failed && upstream.excluded
-                || options.closes_backups && is_drained && options.backup_rank(&address).is_some()
-            {
-                backend.connections.send_replace(());
-            }
-            let draining_since = is_drained.then(|| backend.draining_since.unwrap_or(now));
-            // Credit from other weights would give one backend a long run.
-            let credit = if backend.share == upstream.share() { backend.credit } else { 0 };
-            state.backends.push(Backend {
-                share: upstream.share(),
-                credit,
-                draining_since,
-                ..backend
-            });
+
+        if state.group != options.affinity_group {
+            state.group.clone_from(&options.affinity_group);
+            state.clients = state.group.as_ref().map(|name| groups.join(name)).unwrap_or_default();
         }
-        let removed = old.into_values().filter(|it| !it.connections.is_closed());
-        state.backends.extend(removed.map(|it| Backend {
-            share: 0,
-            draining_since: it.draining_since.or(Some(now)),
-            ..it
-        }));
+        lock(&state.clients).remove_expired(now);
+
+        state.set_backends(proxy, options, now);
         for backend in &state.backends {
-            if backend
-                .draining_since
-                .zip(config.drain_timeout)
-                .is_some_and(|(since, limit)| now >= since + limit)
+            if let Some(since) = backend.draining_since
+                && config.drain_timeout.is_some_and(|limit| now >= since + limit)
             {
                 backend.connections.send_replace(());
             }
@@ -102,50 +97,94 @@ impl Selector {
 
     /// `None` if the client is not allowed, or no backend is left.
     pub(super) fn assign(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Assignment> {
-        let state = &mut *self.lock();
-        if state
-            .sources
-            .as_ref()
-            .is_some_and(|all| !client.is_loopback() && !all.iter().any(|it| it.contains(&client)))
-        {
+        let state = &mut *lock(&self.0);
+        let is_single = state.algorithm == Algorithm::Single;
+
+        // With `single`, a second backend would get writes beside the first, which has not failed its check.
+        if !state.admits(client) || is_single && !tried.is_empty() {
             return None;
         }
-        let is_single = state.algorithm == Algorithm::Single;
-        // A second backend would get writes beside the first, which has not failed its check.
-        let is_candidate = |it: &&mut Backend| {
-            it.share > 0 && !tried.contains(&it.address) && (!is_single || tried.is_empty())
+
+        let mut clients = lock(&state.clients);
+        let known = if is_single { state.last } else { state.affinity.and(clients.get(client)) };
+
+        let mut candidates = Vec::from_iter(&mut state.backends);
+        candidates.retain(|backend| backend.share > 0 && !tried.contains(&backend.address));
+        let backend = match candidates.iter().position(|backend| Some(backend.id) == known) {
+            Some(index) => candidates.swap_remove(index),
+            None => choose(candidates, state.algorithm, state.affinity.map(|_| client))?,
         };
-        let mut candidates = Vec::from_iter(state.backends.iter_mut().filter(is_candidate));
-        let known = if is_single {
-            state.last
-        } else {
-            state.affinity.and(state.clients.get(&client)).map(|it| it.0)
-        };
-        let backend =
-            match (candidates.iter().position(|it| Some(it.address) == known), state.algorithm) {
-                (Some(index), _) => candidates.swap_remove(index),
-                (_, Algorithm::Single) => candidates.into_iter().next()?,
-                (_, Algorithm::LeastConnections) => {
-                    let least = candidates.iter().map(|it| it.load()).min()?;
-                    candidates.retain(|it| it.load() == least);
-                    round_robin(candidates)?
-                }
-                _ if state.affinity.is_some() => {
-                    candidates.into_iter().min_by_key(|it| it.distance(client))?
-                }
-                _ => round_robin(candidates)?,
-            };
-        let address = *state.last.insert(backend.address);
-        if let Some(lifetime) =
-            state.affinity.filter(|_| known.is_some() || state.clients.len() < MAX_CLIENTS)
-        {
-            state.clients.insert(client, (address, Instant::now() + lifetime));
+
+        state.last = Some(backend.id);
+        if let Some(lifetime) = state.affinity {
+            clients.insert(client, backend.id, lifetime);
         }
         Some(Assignment {
-            address,
+            address: backend.address,
             proxy_protocol: state.proxy_protocol,
             end: backend.connections.subscribe(),
         })
+    }
+}
+
+impl State {
+    fn admits(&self, client: IpAddr) -> bool {
+        let Some(ranges) = &self.sources else { return true };
+        client.is_loopback() || ranges.iter().any(|range| range.contains(&client))
+    }
+
+    fn set_backends(&mut self, proxy: &Proxy, options: &BalancerOptions, now: Instant) {
+        let mut old =
+            BTreeMap::from_iter(self.backends.drain(..).map(|backend| (backend.address, backend)));
+        let mut counts = BTreeMap::new();
+
+        for upstream in &proxy.upstreams {
+            let address = upstream.backend.address;
+            let mut backend = old.remove(&address).unwrap_or_else(|| Backend::new(address));
+
+            let count: &mut u16 = counts.entry(address.ip()).or_default();
+            *count = count.saturating_add(1);
+            backend.id = (address.ip(), if self.group.is_some() { *count } else { address.port() });
+
+            let is_drained = upstream.backend.weight == 0;
+            backend.draining_since = is_drained.then(|| backend.draining_since.unwrap_or(now));
+            if options.closes_failed && upstream.excluded
+                || options.closes_backups && is_drained && options.backup_rank(&address).is_some()
+            {
+                backend.connections.send_replace(());
+            }
+
+            // Credit from other weights would give one backend a long run.
+            if backend.share != upstream.share() {
+                backend.share = upstream.share();
+                backend.credit = 0;
+            }
+            self.backends.push(backend);
+        }
+
+        for mut removed in old.into_values().filter(|backend| !backend.connections.is_closed()) {
+            removed.share = 0;
+            removed.draining_since.get_or_insert(now);
+            self.backends.push(removed);
+        }
+    }
+}
+
+/// `client` is set with session affinity.
+fn choose(
+    mut candidates: Vec<&mut Backend>,
+    algorithm: Algorithm,
+    client: Option<IpAddr>,
+) -> Option<&mut Backend> {
+    match (algorithm, client) {
+        (Algorithm::Single, _) => candidates.into_iter().next(),
+        (Algorithm::LeastConnections, _) => {
+            let least = candidates.iter().map(|backend| backend.load()).min()?;
+            candidates.retain(|backend| backend.load() == least);
+            round_robin(candidates)
+        }
+        (_, Some(client)) => candidates.into_iter().min_by_key(|backend| backend.distance(client)),
+        (_, None) => round_robin(candidates),
     }
 }
 
@@ -164,6 +203,7 @@ impl Backend {
     fn new(address: SocketAddr) -> Self {
         Self {
             address,
+            id: (address.ip(), address.port()),
             share: 0,
             credit: 0,
             draining_since: None,
@@ -177,7 +217,7 @@ impl Backend {
 
     /// Weighted rendezvous hashing, so that every host gives a new client the same backend.
     fn distance(&self, client: IpAddr) -> u64 {
-        let hash = plan::seed(format!("{client} {}", self.address).as_bytes());
+        let hash = plan::seed(format!("{client} {}", SocketAddr::from(self.id)).as_bytes());
         // Positive floats are ordered like their bits.
         ((hash as f64 / u64::MAX as f64).ln().abs() / f64::from(self.share)).to_bits()
     }

@@ -7,8 +7,8 @@ use std::sync::{Arc, PoisonError};
 use std::thread::{self, ScopedJoinHandle, available_parallelism};
 
 use kube_vip_common::frontend::{
-    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HOST_ADDRESS, PROXY_SERVES_PODS,
-    Protocol, RESTRICTED, SILENT,
+    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HAS_SPARE_BACKEND, HOST_ADDRESS,
+    PROXY_SERVES_PODS, Protocol, RESTRICTED, SILENT,
 };
 use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
@@ -367,8 +367,15 @@ impl MapSync {
             let affinity = frontend.affinity == Affinity::ClientIp;
             // The service proxy may have connections that were never recorded here, or were evicted.
             let is_shared = frontend.host_address || frontend.delegated.is_some();
-            let leaves_pods = !self.redirects_pods && self.removed_ports.is_service_port(port);
+            let leaves_pods =
+                !self.options.redirects_pods && self.removed_ports.is_service_port(port);
+            let has_spare = port.2 == Protocol::Tcp
+                && frontend.delegated.is_none()
+                && !frontend.all_down
+                && self.recipes.get(&id).is_some_and(|recipe| recipe.has_spare_backend());
+
             let flags = if affinity { CLIENT_AFFINITY } else { 0 }
+                | if has_spare { HAS_SPARE_BACKEND } else { 0 }
                 | if is_shared { HOST_ADDRESS } else { 0 }
                 | if frontend.from_node { FROM_NODE } else { 0 }
                 | if frontend.sources.is_some() { RESTRICTED } else { 0 }
@@ -441,7 +448,7 @@ fn outer(maps: &Maps, usual: bool) -> Outer<'_> {
     (map.fd().as_fd(), name)
 }
 
-pub(super) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
+pub(crate) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
     FrontendKey { address: (*address).into(), port: *port, protocol: *protocol as u16, pad: 0 }
 }
 

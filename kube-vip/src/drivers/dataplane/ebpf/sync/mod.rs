@@ -39,9 +39,9 @@ use kube_vip_common::frontend::{Frontend, Protocol};
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, THIS_NODE};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, ALL_CLIENTS, HAS_UNATTENDED_PEER, LIMITS_ERRORS, LOG, PARTITIONED,
-    REDIRECT_WITHOUT_AGENT, REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, SKIP_UDP_SOCKETS, Settings,
-    TRANSLATES,
+    ADDRESSES_EXPIRE, ALL_CLIENTS, EXCLUDES_BACKENDS, HAS_UNATTENDED_PEER, LIMITS_ERRORS, LOG,
+    PARTITIONED, REDIRECT_WITHOUT_AGENT, REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, SKIP_UDP_SOCKETS,
+    Settings, TRANSLATES,
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::Vip;
@@ -56,6 +56,7 @@ use self::backends::local_backends;
 use self::delta::Delta;
 use self::drains::Drains;
 use self::far_nodes::FarNodes;
+pub(super) use self::frontends::key as frontend_key;
 use self::inherited_hops::InheritedHops;
 use self::removed_ports::RemovedPorts;
 use self::replaced::Replaced;
@@ -153,8 +154,7 @@ pub struct MapSync {
     drains: Drains,
     replaced: Replaced,
     removed_ports: RemovedPorts,
-    /// See [`View::redirects_pods`].
-    redirects_pods: bool,
+    options: Options,
     affinities: Affinities,
     table_pins: TablePins,
     /// Tables are built and installed on several threads.
@@ -164,6 +164,16 @@ pub struct MapSync {
     namespace: u64,
     /// Called after each batch of tables.
     progress: Box<dyn Fn() + Send + Sync>,
+}
+
+/// Settings of the programs that the released [`DataPlane`] has no fields for.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Options {
+    /// See [`View::redirects_pods`].
+    pub(crate) redirects_pods: bool,
+    pub(crate) outlier_detection: bool,
+    /// Without reports to its peers, only an owner can exclude a backend.
+    pub(crate) has_peers: bool,
 }
 
 /// The number of entries that a reconciliation changed.
@@ -239,7 +249,7 @@ impl MapSync {
             drains: Drains::default(),
             replaced: Replaced::default(),
             removed_ports: RemovedPorts::default(),
-            redirects_pods: false,
+            options: Options::default(),
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
             pool: RwLock::new(TablePool::new(maps)?),
@@ -257,8 +267,12 @@ impl MapSync {
     /// Takes effect with the next [`apply`](Self::apply).
     pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         self.open_flows = flows;
-        self.redirects_pods = view.redirects_pods();
         self.removed_ports.follow(&view.ports, &self.frontends_from, Instant::now());
+    }
+
+    /// Takes effect with the next [`apply`](Self::apply).
+    pub(crate) fn set_options(&mut self, options: Options) {
+        self.options = options;
     }
 
     /// Pins tables from now on.
@@ -445,6 +459,10 @@ impl MapSync {
         flags |= if desired.vips.values().any(|vip| vip.routed) { ROUTED_VIPS } else { 0 };
         flags |= if desired.routes_expire { ROUTES_EXPIRE } else { 0 };
         flags |= if desired.cut_off { PARTITIONED } else { 0 };
+        if self.options.outlier_detection && (self.options.has_peers || owns) {
+            flags |= EXCLUDES_BACKENDS;
+        }
+
         Settings {
             flags,
             closed_port: closed,

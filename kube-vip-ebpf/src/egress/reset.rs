@@ -1,0 +1,48 @@
+//! Offers a local backend's reset to [`refusal`], once its source is the VIP again.
+
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::programs::TcContext;
+use network_types::eth::EthHdr;
+use network_types::tcp::TcpHdr;
+
+use super::Action;
+use crate::family::{Family, Ports, V4, V6, protocol};
+use crate::frame::Cursor;
+use crate::refusal;
+
+#[inline(always)]
+fn stage<F: Family>(ctx: TcContext, backend: u32) -> Action {
+    if withhold::<F>(&ctx, backend) == Some(true) { Action::Drop } else { Action::Next }
+}
+
+/// `None` unless the packet refuses a connection.
+#[inline(always)]
+fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
+    let mut cursor = Cursor::read(ctx);
+    let _ethernet = cursor.take::<EthHdr>()?;
+    let ip = cursor.take::<F::Header>()?;
+    F::plain(ip, &mut cursor)?;
+    let tcp = cursor.take::<TcpHdr>()?;
+
+    // RFC 9293 §3.10.7.1.
+    if u32::from_ne_bytes(tcp.seq) != 0 {
+        return None;
+    }
+
+    let port = u16::from_be_bytes(tcp.source);
+    let ports = Ports { source: 0, destination: port, protocol: protocol::TCP };
+    let frontend = F::frontend_key(F::source(ip), ports);
+    Some(refusal::withhold(frontend, backend, u32::from_be_bytes(tcp.ack_seq)))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn reset_leaving4(ctx: *mut __sk_buff, backend: u32) -> i32 {
+    stage::<V4>(TcContext::new(ctx), backend) as i32
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(super) extern "C" fn reset_leaving6(ctx: *mut __sk_buff, backend: u32) -> i32 {
+    stage::<V6>(TcContext::new(ctx), backend) as i32
+}

@@ -1,0 +1,91 @@
+//! Withholds a backend's reset of a SYN, once, and wakes the agent.
+//!
+//! The client retransmits after a second (RFC 6298 §2.1). By then the agent has probed the backend and excluded it,
+//! so the SYN reaches another one.
+
+use kube_vip_common::backend::NO_BACKEND;
+use kube_vip_common::event::{Event, INTERVAL, REFUSAL_WITHHELD};
+use kube_vip_common::frontend::{FrontendKey, HAS_SPARE_BACKEND};
+use kube_vip_common::settings::{EXCLUDES_BACKENDS, VACATED};
+
+use crate::frame::Key as _;
+use crate::handshake;
+use crate::helpers::boot_time;
+use crate::maps::{self, EVENTS, NO_RETRY, SETTINGS, WITHHELD};
+
+const FINGERPRINTS: usize = 2048;
+
+/// The agent writes whole seconds to `CLOCK`, once a second.
+const MAX_CLOCK_AGE: u32 = 2;
+
+/// Value of `WITHHELD`.
+#[repr(C)]
+pub struct Withheld {
+    /// The last notification of the agent.
+    event: Event,
+    /// A direct-mapped cache. A refusal that it has forgotten is withheld again.
+    fingerprints: [u32; FINGERPRINTS],
+}
+
+/// Returns whether the caller must drop the reset. `frontend` holds the words of its key.
+#[inline(always)]
+pub(crate) fn withhold(frontend: [u64; 3], backend: u32, acknowledgement: u32) -> bool {
+    let [high, low, rest] = frontend;
+    withhold_refusal(high, low, rest, backend, acknowledgement) != 0
+}
+
+/// As a global function it is verified only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn withhold_refusal(
+    high: u64,
+    low: u64,
+    rest: u64,
+    backend: u32,
+    acknowledgement: u32,
+) -> u32 {
+    if backend == NO_BACKEND || !can_retry([high, low, rest]) || !has_agent() {
+        return 0;
+    }
+
+    let Some(withheld) = WITHHELD.get_ptr_mut(0) else { return 0 };
+    // SAFETY: the element stays allocated. A race between CPUs repeats a notification, or loses a fingerprint.
+    let withheld = unsafe { &mut *withheld };
+
+    // A retransmitted SYN has the same sequence number, which the reset acknowledges.
+    let fingerprint = acknowledgement.wrapping_add(backend);
+    let last = &mut withheld.fingerprints[fingerprint as usize % FINGERPRINTS];
+    if *last == fingerprint {
+        return 0;
+    }
+    *last = fingerprint;
+
+    handshake::count(backend, handshake::WITHHELD);
+    notify(&mut withheld.event);
+    1
+}
+
+#[inline(always)]
+fn can_retry(key: [u64; 3]) -> bool {
+    maps::frontend(key).is_some_and(|frontend| frontend.flags & HAS_SPARE_BACKEND != 0)
+        && NO_RETRY.get_ptr(FrontendKey::from_words(key)).is_none()
+}
+
+#[inline(always)]
+fn has_agent() -> bool {
+    let flags = SETTINGS.get(0).map_or(0, |settings| settings.flags);
+    let now = (boot_time() / 1_000_000_000) as u32;
+    flags & (EXCLUDES_BACKENDS | VACATED) == EXCLUDES_BACKENDS
+        && now.saturating_sub(maps::clock()) <= MAX_CLOCK_AGE
+}
+
+#[inline(always)]
+fn notify(event: &mut Event) {
+    let now = boot_time();
+    if now.wrapping_sub(event.time) >= INTERVAL {
+        event.time = now;
+        event.kind = REFUSAL_WITHHELD;
+        // The agent also reads the counts periodically.
+        let _ = EVENTS.output(&*event, 0);
+    }
+}

@@ -1,0 +1,135 @@
+//! The "Connection Phase" of the protocol of MySQL and MariaDB.
+//!
+//! The check always completes a login, with an empty password. A server blocks a host after `max_connect_errors`
+//! broken handshakes, but does not count a denied login.
+
+use std::io;
+
+use tokio::io::AsyncReadExt as _;
+
+use super::{Stream, Tls, allow_plain_text, receive, rejection, send};
+
+const PROTOCOL_VERSION: u8 = 10;
+
+const CLIENT_LONG_PASSWORD: u32 = 1;
+const CLIENT_PROTOCOL_41: u32 = 1 << 9;
+const CLIENT_SSL: u32 = 1 << 11;
+const CLIENT_SECURE_CONNECTION: u32 = 1 << 15;
+const CLIENT_PLUGIN_AUTH: u32 = 1 << 19;
+
+const MAX_PACKET_SIZE: u32 = 1 << 24;
+const UTF8_GENERAL_CI: u8 = 33;
+
+/// The first byte of a packet.
+const OK: u8 = 0;
+const COM_QUIT: u8 = 1;
+const AUTH_SWITCH: u8 = 0xfe;
+const ERROR: u8 = 0xff;
+
+/// `ER_ACCESS_DENIED_ERROR`, which `REQUIRE SSL` causes too, and `ER_SECURE_TRANSPORT_REQUIRED`.
+const TLS_ERRORS: [u16; 2] = [1045, 3159];
+
+/// An account may have several authentication plugins.
+const MAX_SWITCHES: usize = 4;
+
+/// Passes on a greeting or, with a user, if that user is admitted without a password.
+pub(in super::super) async fn check(
+    stream: &mut Stream,
+    user: Option<&str>,
+    tls: Option<&Tls>,
+) -> io::Result<()> {
+    let mut session = Session { stream, sequence: 0 };
+    let greeting = session.read().await?;
+    if greeting.first() != Some(&PROTOCOL_VERSION) {
+        return Err(io::Error::other("not a MySQL greeting"));
+    }
+
+    let mut capabilities =
+        CLIENT_LONG_PASSWORD | CLIENT_PROTOCOL_41 | CLIENT_SECURE_CONNECTION | CLIENT_PLUGIN_AUTH;
+    let offers_tls = server_capabilities(&greeting).is_some_and(|flags| flags & CLIENT_SSL != 0);
+    if let Some(tls) = tls
+        && offers_tls
+    {
+        capabilities |= CLIENT_SSL;
+        session.write(&options(capabilities)).await?;
+        tls.start(session.stream).await?;
+    }
+
+    let login = session.log_in(capabilities, user.unwrap_or_default()).await;
+    if let Some(tls) = tls
+        && !offers_tls
+    {
+        allow_plain_text(tls)?;
+    }
+    if user.is_some() { login } else { Ok(()) }
+}
+
+/// The lower 16 flags. They follow the server's version, a connection id, eight random bytes and a filler.
+fn server_capabilities(greeting: &[u8]) -> Option<u32> {
+    let version_end = greeting.iter().position(|byte| *byte == 0)?;
+    let flags = greeting.get(version_end + 14..)?.first_chunk()?;
+    Some(u16::from_le_bytes(*flags).into())
+}
+
+/// An `SSLRequest`, which is also the start of a `HandshakeResponse41`.
+fn options(capabilities: u32) -> Vec<u8> {
+    [&capabilities.to_le_bytes()[..], &MAX_PACKET_SIZE.to_le_bytes(), &[UTF8_GENERAL_CI], &[0; 23]]
+        .concat()
+}
+
+struct Session<'a> {
+    stream: &'a mut Stream,
+    /// The number of the next packet in either direction.
+    sequence: u8,
+}
+
+impl Session<'_> {
+    async fn log_in(&mut self, capabilities: u32, user: &str) -> io::Result<()> {
+        let mut response = options(capabilities);
+        response.extend(format!("{user}\0\0mysql_native_password\0").bytes());
+        self.write(&response).await?;
+
+        for _ in 0..MAX_SWITCHES {
+            match &self.read().await?[..] {
+                [OK, ..] => {
+                    self.sequence = 0;
+                    let _ = self.write(&[COM_QUIT]).await;
+                    return Ok(());
+                }
+                [AUTH_SWITCH, plugin @ ..] => self.write(empty_password(plugin)).await?,
+                _ => break,
+            }
+        }
+        Err(io::Error::other("the user needs a password"))
+    }
+
+    async fn read(&mut self) -> io::Result<Vec<u8>> {
+        let header = self.stream.read_u32_le().await?;
+        self.sequence = ((header >> 24) as u8).wrapping_add(1);
+
+        let packet = receive(self.stream, header & 0xff_ffff).await?;
+        match packet[..] {
+            [ERROR, low, high, b'#', _, _, _, _, _, ref message @ ..]
+            | [ERROR, low, high, ref message @ ..] => {
+                Err(rejection(message, TLS_ERRORS.contains(&u16::from_le_bytes([low, high]))))
+            }
+            _ => Ok(packet),
+        }
+    }
+
+    async fn write(&mut self, payload: &[u8]) -> io::Result<()> {
+        let header = payload.len() as u32 | u32::from(self.sequence) << 24;
+        self.sequence = self.sequence.wrapping_add(1);
+        send(self.stream, &[&header.to_le_bytes(), payload]).await
+    }
+}
+
+/// The answer to a plugin, whose name starts `request`.
+fn empty_password(request: &[u8]) -> &'static [u8] {
+    match request.split(|byte| *byte == 0).next() {
+        Some(b"mysql_native_password") => b"",
+        // A signature of any other length is a broken handshake.
+        Some(b"client_ed25519") => &[0; 64],
+        _ => b"\0",
+    }
+}

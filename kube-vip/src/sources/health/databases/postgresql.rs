@@ -1,0 +1,55 @@
+//! PostgreSQL's start-up, as in "Message Flow" of its protocol.
+
+use std::io;
+
+use tokio::io::AsyncReadExt as _;
+
+use super::{Stream, Tls, allow_plain_text, receive, rejection, send};
+
+const SSL_REQUEST: u32 = 80_877_103;
+const PROTOCOL_3_0: u32 = 3 << 16;
+const TERMINATE: &[u8] = b"X\0\0\0\x04";
+
+/// The SQLSTATE with which `pg_hba.conf` rejects a client.
+const INVALID_AUTHORIZATION: &[u8] = b"28000";
+
+/// Passes if the server accepts the user or asks for a password.
+pub(in super::super) async fn check(
+    stream: &mut Stream,
+    user: &str,
+    tls: Option<&Tls>,
+) -> io::Result<()> {
+    if let Some(tls) = tls {
+        start(stream, SSL_REQUEST, b"").await?;
+        match stream.read_u8().await? {
+            b'S' => tls.start(stream).await?,
+            _ => allow_plain_text(tls)?,
+        }
+    }
+
+    start(stream, PROTOCOL_3_0, format!("user\0{user}\0\0").as_bytes()).await?;
+    let kind = stream.read_u8().await?;
+    let length = stream.read_u32().await?;
+
+    match (kind, &receive(stream, length.saturating_sub(4)).await?[..]) {
+        (b'R', [0, 0, 0, 0]) => {
+            let _ = send(stream, &[TERMINATE]).await;
+            Ok(())
+        }
+        (b'R', _) => Ok(()),
+        (b'E', fields) => {
+            Err(rejection(field(fields, b'M'), field(fields, b'C') == INVALID_AUTHORIZATION))
+        }
+        _ => Err(io::Error::other("not a PostgreSQL message")),
+    }
+}
+
+async fn start(stream: &mut Stream, code: u32, parameters: &[u8]) -> io::Result<()> {
+    let length = parameters.len() as u32 + 8;
+    send(stream, &[&length.to_be_bytes(), &code.to_be_bytes(), parameters]).await
+}
+
+fn field(fields: &[u8], kind: u8) -> &[u8] {
+    let mut fields = fields.split(|byte| *byte == 0);
+    fields.find_map(|field| field.strip_prefix(&[kind])).unwrap_or_default()
+}

@@ -1,0 +1,146 @@
+//! HTTP health checks: one request, whose final status and whole body are judged.
+
+mod transport;
+
+use std::error::Error as _;
+use std::future::pending;
+use std::io;
+use std::net::SocketAddr;
+
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+
+use self::transport::Transport;
+use super::dialogue::{MAX_BYTES, compile};
+use super::stream::Stream;
+use crate::config::{HttpProbe, HttpTest};
+use crate::text::quote;
+
+const MAX_HEADERS: usize = 256;
+
+/// With keep-alive if `held`.
+pub(super) fn request(
+    probe: &HttpProbe,
+    test: &HttpTest,
+    address: SocketAddr,
+    held: bool,
+) -> io::Result<Request<Empty<Bytes>>> {
+    let host = probe.host.clone().unwrap_or_else(|| address.to_string());
+    let configured: Vec<_> = test.headers.iter().filter_map(|line| line.split_once(':')).collect();
+
+    let mut headers = vec![
+        ("Host", &*host),
+        ("User-Agent", concat!("kube-vip/", env!("CARGO_PKG_VERSION"))),
+        ("Accept", "*/*"),
+        ("Connection", if held { "keep-alive" } else { "close" }),
+    ];
+    headers.retain(|(name, _)| !configured.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)));
+    headers.extend(configured);
+
+    let method = test.method.as_deref().unwrap_or("GET");
+    let mut request = Request::builder().method(method).uri(escape(&probe.path));
+    for (name, value) in headers {
+        request = request.header(name, value.trim());
+    }
+    request.body(Empty::new()).map_err(io::Error::other)
+}
+
+/// Encodes the visible characters that a request's target cannot have (RFC 3986 §2).
+fn escape(path: &str) -> String {
+    path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60")
+}
+
+/// Returns the status of a healthy response.
+pub(super) async fn perform(
+    stream: &mut Stream,
+    request: Request<Empty<Bytes>>,
+    probe: &HttpProbe,
+    test: &HttpTest,
+) -> io::Result<u16> {
+    let (mut sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(MAX_HEADERS)
+        .max_buf_size(MAX_BYTES)
+        .handshake(TokioIo::new(Transport::new(stream)))
+        .await
+        .map_err(io::Error::other)?;
+
+    let exchange = async {
+        let response = sender.send_request(request).await.map_err(|error| describe(&error))?;
+        judge(response, probe, test).await
+    };
+    let driver = async {
+        // Its errors reach the exchange too.
+        let _ = connection.await;
+        pending().await
+    };
+
+    tokio::select! {
+        result = exchange => result,
+        never = driver => never,
+    }
+}
+
+async fn judge(
+    response: Response<Incoming>,
+    probe: &HttpProbe,
+    test: &HttpTest,
+) -> io::Result<u16> {
+    let status = response.status().as_u16();
+    let mut healthy = test.statuses.iter().chain([&probe.status]);
+    if !healthy.any(|(first, last)| (*first..=*last).contains(&status)) {
+        return Err(io::Error::other(format!("status {status}")));
+    }
+
+    let Some(pattern) = &test.body else { return Ok(status) };
+    let body = read_body(response.into_body()).await?;
+    if compile(pattern)?.is_match(&body) == pattern.is_forbidden {
+        let verb = if pattern.is_forbidden { "matches" } else { "does not match" };
+        return Err(io::Error::other(format!("the body {verb} {}", quote(&pattern.regex))));
+    }
+    Ok(status)
+}
+
+/// Reads to the end, or up to [`MAX_BYTES`].
+async fn read_body(mut body: Incoming) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while bytes.len() < MAX_BYTES
+        && let Some(frame) = body.frame().await
+    {
+        let frame = frame.map_err(|_| io::Error::other("the body is incomplete"))?;
+        bytes.extend(frame.into_data().unwrap_or_default());
+    }
+
+    bytes.truncate(MAX_BYTES);
+    Ok(bytes)
+}
+
+fn describe(error: &hyper::Error) -> io::Error {
+    if error.is_parse() {
+        return io::Error::other("invalid HTTP response");
+    }
+    match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()) {
+        Some(cause) => io::Error::new(cause.kind(), cause.to_string()),
+        None => io::Error::other("connection closed without a response"),
+    }
+}
+
+/// Fuzz target: the status of a check that gets this response, if it passes.
+#[cfg(feature = "testing")]
+pub(crate) fn status(response: &[u8]) -> Option<u16> {
+    let probe = super::api_server::readyz();
+    let mut test = HttpTest::default();
+    test.body = Some(crate::config::Pattern { regex: "ok".into(), is_forbidden: false });
+    let request = request(&probe, &test, ([192, 0, 2, 1], 80).into(), false).ok()?;
+
+    let response = io::Cursor::new(response.to_vec());
+    let mut stream: Stream = Box::new(tokio::io::join(response, tokio::io::sink()));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;
+    runtime.block_on(perform(&mut stream, request, &probe, &test)).ok()
+}

@@ -1,0 +1,64 @@
+//! A probe's connection, with or without TLS.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{self, ClientConfig};
+
+use super::dialogue::read_until;
+use crate::view::Check;
+
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
+
+pub(super) type Stream = Box<dyn Connection>;
+
+pub(super) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+
+pub(super) struct Tls {
+    connector: TlsConnector,
+    name: ServerName<'static>,
+    /// Otherwise a database that has no TLS is checked without it.
+    pub(super) is_required: bool,
+}
+
+impl Tls {
+    pub(super) fn new(check: &Check, config: Arc<ClientConfig>) -> Self {
+        let name = check.how.server_name().and_then(|name| name.to_owned().try_into().ok());
+        Self {
+            connector: config.into(),
+            name: name.unwrap_or_else(|| check.address().ip().into()),
+            is_required: check.how.trust().is_some(),
+        }
+    }
+
+    /// Replaces `stream` by a TLS session over it. A failure closes it.
+    pub(super) async fn start(&self, stream: &mut Stream) -> io::Result<()> {
+        let plain = std::mem::replace(stream, Box::new(tokio::io::empty()));
+        *stream = Box::new(self.connector.connect(self.name.clone(), plain).await?);
+        Ok(())
+    }
+}
+
+/// Whether the server has failed a handshake in TLS's own terms.
+pub(super) fn is_tls_answer(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    cause.is_some_and(|cause| !matches!(cause, rustls::Error::InvalidMessage(_)))
+}
+
+/// Gives the server time to finish and close, since it would log a reset. `says_goodbye`: closes this end first.
+pub(super) async fn close(mut stream: Stream, says_goodbye: bool) {
+    let closed = async {
+        if says_goodbye {
+            stream.shutdown().await?;
+        }
+        read_until(&mut stream, &mut Vec::new(), |_| false).await
+    };
+    let _ = timeout(CLOSE_TIMEOUT, closed).await;
+}
