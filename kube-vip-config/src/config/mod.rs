@@ -15,6 +15,7 @@ mod host;
 mod host_options;
 pub(crate) mod limits;
 mod network;
+mod notices;
 mod reach;
 mod routing;
 pub(crate) mod rules;
@@ -54,6 +55,7 @@ pub use limits::Limits;
 pub use network::{
     DhcpBinding, DhcpBindings, DhcpClient, LinkGroups, Macvlan, Network, Upnp, Vlan,
 };
+pub use notices::NoticeKind;
 pub use reach::{Reach, Reaches};
 pub use routing::{
     LabelTerm, Password, Peering, Router, RouterAddress, Routing, RoutingTable, Speaker,

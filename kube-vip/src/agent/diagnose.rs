@@ -14,8 +14,9 @@ use crate::plan::Vip;
 use crate::settings::Manager;
 use crate::sources::preflight::use_primary_names;
 use crate::sources::{kubernetes, links};
-use crate::status::steps::{Step, StepsResponse};
-use crate::status::{Finding, Topic};
+use crate::status::condition::{ConditionsResponse, Scope};
+use crate::status::steps::{Outcome, Step, StepsResponse};
+use crate::status::{Code, Condition, HOST};
 use crate::text::quote;
 use crate::tools::doctor::{Examination, Running, Subject, examine};
 
@@ -65,11 +66,17 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
         None if snapshot.manager.is_none() => {
             bail!("unknown load balancer {}; `kube-vip status` lists them", quote(name))
         }
-        None => status::of_service(snapshot, name).map_err(|error| match &snapshot.unready {
-            Some(cause) => {
-                anyhow!("{} is not known, and the agent is not ready: {cause}", quote(name))
+        None => status::of_service(snapshot, name).map_err(|error| {
+            match snapshot.conditions.blocking().next() {
+                Some(cause) => {
+                    anyhow!(
+                        "{} is not known, and the agent is not ready: {}",
+                        quote(name),
+                        cause.message
+                    )
+                }
+                None => anyhow!(error),
             }
-            None => anyhow!(error),
         }),
     };
     let (subject, ports) = {
@@ -83,24 +90,48 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     };
     let running = subject.running.as_ref().context("the agent is not running")?;
     let (examination, duplicates) = Examination::of(&subject, running, ports).await?;
-    let status = select(&*reader.read(Some(name)).await)?;
-    let steps = examination.steps(&subject, running, &status, &duplicates);
+
+    let snapshot = reader.read(Some(name)).await;
+    let status = select(&snapshot)?;
+    let mut steps = examination.steps(&subject, running, &status, &duplicates);
     ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
+
+    // The steps of an unready agent may pass for a Service that has changed since.
+    for condition in snapshot.conditions.blocking() {
+        if !steps.iter().any(|step| step.finding() == Some(condition)) {
+            let outcome = Outcome::Finding(condition.clone());
+            steps.push(Step { subject: status.host.clone(), step: "agent".to_owned(), outcome });
+        }
+    }
     Ok(steps)
 }
 
-pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Finding> {
+pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Condition> {
     let subject = subject(&*reader.read(None).await, |_| true);
     let mut found = examine(subject).await;
     // The data plane intercepts answers to the address probes, so the status is read after them.
-    found.extend(status::findings(&*reader.read(None).await));
-    Finding::rank(found)
+    status::add_conditions(&mut found, &*reader.read(None).await);
+    Condition::rank(found)
 }
 
-pub(crate) async fn file(mut config: Config) -> Result<Vec<Finding>> {
+pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsResponse {
+    if scope == Scope::Probed {
+        return ConditionsResponse::Conditions(diagnose_agent(&reader).await);
+    }
+
+    let mut known = Vec::new();
+    status::add_conditions(&mut known, &*reader.read(None).await);
+    ConditionsResponse::Conditions(Condition::rank(known))
+}
+
+pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {
     let refusal = check_file(config.clone()).await.err();
     let mut found = Vec::from_iter(refusal.map(|error| {
-        Topic::Configuration.error(format!("{error:#}"), "correct the file or the host")
+        Code::InvalidConfiguration.condition(
+            HOST,
+            format!("{error:#}"),
+            "correct the file or the host",
+        )
     }));
     if config.election.witness().is_none() {
         let links = links::snapshot().await.context("failed to list network interfaces")?;
@@ -113,7 +144,7 @@ pub(crate) async fn file(mut config: Config) -> Result<Vec<Finding>> {
     Ok(found)
 }
 
-pub(crate) async fn manager(manager: Manager) -> Result<Vec<Finding>> {
+pub(crate) async fn manager(manager: Manager) -> Result<Vec<Condition>> {
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let (config, access) = (kubernetes::preview(&manager, &links).await?, api::access(&manager));
     Ok(examine(Subject {

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::diagnose;
-use super::status::{self, Reader, Snapshot};
+use super::status::{self, HostConditions, Reader, Snapshot};
 use crate::agent::state::State;
 use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Reply, Request, offload};
 
@@ -36,7 +36,8 @@ pub(super) async fn reply(
         Request::Diagnose => {
             let reader = reader.clone();
             return Reply::Later(Box::pin(async move {
-                Answer::Findings(diagnose::diagnose_agent(&reader).await)
+                let conditions = diagnose::diagnose_agent(&reader).await;
+                Answer::Findings(conditions.into_iter().map(Into::into).collect())
             }));
         }
         Request::Order(order) => order,
@@ -98,7 +99,7 @@ pub(super) async fn serve_queries(reader: &Reader, mut queries: mpsc::Receiver<H
             HttpQuery::Verdict(mut answer) => tokio::select! {
                 biased;
                 () = answer.closed() => {}
-                state = reader.state.lock() => drop(answer.send(status::agent_health(&state))),
+                state = reader.state.lock() => drop(answer.send(HostConditions::of(&state).health())),
             },
             HttpQuery::Overview(search, answer) if !answer.is_closed() => {
                 drop(answer.send(status::overview(&*reader.read(None).await, &search)));

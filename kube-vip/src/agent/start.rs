@@ -407,9 +407,10 @@ impl Agent {
         let orders = self.election.member().map(|member| member.orders());
         tasks.set.spawn(async move {
             tokio::join!(
-                socket.serve_with_steps(
+                socket.serve_with_doctor(
                     |request| requests::reply(&reader, &heartbeat, orders.as_ref(), request),
                     |name| diagnose::steps(reader.clone(), name),
+                    |scope| diagnose::conditions(reader.clone(), scope),
                 ),
                 requests::serve_queries(&reader, queries),
                 requests::dump(&reader, dump),

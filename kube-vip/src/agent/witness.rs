@@ -19,7 +19,7 @@ use crate::sources::preflight::check_change;
 use crate::sources::{Change, Source};
 use crate::status::diagnosis::diagnose;
 use crate::status::{
-    AgentHealth, AgentSocket, Answer, ConfigStatus, Finding, HttpQuery, HttpServer, InstanceLock,
+    AgentHealth, AgentSocket, Answer, Condition, ConfigStatus, HttpQuery, HttpServer, InstanceLock,
     Overview, Reply, Request,
 };
 
@@ -48,7 +48,7 @@ pub(super) async fn run(
     let mut file = ConfigStatus { path: name, refused: None };
     let current = watch::Sender::new(status::of_witness(&config, &file, &member, Vec::new()));
     let orders = member.orders();
-    let findings = || Finding::rank(diagnose(&current.borrow()));
+    let findings = || Condition::rank(diagnose(&current.borrow()));
     let serve = socket.serve(|request| {
         std::future::ready(match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(current.borrow().clone()))),
@@ -56,7 +56,9 @@ pub(super) async fn run(
                 Reply::Now(Answer::Refused("a witness has no Services".to_owned()))
             }
             Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
-            Request::Diagnose => Reply::Now(Answer::Findings(findings())),
+            Request::Diagnose => {
+                Reply::Now(Answer::Findings(findings().into_iter().map(Into::into).collect()))
+            }
             Request::Order(order) => requests::submit(&orders, order),
         })
     });
@@ -79,7 +81,7 @@ pub(super) async fn run(
                 HttpQuery::Status(reply) => drop(reply.send(current.borrow().clone())),
                 HttpQuery::Overview(_, reply) => {
                     let status = current.borrow().clone();
-                    drop(reply.send(Overview { status, findings: findings(), total_vips: 0, total_frontends: 0 }));
+                    drop(reply.send(Overview { status, findings: findings(), conditions: findings(), total_vips: 0, total_frontends: 0 }));
                 }
                 HttpQuery::Verdict(reply) => {
                     let unready = (!current.borrow().ready).then(|| "the witness is not part of a majority".to_owned());

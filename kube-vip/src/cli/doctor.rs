@@ -12,8 +12,9 @@ use crate::agent::diagnose;
 use crate::file::Overrides;
 use crate::settings::{self, Flags};
 use crate::sources::file::Origin;
+use crate::status::condition::Scope;
 use crate::status::steps::{self, Step};
-use crate::status::{self, Finding, RequestError, Severity, Topic};
+use crate::status::{self, Code, Condition, HOST, RequestError, Severity};
 
 /// Find out what is wrong with this host, its network or its cluster
 ///
@@ -50,7 +51,7 @@ pub(super) struct Doctor {
 pub(super) struct Report {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) steps: Vec<Step>,
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: Vec<Condition>,
 }
 
 impl Report {
@@ -89,12 +90,11 @@ impl Doctor {
         if !is_examined {
             let result = runtime::run(self.examine_settings());
             findings.extend(result.unwrap_or_else(|error| {
-                vec![
-                    Topic::Configuration.error(
-                        format!("{error:#}"),
-                        "correct it; `kube-vip check` validates settings",
-                    ),
-                ]
+                vec![Code::InvalidConfiguration.condition(
+                    HOST,
+                    format!("{error:#}"),
+                    "correct it; `kube-vip check` validates settings",
+                )]
             }));
         }
         findings.sort();
@@ -113,7 +113,7 @@ impl Doctor {
             match status::fetch_steps(dir, &instance, name) {
                 Ok(steps) => {
                     let findings = steps.iter().filter_map(Step::finding).cloned().collect();
-                    return Ok(Report { steps, findings: Finding::rank(findings) });
+                    return Ok(Report { steps, findings: Condition::rank(findings) });
                 }
                 Err(error) => errors.push(error.to_string()),
             }
@@ -122,7 +122,7 @@ impl Doctor {
         Err(anyhow!(errors.join("\n")))
     }
 
-    async fn examine_settings(&self) -> Result<Vec<Finding>> {
+    async fn examine_settings(&self) -> Result<Vec<Condition>> {
         let found = if self.file.is_some() {
             let mut given = Overrides::default();
             given.add_variables(|name| std::env::var(name).ok());
@@ -140,7 +140,7 @@ impl Doctor {
             }
             diagnose::manager(manager).await
         };
-        found.map(Finding::rank)
+        found.map(Condition::rank)
     }
 }
 
@@ -149,11 +149,14 @@ fn kubeconfig() -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("KUBECONFIG")?).find(|path| path.exists())
 }
 
-fn fetch_all_findings(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Finding>, RequestError>> {
+fn fetch_all_findings(
+    dir: &Path,
+    instances: &[String],
+) -> Vec<Result<Vec<Condition>, RequestError>> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = instances
             .iter()
-            .map(|name| scope.spawn(|| status::fetch_findings(dir, name)))
+            .map(|name| scope.spawn(|| status::fetch_conditions(dir, name, Scope::Probed)))
             .collect();
         threads
             .into_iter()
@@ -162,7 +165,7 @@ fn fetch_all_findings(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Findin
     })
 }
 
-fn unavailable(error: &RequestError) -> Finding {
+fn unavailable(error: &RequestError) -> Condition {
     let fix = match error {
         RequestError::NoAgent { .. } => {
             "start the agent; if it exits, read `journalctl -u kube-vip` or its Pod's log. To check its \
@@ -174,5 +177,5 @@ fn unavailable(error: &RequestError) -> Finding {
             "the agent hangs or is an older version: systemctl restart kube-vip, or delete its Pod"
         }
     };
-    Topic::Agent.error(error.to_string(), fix)
+    Code::AgentUnavailable.condition(HOST, error.to_string(), fix)
 }

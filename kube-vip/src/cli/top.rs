@@ -12,6 +12,7 @@ use super::instance::Instance;
 use super::output::{self, Format};
 use crate::linux::run_dir;
 use crate::status::columns::{Cell, Table};
+use crate::status::condition::Scope;
 use crate::status::{self, RequestError};
 use crate::tools::top::{COLUMNS, Rate, Sample, screen};
 
@@ -73,7 +74,11 @@ impl Top {
 }
 
 fn sample(instance: &str) -> Result<Sample, RequestError> {
-    Ok(Sample::new(&status::fetch(&run_dir(), instance)?, Instant::now()))
+    // An older agent, or a witness, lists none.
+    let conditions =
+        status::fetch_conditions(&run_dir(), instance, Scope::Known).unwrap_or_default();
+    let status = status::fetch(&run_dir(), instance)?;
+    Ok(Sample::new(&status, &conditions, Instant::now()))
 }
 
 fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {

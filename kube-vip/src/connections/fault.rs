@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Backend, Port, Route};
 use crate::linux::netfilter::ListedTable;
-use crate::status::finding::announce_only_command;
-use crate::status::{Finding, Topic};
+use crate::status::condition::announce_only_command;
+use crate::status::{Code, Condition, Severity, Topic};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -118,19 +118,24 @@ impl Fault {
     }
 
     /// Describes the fault of a node that forwards to no Pod.
-    pub(crate) fn of_node(&self, host: &str) -> Finding {
+    pub(crate) fn of_node(&self, host: &str) -> Condition {
         let effect = "so it forwards no connection to a Pod";
         match self {
-            Self::NotForwarding(sysctl) => Topic::Kernel.error(
+            Self::NotForwarding(sysctl) => Code::NotForwarding.condition(
+                host,
                 format!("{sysctl} is 0 on {host}, {effect}"),
                 format!("sysctl -w {sysctl}=1"),
             ),
-            Self::Firewall(rule) => Topic::Firewall.error(
+            Self::Firewall(rule) => Code::FirewallDropsAllPods.condition(
+                host,
                 format!("{rule} on {host} drops packets, {effect}"),
                 format!("accept packets to and from the Pods: {}", rule.list_command()),
             ),
-            _ => Topic::Kernel
-                .error(format!("{host} is faulty, {effect}"), "run `kube-vip doctor` there"),
+            _ => Code::NotForwarding.condition(
+                host,
+                format!("{host} is faulty, {effect}"),
+                "run `kube-vip doctor` there",
+            ),
         }
     }
 
@@ -141,7 +146,7 @@ impl Fault {
         port: Port,
         backend: &Backend,
         host: &str,
-    ) -> Finding {
+    ) -> Condition {
         let (address, number) = (backend.address.ip(), backend.address.port());
         let subject = match backend.route {
             _ if name.is_empty() => address.to_string(),
@@ -155,35 +160,43 @@ impl Fault {
             if backend.is_pod { "unless a NetworkPolicy is meant to do that, " } else { "" };
         match self {
             Self::NotForwarding(_) if backend.is_pod => self.of_node(host),
-            Self::NotForwarding(sysctl) => Topic::Kernel.error(
+            Self::NotForwarding(sysctl) => Code::BackendUnreachable.condition(
+                backend.address,
                 format!("{sysctl} is 0 on {host}, which must forward the connections to {subject}"),
                 format!("sysctl -w {sysctl}=1"),
-            ),
-            Self::IgnoresVip => Topic::Backend.error(
+            ).under(Topic::Kernel),
+            Self::IgnoresVip => Code::BackendIgnoresClients.condition(
+                backend.address,
                 format!("{subject} answers {host} at {target}, but not the NAT source {}", port.address().ip()),
                 "admit the VIP in its firewall, route it back, and remove it from the backend's own interfaces",
             ),
-            Self::NoRouteTo(pod) => Topic::Backend.error(
+            Self::NoRouteTo(pod) => Code::BackendUnreachable.condition(
+                pod,
                 format!("{host} has no route to Pod {pod} of {name}"),
                 format!("restart the network plugin there: ip route get {pod}"),
             ),
-            Self::UnreachableFrom(node) => Topic::Backend.error(
+            Self::UnreachableFrom(node) => Code::BackendUnreachable.condition(
+                backend.address,
                 format!("{subject} does not answer {node}, whose service proxy sends it clients at {target}"),
                 format!("admit the nodes in its NetworkPolicy, or check the network plugin: ip route get {address}"),
             ),
-            Self::NoRoute => Topic::Backend.error(
+            Self::NoRoute => Code::BackendUnreachable.condition(
+                backend.address,
                 format!("{host} has no route to {target} of {subject}"),
                 format!("add or restore one: ip route get {address}"),
             ),
-            Self::Refused if backend.is_pod => Topic::Backend.error(
+            Self::Refused if backend.is_pod => Code::BackendRefuses.condition(
+                backend.address,
                 format!("{subject} refuses {target}"),
                 "set targetPort to a port that the Pod listens on, not only at localhost, and add a readiness probe",
             ),
-            Self::Refused => Topic::Backend.error(
+            Self::Refused => Code::BackendRefuses.condition(
+                backend.address,
                 format!("{subject} refuses {target}"),
                 format!("start the server, and let it listen at {address}: ss -ltunp sport :{number}"),
             ),
-            Self::Silent => Topic::Backend.error(
+            Self::Silent => Code::BackendSilent.condition(
+                backend.address,
                 format!("{subject} does not answer {host} at {target}"),
                 format!("check that it runs, its firewall, and the route on {host}: ip route get {address}"),
             ),
@@ -194,35 +207,42 @@ impl Fault {
                     Packets::Replies => "replies from",
                 };
                 let ranges = if name.is_empty() || rule.legacy_tool.is_some() { "" } else { ", or set source ranges to the clients that it admits" };
-                Topic::Firewall.error(
+                Code::FirewallDrops.condition(
+                    backend.address,
                     format!("{rule} on {host} drops {packets} {target} of {subject}"),
                     format!("accept them earlier in the firewall{ranges}; `{}` shows the rules", rule.list_command()),
                 )
             }
-            Self::Policy => Topic::Backend.error(
+            Self::Policy => Code::BackendIgnoresClients.condition(
+                backend.address,
                 format!("{subject} accepts its host at {target}, but not a client from outside"),
                 policy_remedy(name, backend),
             ),
-            Self::Lost => Topic::Firewall.error(
+            Self::Lost => Code::FirewallDrops.condition(
+                backend.address,
                 format!("{host} drops connections to {target} of {subject} outside nftables"),
                 format!("{unless}check `iptables-legacy -vL` and `ip rule`"),
             ),
-            Self::NoProxy => Topic::Kernel.error(
+            Self::NoProxy => Code::NoServiceProxy.condition(
+                port,
                 format!("neither kube-vip nor a service proxy on {host} balances {target} of {subject}"),
                 "start kube-proxy there or read its log; `kube-vip status -o wide` says why the port needs it",
             ),
-            Self::NoDefaultRoute => Topic::Link.error(
+            Self::NoDefaultRoute => Code::NoRouteToClients.condition(
+                host,
                 format!("{host} has no default route: {remote}"),
                 "give every host with backends a route to the clients",
             ),
-            Self::ReversePath(device) => Topic::ReversePath.error(
+            Self::ReversePath(device) => Code::StrictReversePath.condition(
+                device,
                 format!("{device} on {host} has a strict rp_filter: {remote}"),
                 format!("sysctl -w net/ipv4/conf/{device}/rp_filter=2"),
-            ),
-            Self::Untranslated(device) => Topic::Configuration.error(
+            ).with_severity(Severity::Error),
+            Self::Untranslated(device) => Code::RepliesNotTranslated.condition(
+                device,
                 format!("replies through {device} on {host} are not translated: {remote}"),
                 "route the clients through an uplink or a reply device of `kube-vip status`",
-            ),
+            ).under(Topic::Configuration),
         }
     }
 }

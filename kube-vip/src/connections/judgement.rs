@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 
 use super::report::{Amount, Evidence, Traffic};
 use super::{Backend, Fault, Port, Verdict};
-use crate::status::finding::announce_only_command;
-use crate::status::{Finding, Severity, Topic};
+use crate::status::condition::announce_only_command;
+use crate::status::{Code, Condition, Severity};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Judgement {
@@ -110,7 +110,7 @@ impl Judgement {
     }
 
     /// What has been found, however harmless. It is an error if clients fail.
-    pub(super) fn finding(&self, name: &str, port: Port) -> Option<Finding> {
+    pub(super) fn finding(&self, name: &str, port: Port) -> Option<Condition> {
         let Self { backend, host, evidence, stands_out, effect } = self;
         let of_traffic = || traffic_finding(name, backend.address, evidence.traffic?, *stands_out);
         let is_harmless = !stands_out && !evidence.rejects_clients();
@@ -159,9 +159,10 @@ impl Judgement {
         let mut finding = fault.describe(name, port, backend, host);
         if *fault == Fault::Refused && backend.is_pod && *stands_out {
             "other Pods listen there: read this one's log, and add a readiness probe"
-                .clone_into(&mut finding.fix);
+                .clone_into(&mut finding.remedy);
         }
-        Some(Finding { severity, evidence: finding.evidence + consequence, ..finding })
+        finding.message += consequence;
+        Some(finding.with_severity(severity))
     }
 }
 
@@ -171,7 +172,7 @@ pub(super) fn traffic_finding(
     backend: SocketAddr,
     traffic: Traffic,
     stands_out: bool,
-) -> Option<Finding> {
+) -> Option<Condition> {
     let (amount, evidence, fix) = match traffic {
         Traffic::Accepted | Traffic::Refused => return None,
         Traffic::Unanswered { amount, .. } => (
@@ -194,6 +195,6 @@ pub(super) fn traffic_finding(
         fix += &announce_only_command(namespace, name);
     }
 
-    let report = if stands_out && amount != Amount::Few { Topic::error } else { Topic::warning };
-    Some(report(Topic::Backend, evidence, fix))
+    let is_error = stands_out && amount != Amount::Few;
+    Some(Code::HandshakesFail.condition(backend, evidence, fix).error_if(is_error))
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::report::Evidence;
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
 use crate::sources::health::half_open;
-use crate::status::{Finding, Severity};
+use crate::status::Condition;
 
 /// Where no exclusion can follow, a refusal must last this long. A Pod may stop at once, and the EndpointSlice
 /// controller take a second to notice.
@@ -94,14 +94,11 @@ pub(crate) async fn probe_remotely(
     inputs: &Inputs,
     port: Port,
     backend: Backend,
-) -> Option<Finding> {
+) -> Option<Condition> {
     let fault = probe(inputs, port, backend, false).await.err()?;
     let finding = fault.describe(inputs.name(port), port, &backend, inputs.host());
     let is_certain = fault != Fault::Silent || !backend.is_pod;
-    Some(Finding {
-        severity: if is_certain { Severity::Error } else { Severity::Warning },
-        ..finding
-    })
+    Some(finding.error_if(is_certain))
 }
 
 /// Where a port takes the service proxy's path, probes what the trace cannot see: the way to other nodes' Pods.

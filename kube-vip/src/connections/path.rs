@@ -14,7 +14,7 @@ use crate::linux::netfilter::{Filter, ListedRule, ListedTable, legacy_drops, sel
 use crate::linux::reverse_path;
 use crate::sources::firewall::is_managed;
 use crate::sources::links::Links;
-use crate::status::{Finding, Severity};
+use crate::status::{Condition, Severity};
 use crate::view::{Link, Mac};
 
 /// Clients behind a router that no host is: the dummy address (RFC 7600) and the discard prefix (RFC 6666).
@@ -67,7 +67,7 @@ pub(crate) fn trace_servers(
     inputs: &Inputs,
     links: &Links,
     ports: &[Port],
-) -> Result<Vec<Option<Finding>>> {
+) -> Result<Vec<Option<Condition>>> {
     let server = |port: &Port| {
         (*port, Backend { address: port.address(), node: None, route: Route::Local, is_pod: false })
     };
@@ -79,7 +79,7 @@ pub(crate) fn trace_servers(
             Verdict::Restricted(fault @ Fault::Firewall(_)) => (fault, Severity::Warning),
             _ => return None,
         };
-        Some(Finding { severity, ..fault.describe("", *port, server, inputs.host()) })
+        Some(Condition { severity, ..fault.describe("", *port, server, inputs.host()) })
     });
     Ok(findings.collect())
 }

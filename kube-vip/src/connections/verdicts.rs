@@ -8,8 +8,8 @@ use super::judgement::{Effect, Judgement, compare};
 use super::report::{Report, Target};
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
-use crate::status::finding::{CONNECTIONS_FAIL, PROXY_FALLBACK};
-use crate::status::{Finding, Severity};
+use crate::status::condition::Code;
+use crate::status::{Condition, Severity};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdicts {
@@ -116,7 +116,7 @@ impl Verdicts {
         let mut backends = planned.served_by().into_owned();
         let delegated = judgements.clone().find_map(|it| match &it.evidence.verdict {
             Verdict::NeedsProxy(fault) if it.backend.route == Route::Local => Some(
-                fault.describe(inputs.name(port), port, &it.backend, &it.host).message().into(),
+                fault.describe(inputs.name(port), port, &it.backend, &it.host).summary().into(),
             ),
             _ => None,
         });
@@ -143,7 +143,7 @@ impl Verdicts {
         inputs: &Inputs,
         port: Port,
         backend: SocketAddr,
-    ) -> Option<Finding> {
+    ) -> Option<Condition> {
         self.get(port, backend)?.finding(inputs.name(port), port)
     }
 
@@ -167,7 +167,10 @@ impl Verdicts {
         });
         let (is_proxied, finding) =
             failures.min_by_key(|(is_proxied, it)| (*is_proxied, it.severity))?;
-        Some((if is_proxied { PROXY_FALLBACK } else { CONNECTIONS_FAIL }, finding.message()))
+        Some((
+            if is_proxied { Code::ProxyFallback.name() } else { Code::ConnectionsFail.name() },
+            finding.summary(),
+        ))
     }
 
     pub(super) fn without_exclusions(mut self) -> Self {

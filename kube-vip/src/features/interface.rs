@@ -22,7 +22,7 @@ use crate::settings::{Lease, Manager};
 use crate::sources::Change;
 use crate::sources::kubernetes::{Publisher, lease_name};
 use crate::sources::links::Links;
-use crate::status::{Finding, Status, Style};
+use crate::status::{Condition, Status, Style};
 use crate::view::View;
 
 /// An optional feature. The functions without `self` also run where no agent does.
@@ -68,7 +68,7 @@ pub(crate) trait Feature: Driver {
     }
 
     /// Its problems, for `doctor`, the page and the metrics.
-    fn diagnose(_: &Status) -> Vec<Finding>
+    fn diagnose(_: &Status) -> Vec<Condition>
     where
         Self: Sized,
     {
@@ -99,7 +99,7 @@ pub(crate) struct Registration {
     pub(crate) check: fn(&Config, &Links) -> Option<String>,
     pub(super) start: fn(&mut Startup<'_>) -> Started,
     pub(crate) render: fn(&mut String, &Status, Style),
-    pub(crate) diagnose: fn(&Status) -> Vec<Finding>,
+    pub(crate) diagnose: fn(&Status) -> Vec<Condition>,
     pub(crate) gauges: fn() -> &'static [Gauge],
     pub(crate) clean_up: for<'a> fn(&'a str, &'a Links) -> Option<Cleanup<'a>>,
 }

@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::brief::{Brief, BriefRequest};
+use super::condition::{Condition, ConditionsRequest, ConditionsResponse, Scope};
 use super::model::Status;
 use super::request::{Answer, Request};
 use super::socket::{IO_TIMEOUT, path};
@@ -125,6 +126,22 @@ pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>,
     match send_request(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
         Answer::Findings(findings) => Ok(findings),
         answer => Err(unexpected_response(dir, instance, answer)),
+    }
+}
+
+pub(crate) fn fetch_conditions(
+    dir: &Path,
+    instance: &str,
+    scope: Scope,
+) -> Result<Vec<Condition>, RequestError> {
+    let request = ConditionsRequest { conditions: scope };
+    match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, parse)? {
+        ConditionsResponse::Conditions(conditions) => Ok(conditions),
+        // An older agent has only findings.
+        ConditionsResponse::Refused(_) if scope == Scope::Probed => {
+            Ok(fetch_findings(dir, instance)?.into_iter().map(Condition::from).collect())
+        }
+        ConditionsResponse::Refused(reason) => Err(RequestError::Refused(reason)),
     }
 }
 

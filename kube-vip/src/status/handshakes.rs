@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::columns::{Cell, Style, Table};
-use super::{Finding, FrontendStatus};
+use super::{Code, Condition, Finding, FrontendStatus};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -20,6 +20,12 @@ pub struct ConnectionStatus {
     pub shared: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<Finding>,
+    /// The whole of `problem`. Only the agent has this and the next field.
+    #[serde(skip)]
+    pub(crate) probed: Option<Box<Condition>>,
+    /// Why the backend is not ready, unless a probe is the reason.
+    #[serde(skip)]
+    pub(crate) cause: Option<Code>,
 }
 
 /// The outcomes of handshakes since the agent started.
@@ -41,7 +47,7 @@ pub struct HandshakeStatus {
 
 impl ConnectionStatus {
     pub(super) fn is_empty(&self) -> bool {
-        *self == Self::default()
+        self.handshakes.is_none() && !self.shared && self.problem.is_none()
     }
 }
 

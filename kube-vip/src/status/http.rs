@@ -292,7 +292,17 @@ impl Source {
     async fn metrics(&self, details: bool) -> Page {
         let status = self.query(HttpQuery::Status, STATUS_TIMEOUT).await;
         let is_large = status.as_ref().is_some_and(|it| it.services.len() > MAX_QUICK_SERVICES);
-        let render = move || status.map(|it| metrics::page(&it, details));
+
+        let mut conditions = Vec::new();
+        if status.is_some() {
+            let query = |answer| HttpQuery::Overview(String::new(), answer);
+            let Some(overview) = self.query(query, STATUS_TIMEOUT).await else {
+                return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+            };
+            conditions = overview.conditions;
+        }
+
+        let render = move || status.map(|status| metrics::render(&status, &conditions, details));
         match offload(is_large, render).await.flatten() {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -372,6 +382,7 @@ mod tests {
             while let Some(query) = asked.recv().await {
                 match (query, &verdict) {
                     (HttpQuery::Status(answer), _) => drop(answer.send(example())),
+                    (HttpQuery::Overview(_, answer), _) => drop(answer.send(Default::default())),
                     (HttpQuery::Verdict(answer), Some(verdict)) => {
                         drop(answer.send(verdict.clone()));
                     }
@@ -437,8 +448,12 @@ mod tests {
         let (queries, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
         tokio::spawn(async move {
-            while let Some(HttpQuery::Status(answer)) = asked.recv().await {
-                let _ = answer.send(example());
+            while let Some(query) = asked.recv().await {
+                match query {
+                    HttpQuery::Status(answer) => drop(answer.send(example())),
+                    HttpQuery::Overview(_, answer) => drop(answer.send(Default::default())),
+                    HttpQuery::Verdict(_) => {}
+                }
             }
         });
         let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };

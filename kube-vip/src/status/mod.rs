@@ -8,15 +8,17 @@ pub(crate) mod api;
 mod brief;
 mod client;
 pub(crate) mod columns;
+pub(crate) mod condition;
 mod connections;
 pub(crate) mod diagnosis;
 mod dump;
 mod feature_reports;
-pub(crate) mod finding;
+mod finding;
 mod handshakes;
 pub(crate) mod history;
 mod http;
 mod kubernetes;
+pub(crate) mod links;
 mod lock;
 pub mod metrics;
 mod model;
@@ -35,11 +37,13 @@ mod vrrp;
 
 pub use activity::{FailoverStatus, TableStatus};
 pub(crate) use brief::Brief;
+pub(crate) use client::fetch_conditions;
 pub use client::{
     RequestError, copy_json, fetch, fetch_findings, fetch_service, instances, order, silence,
 };
 pub(crate) use client::{fetch_brief, fetch_steps};
 pub use columns::Style;
+pub(crate) use condition::{Code, Condition, HOST};
 pub use dump::dump;
 pub(crate) use feature_reports::Report;
 pub use finding::{Finding, Severity, Topic};

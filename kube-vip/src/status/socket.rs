@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::brief::{Brief, BriefRequest};
+use super::condition::{ConditionsRequest, ConditionsResponse, Scope};
 use super::request::{Answer, Reply, Request};
 use super::steps::{StepsRequest, StepsResponse};
 use crate::linux::run_dir;
@@ -86,17 +87,21 @@ impl AgentSocket {
                     .to_owned(),
             )
         };
-        self.serve_with_steps(reply, refuse).await;
+        let no_conditions =
+            |_| async { ConditionsResponse::Refused("this agent balances nothing".into()) };
+        self.serve_with_doctor(reply, refuse, no_conditions).await;
     }
 
     /// Like [`Self::serve`]; `steps` follows the connections of the named Service.
-    pub(crate) async fn serve_with_steps<F, S>(
+    pub(crate) async fn serve_with_doctor<F, S, C>(
         &self,
         mut reply: impl FnMut(Request) -> F,
         steps: impl Fn(String) -> S,
+        conditions: impl Fn(Scope) -> C,
     ) where
         F: Future<Output = Reply>,
         S: Future<Output = StepsResponse> + Send + 'static,
+        C: Future<Output = ConditionsResponse> + Send + 'static,
     {
         let (asked, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
         let mut connections = JoinSet::new();
@@ -119,6 +124,10 @@ impl AgentSocket {
                     Query::Brief => {
                         connections.spawn(send_brief(stream, reply(Request::Status).await));
                     }
+                    Query::Conditions(request) => {
+                        let conditions = conditions(request.conditions);
+                        connections.spawn(async move { send(stream, conditions.await).await });
+                    }
                     Query::Steps(request) => {
                         let steps = steps(request.steps);
                         connections.spawn(async move { send(stream, steps.await).await });
@@ -134,13 +143,16 @@ enum Query {
     Request(Request),
     Brief,
     Steps(StepsRequest),
+    Conditions(ConditionsRequest),
 }
 
 impl Query {
     fn parse(line: &str) -> serde_json::Result<Self> {
-        let steps = serde_json::from_str(line).map(Self::Steps);
-        let brief = |_| serde_json::from_str(line).map(|BriefRequest { brief: () }| Self::Brief);
-        steps.or_else(brief).or_else(|_| serde_json::from_str(line).map(Self::Request))
+        serde_json::from_str(line)
+            .map(Self::Steps)
+            .or_else(|_| serde_json::from_str(line).map(Self::Conditions))
+            .or_else(|_| serde_json::from_str(line).map(|BriefRequest { brief: () }| Self::Brief))
+            .or_else(|_| serde_json::from_str(line).map(Self::Request))
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::columns::{Style, ready};
-use super::{Finding, Severity};
+use super::{Condition, Severity};
 use crate::text::words::printable;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub(crate) enum Outcome {
     Passed(String),
     /// Why the step was not checked.
     Skipped(String),
-    Finding(Finding),
+    Finding(Condition),
 }
 
 /// The request for the steps of a Service or load balancer. It is no [`Request`](super::Request), because released
@@ -41,7 +41,7 @@ pub(crate) enum StepsResponse {
 }
 
 impl Step {
-    pub(crate) fn finding(&self) -> Option<&Finding> {
+    pub(crate) fn finding(&self) -> Option<&Condition> {
         match &self.outcome {
             Outcome::Finding(finding) => Some(finding),
             Outcome::Passed(_) | Outcome::Skipped(_) => None,
@@ -59,13 +59,16 @@ pub(crate) fn render(steps: &[Step], style: Style) -> String {
         let _ = writeln!(out, "{}", printable(&steps[0].subject));
         for step in steps {
             let (label, text) = match &step.outcome {
-                Outcome::Passed(text) => (ready("ok     ").paint(style), text),
-                Outcome::Skipped(text) => ("skipped".to_owned(), text),
-                Outcome::Finding(finding) => (finding.severity.label(style), &finding.evidence),
+                Outcome::Passed(text) => (ready("ok     ").paint(style), text.clone()),
+                Outcome::Skipped(text) => ("skipped".to_owned(), text.clone()),
+                Outcome::Finding(finding) => (
+                    finding.severity.label(style),
+                    format!("{} [{}]", finding.message, finding.code.name()),
+                ),
             };
-            let _ = writeln!(out, "  {label}  {:<11} {}", printable(&step.step), printable(text));
+            let _ = writeln!(out, "  {label}  {:<11} {}", printable(&step.step), printable(&text));
             if let Some(finding) = step.finding() {
-                let _ = writeln!(out, "{:23}fix: {}", "", printable(&finding.fix));
+                let _ = writeln!(out, "{:23}fix: {}", "", printable(&finding.remedy));
             }
         }
     }

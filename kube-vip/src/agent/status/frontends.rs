@@ -11,9 +11,8 @@ use crate::connections::{Port, Verdict};
 use crate::drivers::dataplane::{self, Balancer};
 use crate::drivers::proxy::Traffic;
 use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
-use crate::status::diagnosis::PROXY_LOOP;
 use crate::status::{
-    BackendPath, BackendState, BackendStatus, ConnectionStatus, FrontendStatus, HealthStatus,
+    BackendPath, BackendState, BackendStatus, Code, ConnectionStatus, FrontendStatus, HealthStatus,
     ProxyBackendStatus, ProxyStatus,
 };
 use crate::view::Health;
@@ -99,7 +98,7 @@ fn proxied(state: &State, proxy: &Proxy, upstream: &Upstream, total: u32) -> Pro
     let fails = match &upstream.health {
         _ if !upstream.excluded => None,
         Some(health) if !health.up => failure(health),
-        _ => Some(PROXY_LOOP.to_owned()),
+        _ => Some("this address leads back to the proxy itself".to_owned()),
     };
 
     ProxyBackendStatus {
@@ -147,11 +146,12 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
         })
     };
     let unavailable = match &snapshot.balancer {
-        Balancer::Programs | Balancer::Rules if has_no_endpoint && !has_placeholder() => {
-            Some("the Pod does not serve; only its open sessions continue".to_owned())
-        }
+        Balancer::Programs | Balancer::Rules if has_no_endpoint && !has_placeholder() => Some((
+            Code::BackendNotServing,
+            "the Pod does not serve; only its open sessions continue".to_owned(),
+        )),
         Balancer::Programs | Balancer::Rules => None,
-        Balancer::Nobody(reason) => Some(reason.clone()),
+        Balancer::Nobody(reason) => Some((Code::BackendUnreachable, reason.clone())),
     };
     backends
         .iter()
@@ -163,7 +163,9 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
                 ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
                 ForwardingPath::Tunnel => (BackendPath::Tunnel, None),
                 ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => (BackendPath::Nat, None),
-                ForwardingPath::None(reason) => (BackendPath::None, Some(reason.clone())),
+                ForwardingPath::None(reason) => {
+                    (BackendPath::None, Some((Code::BackendUnreachable, reason.clone())))
+                }
             };
             let reason = reason.or_else(|| unavailable.clone());
             let seen = backend.health.as_deref().filter(|health| !health.up);
@@ -175,13 +177,18 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
                 None if backend.agreed == Some(false) => Some(others.to_owned()),
                 _ => failure(backend.health.as_deref()?),
             };
-            let reason = reason.or_else(|| if backend.excluded { fails() } else { None });
+            let reason = reason.or_else(|| {
+                if backend.excluded { Some((Code::BackendUnhealthy, fails()?)) } else { None }
+            });
             let verdict = port.and_then(|port| verdicts.verdict(port, *address));
             let has_failed = matches!(verdict, Some(Verdict::Fails(_)));
             let problem = port.filter(|_| has_failed || reason.is_none());
             let problem = problem.and_then(|port| snapshot.connections.problem(port, *address));
             let failure = problem.as_ref().filter(|_| has_failed);
-            let reason = failure.map(|finding| finding.evidence.clone()).or(reason);
+            let (cause, reason) = match failure {
+                Some(condition) => (None, Some(condition.message.clone())),
+                None => reason.unzip(),
+            };
             let share = f64::from(weight_of((address, backend))) / f64::from(total.max(1));
             BackendStatus {
                 address: address.ip(),
@@ -206,7 +213,9 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
                 connections: ConnectionStatus {
                     handshakes: snapshot.connections.handshakes(&server),
                     shared: snapshot.traffic.is_shared(&server),
-                    problem,
+                    problem: problem.clone().map(Into::into),
+                    probed: problem.map(Box::new),
+                    cause,
                 },
             }
         })

@@ -1,6 +1,8 @@
 //! Builds the [`Status`] from the agent's state.
 
+mod conditions;
 mod frontends;
+mod host_conditions;
 mod overview;
 mod parts;
 mod peers;
@@ -12,8 +14,10 @@ mod vips;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::frontends::{all_down, frontends, proxies, proxy_down};
-pub(super) use self::overview::{findings, overview};
+pub(super) use self::conditions::add_conditions;
+use self::frontends::{frontends, proxies};
+pub(super) use self::host_conditions::HostConditions;
+pub(super) use self::overview::overview;
 pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
@@ -28,13 +32,11 @@ use crate::drivers::dataplane::{self, Attachment, Balancer, Egress, FenceMechani
 use crate::drivers::peers::{Progress, Report};
 use crate::features::Applied;
 use crate::linux::process::{self, Usage};
-use crate::linux::reverse_path;
 use crate::plan;
 use crate::status::{
-    AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus,
-    EgressMode, FenceStatus, FenceStrength, ProcessStatus, ReplicationHostStatus,
-    ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus, VrrpStatus, XdpMode,
-    version,
+    ClientsPath, ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus, EgressMode,
+    FenceStatus, FenceStrength, ProcessStatus, ReplicationHostStatus, ReplicationStatus,
+    ReplyDeviceStatus, Status, TableStatus, UplinkStatus, XdpMode, version,
 };
 
 /// Builds the full status, reading counters from the kernel.
@@ -49,29 +51,25 @@ pub(super) fn of(snapshot: &Snapshot) -> Status {
 }
 
 /// Builds the status without the lists that grow with the number of Services. Features report on the selected ones.
-fn summary(state: &State, selection: Option<&BTreeSet<String>>) -> Status {
-    let mut status = without_features(state);
+fn summary(
+    state: &State,
+    conditions: &HostConditions,
+    selection: Option<&BTreeSet<String>>,
+) -> Status {
+    let mut status = without_features(state, conditions);
     let applied = Applied { selection, ..state.applied() };
     state.drivers.features.iter().for_each(|feature| feature.report(&applied, &mut status));
     status
 }
 
-fn without_features(state: &State) -> Status {
+fn without_features(state: &State, conditions: &HostConditions) -> Status {
     let config = &state.config;
-    let announce_error = state.drivers.announce_error();
-    let stale = state.api.as_ref().and_then(api::staleness);
     Status {
         instance: config.instance.clone(),
         version: version::FULL.to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
-        ready: state.ready
-            && announce_error.is_none()
-            && stale.is_none()
-            && lease_error(state).is_none()
-            && forwarding_error(state).is_none()
-            && balancer_error(state).is_none()
-            && feature_error(state).is_none(),
+        ready: conditions.is_ready(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
             refused: state.refused.clone(),
@@ -97,94 +95,10 @@ fn without_features(state: &State) -> Status {
             .map(|(name, (used, capacity))| TableStatus { name: name.to_owned(), used, capacity })
             .collect(),
         counters: counters(state),
-        warnings: state
-            .firewall_warnings
-            .iter()
-            .chain(state.drivers.dataplane.port_errors())
-            .cloned()
-            .chain(state.drivers.dataplane.capacity_warning())
-            .chain(state.drivers.dataplane.eviction_warning())
-            .chain(no_service_proxy(state))
-            .chain(peers::agentless_warning(state))
-            .chain(state.view.dead_links().problems(&state.view.links))
-            .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
-            .collect(),
-        notices: config
-            .notices
-            .iter()
-            .chain(&state.drivers.dataplane.unavailable)
-            .chain(&state.failures)
-            .chain(&state.foreign)
-            .chain(&state.unserved)
-            .chain(&state.election_notice)
-            .cloned()
-            .chain(state.drivers.announcers.iter().filter_map(|announcer| announcer.trouble()))
-            .chain(lease_error(state))
-            .chain(forwarding_error(state))
-            .chain(stale)
-            .chain(peers::agentless_notice(state))
-            .chain(unfenced(state))
-            .chain(service_security_notice(state))
-            .chain(unbalanced_port_notices(state))
-            .chain(state.desired.dataplane.frontends.iter().filter_map(all_down))
-            .chain(state.desired.proxies.iter().filter_map(proxy_down))
-            .chain(reverse_path::notices(config.interfaces()))
-            .collect(),
+        warnings: conditions.warnings(),
+        notices: conditions.notices(),
         ..Status::default()
     }
-}
-
-/// Evaluates liveness and readiness, including whether the eBPF programs are still attached.
-pub(super) fn agent_health(state: &State) -> AgentHealth {
-    let no_interface = |name: &&String| !state.view.links.contains_key(*name);
-    let missing = state.config.interfaces().find(no_interface);
-    let missing = missing.map(|name| format!("{name}: no such interface"));
-    let broken = missing.or_else(|| state.drivers.dataplane.trouble());
-    AgentHealth { broken, unready: unready(state) }
-}
-
-fn unready(state: &State) -> Option<String> {
-    let failure = state.failures.first().cloned();
-    failure
-        .or_else(|| state.quorum.as_ref()?.trouble.clone())
-        .or_else(|| lease_error(state))
-        .or_else(|| forwarding_error(state))
-        .or_else(|| (!state.ready).then(|| "the agent is starting".to_owned()))
-        .or_else(|| balancer_error(state))
-        .or_else(|| feature_error(state))
-        .or_else(|| state.drivers.announce_error())
-        .or_else(|| api::staleness(state.api.as_ref()?))
-}
-
-fn no_service_proxy(state: &State) -> Option<String> {
-    let text = "connections to Services may fail, because this node has no eBPF programs and no kube-proxy was \
-                detected; run kube-proxy here, or let the agent load its programs";
-    let view = &state.view;
-    let is_missing = view.forwards.is_some() && !view.has_service_proxy && !view.ports.is_empty();
-    is_missing.then(|| text.to_owned())
-}
-
-/// Without eBPF, the service proxy has the Services. Nothing stands in for the other load balancers.
-fn balancer_error(state: &State) -> Option<String> {
-    let dataplane = &state.drivers.dataplane;
-    let Balancer::Nobody(reason) = dataplane.balancer() else { return None };
-    let is_needed = dataplane.has_rules() && !state.desired.dataplane.frontends.is_empty();
-    is_needed.then(|| format!("nothing balances: {reason}"))
-}
-
-fn feature_error(state: &State) -> Option<String> {
-    let applied = state.applied();
-    state.drivers.features.iter().find_map(|feature| feature.unready(&applied))
-}
-
-fn forwarding_error(state: &State) -> Option<String> {
-    state.connections.node_fault().map(|finding| finding.message())
-}
-
-/// Only the main Lease counts, so that no Service can make the agent unready.
-fn lease_error(state: &State) -> Option<String> {
-    let cluster = state.cluster.as_ref()?;
-    cluster.server.lease_error(cluster.lease.as_ref()?)
 }
 
 /// The active data plane and, unless it is eBPF, the reason.
@@ -208,40 +122,6 @@ fn fence(state: &State) -> FenceStatus {
         FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
     };
     FenceStatus { strength, reason: state.drivers.dataplane.nftables_error().map(str::to_owned) }
-}
-
-/// A note if neither eBPF programs nor nftables enforce `enable_service_security`.
-fn service_security_notice(state: &State) -> Option<String> {
-    let Balancer::Nobody(reason) = state.drivers.dataplane.balancer() else { return None };
-    let is_wanted = state.config.vips.records().any(|vip| vip.guarded);
-    is_wanted.then(|| format!("failed to enforce enable_service_security: {reason}"))
-}
-
-fn unbalanced_port_notices(state: &State) -> impl Iterator<Item = String> {
-    let balancers = state.config.load_balancers.iter();
-    balancers.filter(|it| plan::is_left_to_host(it, &state.view.health)).map(|it| {
-        format!(
-            "{}: no backend accepts connections, so port {} is not balanced; check that `port` is \
-             the API servers' port",
-            it.name, it.port
-        )
-    })
-}
-
-/// A notice if this host votes but cannot own VIPs because it has no fence.
-fn unfenced(state: &State) -> Option<String> {
-    let interface = &state.config.interface;
-    let note = || {
-        let reason = state.drivers.dataplane.nftables_error().map(|reason| format!(" ({reason})"));
-        format!(
-            "this host votes but cannot own VIPs: {interface} has no fence to end ownership \
-             if the agent hangs; fencing requires eBPF (capabilities BPF and PERFMON) or \
-             nftables{}",
-            reason.unwrap_or_default()
-        )
-    };
-    let fenced = state.is_fenced();
-    (state.quorum.is_some() && !fenced).then(note)
 }
 
 fn uplinks(state: &State) -> Vec<UplinkStatus> {

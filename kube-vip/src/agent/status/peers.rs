@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::Snapshot;
 use crate::agent::state::State;
 use crate::plan::{self, HopKind};
-use crate::status::{Finding, PeerPath, PeerStatus, Topic};
+use crate::status::{Code, Condition, PeerPath, PeerStatus};
 use crate::text::words::abridge;
 use crate::view::{Hop, PathState, Probe};
 
@@ -94,7 +94,7 @@ pub(super) fn agentless_warning(state: &State) -> Option<String> {
 /// The addresses whose owner cannot send from a VIP. No other path helps their clients.
 pub(in super::super) fn blocked_replies(
     snapshot: &Snapshot,
-) -> impl Iterator<Item = (IpAddr, Finding)> {
+) -> impl Iterator<Item = (IpAddr, Condition)> {
     let (mut blocked, mut open) = (BTreeSet::new(), BTreeSet::new());
     for peer in &snapshot.config.remote_peers {
         for address in &peer.addresses {
@@ -113,6 +113,6 @@ pub(in super::super) fn blocked_replies(
             "the network drops packets with a VIP as their source address from the owner {owner}"
         );
         let fix = "allow the VIPs on its port, in the switch's or the cloud's port security";
-        Some((*address, Topic::SourceFiltering.error(evidence, fix)))
+        Some((*address, Code::RepliesBlocked.condition(address, evidence, fix)))
     })
 }

@@ -9,7 +9,7 @@ use kube_vip_kubernetes::pools::Obstacles;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{conflicts, lease_error, parts, summary, unready};
+use super::{HostConditions, conflicts, parts, summary};
 use crate::agent::state::State;
 use crate::config::Config;
 use crate::connections::Monitor;
@@ -18,7 +18,7 @@ use crate::drivers::dataplane::{Balancer, Fence};
 use crate::plan::{DataPlane, Desired};
 use crate::settings::Manager;
 use crate::status::history::owners::Owners;
-use crate::status::{ConflictStatus, Status};
+use crate::status::{Code, Condition, ConflictStatus, HOST, Status};
 use crate::view::View;
 
 /// How long a request waits for the main loop, before it takes the saved snapshot.
@@ -39,12 +39,10 @@ pub(in crate::agent) struct Snapshot {
     pub(in crate::agent) manager: Option<Manager>,
     /// The peers whose agents are connected.
     pub(in crate::agent) reached: BTreeSet<String>,
-    pub(in crate::agent) unready: Option<String>,
+    pub(in crate::agent) conditions: HostConditions,
     /// The status without the lists that grow with the number of Services.
     pub(in crate::agent) summary: Status,
-    pub(super) failures: Vec<String>,
     pub(super) main_lease: Option<String>,
-    pub(super) lease_error: Option<String>,
     pub(super) announce_error: Option<String>,
     pub(super) fence: Fence,
     pub(super) is_fenced: bool,
@@ -66,6 +64,8 @@ impl Snapshot {
             parts::select(&state.config, asked).iter().map(|it| it.name.to_string()).collect()
         });
         let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
+        let conditions = HostConditions::of(state);
+
         Self {
             config: Arc::clone(&state.config),
             view: state.view.clone(),
@@ -73,11 +73,9 @@ impl Snapshot {
             connections: state.connections.clone(),
             manager: cluster.map(|cluster| cluster.manager.clone()),
             reached: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
-            unready: unready(state),
-            summary: summary(state, selection.as_ref()),
-            failures: state.failures.clone(),
+            summary: summary(state, &conditions, selection.as_ref()),
+            conditions,
             main_lease: cluster.and_then(|cluster| cluster.lease.clone()),
-            lease_error: lease_error(state),
             announce_error: state.drivers.announce_error(),
             fence: dataplane.fence(),
             is_fenced: state.is_fenced(),
@@ -94,13 +92,15 @@ impl Snapshot {
     /// The summary, with its age if it is not current.
     pub(super) fn head(&self) -> Status {
         let mut status = self.summary.clone();
-        status.warnings.extend(self.saved_at.map(|time| {
-            let seconds = time.elapsed().as_secs_f64();
-            format!(
-                "the agent is applying a change, so this is its state of {seconds:.1} s ago; repeat the command"
-            )
-        }));
+        status.warnings.extend(self.outdated().as_ref().map(Condition::summary));
         status
+    }
+
+    pub(super) fn outdated(&self) -> Option<Condition> {
+        let seconds = self.saved_at?.elapsed().as_secs_f64();
+        let message =
+            format!("the agent is applying a change, so this is its state of {seconds:.1} s ago");
+        Some(Code::StatusOutdated.about(HOST, message))
     }
 }
 

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::status::{Finding, Status, Topic};
+use crate::status::{Code, Condition, Status};
 
 /// `doctor` may take 10 s. kubectl's own timeout does not cover `exec`.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,7 +52,7 @@ pub(super) struct Agent {
 pub(super) struct Answers<T> {
     /// By `NODE/POD`.
     pub(super) values: BTreeMap<String, T>,
-    pub(super) failures: Vec<Finding>,
+    pub(super) failures: Vec<Condition>,
 }
 
 impl Cluster {
@@ -124,7 +124,8 @@ impl Cluster {
         for (agent, result) in results.try_iter() {
             match result {
                 Ok(value) => drop(answers.values.insert(agent.label.clone(), value)),
-                Err(error) => answers.failures.push(Topic::Agent.error(
+                Err(error) => answers.failures.push(Code::AgentUnavailable.condition(
+                    &agent.label,
                     format!("{} did not answer: {error:#}", agent.label),
                     format!("kubectl -n {} describe pod {}", self.namespace, agent.pod),
                 )),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::cli::doctor::Report;
 use crate::status::columns::{Cell, Table, not_ready, ready};
-use crate::status::{DataPlaneKind, Finding, Status, Style, Topic};
+use crate::status::{Code, Condition, DataPlaneKind, Status, Style};
 use crate::text::words::abridge;
 
 /// The agents that one finding names.
@@ -34,14 +34,15 @@ fn views(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
     views
 }
 
-pub(super) fn disagreements(statuses: &Statuses) -> Vec<Finding> {
+pub(super) fn disagreements(statuses: &Statuses) -> Vec<Condition> {
     let mut found = Vec::new();
     for (vip, owners) in views(statuses).into_iter().filter(|(_, owners)| owners.len() > 1) {
         let claims: Vec<_> = owners
             .iter()
             .map(|(owner, hosts)| format!("{owner} according to {}", abridge(hosts, MAX_NAMES)))
             .collect();
-        found.push(Topic::Owner.error(
+        found.push(Code::OwnersDisagree.condition(
+            vip,
             format!("nodes disagree about the owner of {vip}: {}", claims.join("; ")),
             "repeat this, in case of a failover; if it persists, give all agents the same election settings",
         ));
@@ -49,16 +50,21 @@ pub(super) fn disagreements(statuses: &Statuses) -> Vec<Finding> {
     found
 }
 
+pub(super) fn unready(statuses: &Statuses) -> impl Iterator<Item = Condition> {
+    let unready = statuses.iter().filter(|(_, status)| !status.ready);
+    unready.map(|(agent, _)| Code::AgentNotReady.about(agent, format!("{agent} is not ready")))
+}
+
 /// Lists a problem that several agents have once.
-pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item = Finding> {
-    let mut reporters: BTreeMap<Finding, Vec<String>> = BTreeMap::new();
+pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item = Condition> {
+    let mut reporters: BTreeMap<Condition, Vec<String>> = BTreeMap::new();
     for (agent, report) in reports {
         for finding in report.findings {
             reporters.entry(finding).or_default().push(agent.clone());
         }
     }
-    reporters.into_iter().map(|(it, agents)| Finding {
-        evidence: format!("{} (on {})", it.evidence, abridge(&agents, MAX_NAMES)),
+    reporters.into_iter().map(|(it, agents)| Condition {
+        message: format!("{} (on {})", it.message, abridge(&agents, MAX_NAMES)),
         ..it
     })
 }
@@ -116,7 +122,7 @@ mod tests {
         assert_eq!(disagreements(&[("a", "a"), ("b", "a")].map(status).into()), []);
         let found = disagreements(&[("a", "a"), ("b", "a"), ("c", "c")].map(status).into());
         assert!(
-            found[0].evidence.ends_with("10.0.0.1: a according to a, b; c according to c"),
+            found[0].message.ends_with("10.0.0.1: a according to a, b; c according to c"),
             "{found:?}"
         );
     }
@@ -126,12 +132,15 @@ mod tests {
         let report = |agent: &str| {
             (
                 agent.to_owned(),
-                Report { steps: Vec::new(), findings: vec![Topic::Rbac.error("denied", "fix")] },
+                Report {
+                    steps: Vec::new(),
+                    findings: vec![Code::NoOwner.condition("", "denied", "fix")],
+                },
             )
         };
         assert_eq!(
             findings(["a", "b"].map(report).into()).collect::<Vec<_>>(),
-            [Topic::Rbac.error("denied (on a, b)", "fix")]
+            [Code::NoOwner.condition("", "denied (on a, b)", "fix")]
         );
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use self::agents::{Answers, Cluster};
 use super::doctor::Report;
 use super::output::{self, Format};
-use crate::status::Finding;
+use crate::status::Condition;
 use crate::text::words::printable;
 
 /// kubectl runs a program of this name for `kubectl vip`.
@@ -18,7 +18,8 @@ pub(super) const NAME: &str = "kubectl-vip";
 
 /// Inspect all kube-vip agents of a cluster
 ///
-/// Needs permission to list their Pods and to exec into them. Exits with 1 if agents disagree or do not answer.
+/// Needs permission to list their Pods and to exec into them. Exits with 1 if agents disagree, are not ready or do
+/// not answer.
 #[derive(Debug, Parser)]
 #[command(name = NAME, bin_name = "kubectl vip", version, after_help = "\
 Examples:
@@ -66,6 +67,7 @@ impl Plugin {
                     Format::Text => cluster.brief_statuses(&agents),
                 };
                 failures.extend(merge::disagreements(&values));
+                failures.extend(merge::unready(&values));
                 self.print(&merge::tables(&values, output::style()), &json!(values), failures)
             }
             Command::Doctor { service: Some(service) } => {
@@ -81,7 +83,7 @@ impl Plugin {
                 let Answers { values, mut failures } = cluster.query_json(&agents, &["doctor"]);
                 failures.extend(merge::findings(values));
                 failures.extend(merge::disagreements(&cluster.brief_statuses(&agents).values));
-                Report { steps: Vec::new(), findings: Finding::rank(failures) }.print(self.output)
+                Report { steps: Vec::new(), findings: Condition::rank(failures) }.print(self.output)
             }
             Command::Explain { protocol, client, vip } => {
                 let words = ["explain", protocol, client, vip];
@@ -100,15 +102,15 @@ impl Plugin {
         }
     }
 
-    fn print(&self, text: &str, agents: &Value, findings: Vec<Finding>) -> Result<()> {
-        let findings = Finding::rank(findings);
+    fn print(&self, text: &str, agents: &Value, findings: Vec<Condition>) -> Result<()> {
+        let findings = Condition::rank(findings);
         output::print(match self.output {
             Format::Json => format!("{:#}\n", json!({ "agents": agents, "findings": findings })),
             Format::Text => {
                 findings.iter().fold(text.to_owned(), |text, it| text + &it.render(output::style()))
             }
         })?;
-        ensure!(findings.is_empty(), "some agents disagree or did not answer");
+        ensure!(findings.is_empty(), "some agents disagree, are not ready or did not answer");
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ use crate::drivers::dataplane::HandshakeCounters;
 use crate::drivers::peers::Bulletin;
 use crate::plan::DataPlane;
 use crate::sources::links::Links;
-use crate::status::{Finding, HandshakeStatus, Severity};
+use crate::status::{Condition, HandshakeStatus, Severity};
 use crate::view::View;
 
 /// Concurrent runs of `doctor` on one host.
@@ -116,12 +116,12 @@ impl Monitor {
     }
 
     /// Why this node forwards to no Pod.
-    pub(crate) fn node_fault(&self) -> Option<Finding> {
+    pub(crate) fn node_fault(&self) -> Option<Condition> {
         let inputs = self.inputs();
         Some(self.verdicts().faulty_nodes.get(inputs.host())?.of_node(inputs.host()))
     }
 
-    pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Finding> {
+    pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
         let (inputs, verdicts) = (self.inputs(), self.verdicts());
         if verdicts.verdict(port, backend).is_some() {
             return verdicts
@@ -146,7 +146,7 @@ impl Monitor {
     }
 
     /// The problems of all nodes and backends.
-    pub(crate) fn problems(&self) -> Vec<Finding> {
+    pub(crate) fn problems(&self) -> Vec<Condition> {
         let (inputs, verdicts) = (self.inputs(), self.verdicts());
         let mut targets = match self.shared.counts() {
             counts if counts.has_streaks() => inputs.targets(|backend| {

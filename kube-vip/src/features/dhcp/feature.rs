@@ -12,7 +12,7 @@ use crate::config::DhcpClient;
 use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::interface::{Applied, Feature, Startup};
 use crate::settings::{ElectionBackend, Manager};
-use crate::status::{Finding, Status, Style};
+use crate::status::{Condition, Status, Style};
 use crate::view::{Mac, View};
 
 impl Driver for Dhcp {
@@ -75,7 +75,7 @@ impl Feature for Dhcp {
         status::render(out, &status.dhcp, style);
     }
 
-    fn diagnose(status: &Status) -> Vec<Finding> {
+    fn diagnose(status: &Status) -> Vec<Condition> {
         status.dhcp.iter().filter_map(DhcpStatus::finding).collect()
     }
 }

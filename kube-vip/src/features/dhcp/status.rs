@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::status::columns::{Cell, Style, Table, duration, optional, state};
-use crate::status::finding::{Finding, Topic};
+use crate::status::condition::{Code, Condition};
 
 /// A DHCP client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,16 +33,15 @@ pub struct DhcpStatus {
 }
 
 impl DhcpStatus {
-    pub(super) fn finding(&self) -> Option<Finding> {
-        let report = if self.address.is_none() { Topic::error } else { Topic::warning };
-        Some(report(
-            Topic::Dhcp,
+    pub(super) fn finding(&self) -> Option<Condition> {
+        Some(Code::DHCPFailed.condition(
+            &self.interface,
             format!("{} on {}: {}", self.state, self.interface, self.error.as_ref()?),
             format!(
                 "check that the DHCP server runs, and that it and the switch port accept the MAC address {}",
                 self.mac
             ),
-        ))
+        ).error_if(self.address.is_none()))
     }
 }
 

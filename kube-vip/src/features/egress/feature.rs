@@ -18,7 +18,7 @@ use crate::features::events::ErrorEvents;
 use crate::features::interface::{Applied, Cleanup, Feature, Startup};
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::sources::links::Links;
-use crate::status::{Finding, Status, Style};
+use crate::status::{Code, Condition, Status, Style};
 use crate::view::{EgressPods, EgressPorts, View};
 
 pub(crate) struct EgressFeature {
@@ -133,10 +133,14 @@ impl Feature for EgressFeature {
         status::render(out, &status.egress, style);
     }
 
-    fn diagnose(status: &Status) -> Vec<Finding> {
-        let finding = |source: &EgressStatus| {
-            Some(Finding::of_service(&source.service, source.error.as_ref()?))
-        };
+    fn diagnose(status: &Status) -> Vec<Condition> {
+        let finding =
+            |source: &EgressStatus| {
+                Some(Code::EgressFailed.about(
+                    &source.service,
+                    format!("{}: {}", source.service, source.error.as_ref()?),
+                ))
+            };
         status.egress.iter().filter_map(finding).collect()
     }
 

@@ -4,7 +4,6 @@ mod report;
 
 use anyhow::Result;
 use kube_vip_kubernetes::pools::PoolUsage;
-use kube_vip_kubernetes::pools::policy::ObjectProblem;
 use kube_vip_kubernetes::services::Ingress;
 
 use self::report::PoolsStatus;
@@ -12,7 +11,8 @@ use super::interface::{
     Applied, Feature, Gauge, PoolInputs, Registration, Sample, Startup, register,
 };
 use crate::drivers::Driver;
-use crate::status::{Finding, Report as _, Severity, Status, Style, Topic};
+use crate::status::diagnosis;
+use crate::status::{Condition, Report as _, Status, Style};
 
 pub(super) const REGISTRATION: Registration = register::<Pools>("pools");
 
@@ -33,9 +33,9 @@ impl Feature for Pools {
         {
             let used = services.values().flat_map(|it| &it.ingress).filter_map(Ingress::address);
             report.usage = policy.usage(&used.collect());
-            report.problems = policy.problems.iter().map(finding).collect();
+            report.problems = policy.problems.iter().map(diagnosis::pool_object).collect();
         }
-        status.warnings.extend(report.problems.iter().map(Finding::message));
+        status.warnings.extend(report.problems.iter().map(Condition::summary));
         report.add_to(status);
     }
 
@@ -43,7 +43,7 @@ impl Feature for Pools {
         report::render(out, &PoolsStatus::of(status).usage, style);
     }
 
-    fn diagnose(status: &Status) -> Vec<Finding> {
+    fn diagnose(status: &Status) -> Vec<Condition> {
         PoolsStatus::of(status).problems
     }
 
@@ -68,11 +68,4 @@ impl Feature for Pools {
 fn samples(status: &Status, value: fn(&PoolUsage) -> f64) -> Vec<Sample> {
     let sample = |pool: &PoolUsage| (vec![pool.name.clone(), pool.family.clone()], value(pool));
     PoolsStatus::of(status).usage.iter().map(sample).collect()
-}
-
-fn finding(problem: &ObjectProblem) -> Finding {
-    let text = problem.to_string();
-    let (evidence, fix) = text.rsplit_once("; ").unwrap_or((&text, "see the API server's log"));
-    let severity = if problem.is_refused { Severity::Error } else { Severity::Warning };
-    Finding { severity, ..Topic::Configuration.error(evidence, fix) }
 }

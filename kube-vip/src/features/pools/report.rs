@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::status::Report;
 use crate::status::columns::{Cell, Style, Table};
-use crate::status::finding::Finding;
+use crate::status::condition::Condition;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct PoolsStatus {
     pub(super) usage: Vec<PoolUsage>,
     /// Objects that are invalid, unreadable or not fully applied.
-    pub(super) problems: Vec<Finding>,
+    pub(super) problems: Vec<Condition>,
 }
 
 impl Report for PoolsStatus {

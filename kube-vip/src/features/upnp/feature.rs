@@ -13,7 +13,7 @@ use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::interface::{Applied, Feature, Startup};
 use crate::plan::features::upnp::PortForwards;
 use crate::sources::Change;
-use crate::status::{Finding, Status, Style};
+use crate::status::{Code, Condition, Status, Style};
 use crate::view::View;
 
 const STORE: &str = "kube-vip-forwards";
@@ -100,9 +100,12 @@ impl Feature for Upnp {
         status::render(out, &status.upnp, style);
     }
 
-    fn diagnose(status: &Status) -> Vec<Finding> {
+    fn diagnose(status: &Status) -> Vec<Condition> {
         let finding = |mapping: &UpnpStatus| {
-            Some(Finding::of_service(&mapping.service, mapping.error.as_ref()?))
+            Some(Code::UPnPFailed.about(
+                &mapping.service,
+                format!("{}: {}", mapping.service, mapping.error.as_ref()?),
+            ))
         };
         status.upnp.iter().filter_map(finding).collect()
     }

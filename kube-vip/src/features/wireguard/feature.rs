@@ -15,7 +15,7 @@ use crate::features::interface::{Applied, Cleanup, Feature, Startup};
 use crate::plan::Desired;
 use crate::plan::features::wireguard::stranded_services;
 use crate::sources::links::{self, Links};
-use crate::status::{Finding, Status, Style, Topic};
+use crate::status::{Code, Condition, Status, Style};
 
 /// Devices removed per reconciliation, since each waits for RCU. Their link events start the next one.
 const MAX_REMOVALS: usize = 16;
@@ -105,12 +105,14 @@ impl Feature for Tunnels {
         status::render(out, &status.wireguard, style);
     }
 
-    fn diagnose(status: &Status) -> Vec<Finding> {
+    fn diagnose(status: &Status) -> Vec<Condition> {
         let fix = "compare the keys and endpoint in the Secret with `wg show` on the hub";
         let finding = |tunnel: &TunnelStatus| {
-            Some(
-                Topic::Wireguard.error(format!("{}: {}", tunnel.name, tunnel.error.as_ref()?), fix),
-            )
+            Some(Code::TunnelDown.condition(
+                &tunnel.name,
+                format!("{}: {}", tunnel.name, tunnel.error.as_ref()?),
+                fix,
+            ))
         };
         status.wireguard.iter().filter_map(finding).collect()
     }

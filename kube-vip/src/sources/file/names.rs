@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::config::{Backend, BackendOptions, Config, ServicePorts, is_link_local};
+use crate::config::{Backend, BackendOptions, Config, NoticeKind, ServicePorts, is_link_local};
 use crate::linux::nss;
 use crate::linux::{StateFile, run_dir};
 use crate::sources::{Change, Source, links};
@@ -145,14 +145,17 @@ impl Resolver {
             own.extend(link.iter().flat_map(|link| &link.addresses).map(ipnet::IpNet::addr));
         }
         add_backends(&mut config, &self.addresses, &own);
-        config.notices.extend(self.errors.iter().map(|(name, error)| {
+        for (name, error) in &self.errors {
             let effect = if self.addresses.contains_key(name) {
                 "keeping its addresses"
             } else {
                 "it is not used"
             };
-            format!("backend {name}: {error}; {effect}")
-        }));
+            config.add_notice(
+                NoticeKind::UnresolvedBackend,
+                format!("backend {name}: {error}; {effect}"),
+            );
+        }
         config
     }
 }

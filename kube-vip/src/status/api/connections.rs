@@ -11,7 +11,7 @@ use tracing::{info, warn};
 
 use crate::connections::{Inputs, Monitor, Port, Verdicts};
 use crate::plan::Desired;
-use crate::status::finding::{CONNECTIONS_FAIL, PROXY_FALLBACK, announce_only_command};
+use crate::status::condition::{Code, announce_only_command};
 
 /// By then all hosts have probed, and a Pod that was being replaced is gone.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ struct Episode {
     has_event: bool,
 }
 
-struct Condition {
+struct Failure {
     /// One of the affected ports.
     port: Port,
     reason: &'static str,
@@ -56,7 +56,7 @@ impl ConnectionEvents {
         let inputs = monitor.inputs();
         let now = Instant::now();
         let mut messages =
-            BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.message())));
+            BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.summary())));
 
         let mut all = conditions(&inputs, &monitor.verdicts());
         for port in monitor.incomplete_ports() {
@@ -69,7 +69,7 @@ impl ConnectionEvents {
         }
 
         let mut events = Vec::new();
-        for (name, Condition { port, reason, note, is_local }) in all {
+        for (name, Failure { port, reason, note, is_local }) in all {
             messages.insert(name.to_owned(), note.clone());
             let Some(service) = inputs.service(port) else { continue };
 
@@ -107,12 +107,12 @@ impl ConnectionEvents {
 }
 
 /// The most important condition of each Service or load balancer, by name.
-fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Condition> {
+fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
     let mut all = BTreeMap::new();
     for (port, note) in inputs.left_for_firewall() {
-        all.entry(inputs.name(port)).or_insert(Condition {
+        all.entry(inputs.name(port)).or_insert(Failure {
             port,
-            reason: PROXY_FALLBACK,
+            reason: Code::ProxyFallback.name(),
             note,
             is_local: false,
         });
@@ -124,13 +124,13 @@ fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, 
     }
     for (name, ports) in alarms {
         if let Some((reason, note)) = verdicts.condition(inputs, ports.iter().copied()) {
-            all.insert(name, Condition { port: ports[0], reason, note, is_local: false });
+            all.insert(name, Failure { port: ports[0], reason, note, is_local: false });
         }
     }
     all
 }
 
-fn lost_replies(inputs: &Inputs, port: Port) -> Option<Condition> {
+fn lost_replies(inputs: &Inputs, port: Port) -> Option<Failure> {
     let name = &inputs.service(port)?.name;
     let note = format!(
         "no client completes a connection to a Pod on {}, which is not on the network of {}; \
@@ -139,5 +139,5 @@ fn lost_replies(inputs: &Inputs, port: Port) -> Option<Condition> {
         port.address().ip(),
         announce_only_command(&name.namespace, &name.name)
     );
-    Some(Condition { port, reason: CONNECTIONS_FAIL, note, is_local: true })
+    Some(Failure { port, reason: Code::ConnectionsFail.name(), note, is_local: true })
 }

@@ -169,6 +169,12 @@ pub(super) const REFUSALS_WITHHELD: Definition = Definition::new(
     &["backend", "protocol", "node"],
     "Refusals that were dropped, so that the client retried.",
 );
+pub(super) const CONDITION: Definition = Definition::new(
+    Kind::Gauge,
+    "kube_vip_condition",
+    &["code", "severity", "effect"],
+    "1 while this host has such a condition; absent otherwise.",
+);
 pub(super) const BACKENDS_FAILING: Definition = Definition::new(
     Kind::Gauge,
     "kube_vip_backends_failing",
@@ -221,6 +227,7 @@ impl Definition {
             KEPT_LEASES,
             HANDSHAKES,
             REFUSALS_WITHHELD,
+            CONDITION,
             BACKENDS_FAILING,
             FLOWS_EVICTED,
             FEATURE_PROBLEMS,

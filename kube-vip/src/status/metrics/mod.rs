@@ -11,7 +11,8 @@ use kube_vip_common::stats::Reason;
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 
 use self::definitions::{
-    API_OUTAGE, BACKENDS_FAILING, FEATURE_PROBLEMS, HANDSHAKES, KEPT_LEASES, REFUSALS_WITHHELD,
+    API_OUTAGE, BACKENDS_FAILING, CONDITION, FEATURE_PROBLEMS, HANDSHAKES, KEPT_LEASES,
+    REFUSALS_WITHHELD,
 };
 pub use self::definitions::{Definition, Kind, Metric};
 use super::{
@@ -29,7 +30,23 @@ pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 ///
 /// The metric definitions in this file are inconsistent.
 pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
+    render(status, &[], details)
+}
+
+pub(super) fn render(
+    status: &Status,
+    conditions: &[super::Condition],
+    details: bool,
+) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
+
+    let labels =
+        conditions.iter().map(|each| [each.code.name(), each.severity.name(), each.effect.name()]);
+    page.put(
+        CONDITION,
+        std::collections::BTreeSet::from_iter(labels).into_iter().map(|labels| (labels, 1.0)),
+    )?;
+
     let node = status.host.as_str();
     let build = if cfg!(debug_assertions) { "debug" } else { "release" };
     let (version, commit) = super::version::split(&status.version);

@@ -9,17 +9,21 @@ use hyper::header::{
 use hyper::http::uri::Authority;
 use serde::Serialize;
 
-use super::{Finding, Status};
+use super::{Condition, Status};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// What the page polls. It is not a stable interface.
 #[derive(Serialize)]
+#[cfg_attr(test, derive(Default))]
 pub struct Overview {
     /// Has only the first entries that match the search.
     pub(crate) status: Status,
-    pub(crate) findings: Vec<Finding>,
+    pub(crate) findings: Vec<Condition>,
+    /// Unranked, for the metrics.
+    #[serde(skip)]
+    pub(crate) conditions: Vec<Condition>,
     pub(crate) total_vips: usize,
     pub(crate) total_frontends: usize,
 }

@@ -8,7 +8,7 @@
  * @typedef {Endpoint & {name: string, protocol: string, packets: number, backends: Backend[]}} Frontend
  * @typedef {{address: string, owner: ?string, owned: boolean, interface: string, route?: {everyone: boolean}}} Vip
  * @typedef {{address: string, from: string, to: string, time: number}} Failover
- * @typedef {{severity: string, check: string, evidence: string, fix: string}} Finding
+ * @typedef {{severity: string, code: string, evidence: string, fix: string}} Finding
  * @typedef {{host: string, instance: string, version: string, vips: Vip[], frontends: Frontend[],
  *            failovers?: Failover[], data_plane?: {kind: string}}} Status
  * @typedef {{status: Status, findings: Finding[], total_vips: number, total_frontends: number}} Overview
@@ -151,7 +151,8 @@ function render({ status, findings, total_vips, total_frontends }) {
   byId("agent").textContent = `${status.host} · instance ${status.instance} · version ${status.version}`;
 
   const problems = findings.map((it) =>
-    html("li", {}, html("b", { class: it.severity }, it.severity), it.evidence, html("code", {}, it.fix)));
+    html("li", {}, html("b", { class: it.severity }, it.severity), `${it.evidence} [${it.code}]`,
+      html("code", {}, it.fix)));
   patch(byId("problems"), problems.length ? problems : [html("li", { class: "ok" }, "The agent reports no problems.")]);
 
   byId("vip-count").textContent = count(status.vips.length, total_vips);

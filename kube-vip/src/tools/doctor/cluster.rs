@@ -21,7 +21,7 @@ use crate::config::{Config, Trust};
 use crate::linux::tls;
 use crate::settings::{ElectionBackend, Manager};
 use crate::sources::kubernetes::lease_name;
-use crate::status::{Finding, Severity, Topic};
+use crate::status::{Code, Condition, HOST, Severity};
 
 const API_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -29,16 +29,12 @@ pub(super) async fn check(
     manager: &Manager,
     access: &Access,
     is_running: bool,
-) -> Result<Vec<Finding>> {
+) -> Result<Vec<Condition>> {
     let client = match client(access).await {
         Ok(client) => client,
         Err(error) => {
             // On the first node of a cluster, kube-vip is installed before the API server.
-            let report = if is_running || manager.control_plane.is_none() {
-                Topic::error
-            } else {
-                Topic::warning
-            };
+            let is_needed = is_running || manager.control_plane.is_none();
             let fix = if format!("{error:#}").contains("CaUsedAsEndEntity") {
                 "the API server presents a CA certificate; give it a server certificate"
             } else if is_running && access.server().is_some() {
@@ -46,11 +42,11 @@ pub(super) async fn check(
             } else {
                 "start the API server, or pass the right kubeconfig with --k8sConfigPath"
             };
-            return Ok(vec![report(
-                Topic::Api,
-                format!("failed to reach the API server: {error:#}"),
-                fix,
-            )]);
+            return Ok(vec![
+                Code::ApiUnreachable
+                    .condition(HOST, format!("failed to reach the API server: {error:#}"), fix)
+                    .error_if(is_needed),
+            ]);
         }
     };
     let leases = leases(manager)?;
@@ -70,23 +66,27 @@ pub(super) async fn check(
         if manager.control_plane.is_some() {
             fix.push_str("  # during kubeadm init, give the static Pod super-admin.conf instead");
         }
-        return Ok(vec![Topic::Rbac.error(evidence, fix)]);
+        return Ok(vec![Code::PermissionDenied.condition(HOST, evidence, fix)]);
     }
     let mut found = Vec::new();
     for (namespace, name) in &leases {
         if inspect::is_vacant(&client, namespace, name).await? {
-            let report = if is_running { Topic::error } else { Topic::warning };
-            found.push(report(
-                Topic::Lease,
-                format!("the Lease {namespace}/{name} has no live holder"),
-                "start an agent on a healthy node; `kubectl vip doctor` checks them all",
-            ));
+            found.push(
+                Code::LeaseVacant
+                    .condition(
+                        name,
+                        format!("the Lease {namespace}/{name} has no live holder"),
+                        "start an agent on a healthy node; `kubectl vip doctor` checks them all",
+                    )
+                    .error_if(is_running),
+            );
         }
     }
     if let Some(plane) = &manager.control_plane {
         let nodes = inspect::control_plane_addresses(&client).await?;
         for (node, vip) in nodes.iter().filter(|(_, address)| plane.vips.contains(address)) {
-            found.push(Topic::Configuration.error(
+            found.push(Code::NodeHasVip.condition(
+                node,
                 format!("the Node {node} has the VIP {vip} as its InternalIP, so its traffic goes to the VIP's owner"),
                 format!("restart the kubelet on {node} with --node-ip set to that host's own address"),
             ));
@@ -98,7 +98,8 @@ pub(super) async fn check(
         for (writer, example) in
             inspect::other_status_writers(&client, services.namespace.as_deref(), serves).await?
         {
-            found.push(Topic::OtherBalancer.warning(
+            found.push(Code::OtherLoadBalancer.condition(
+                &writer,
                 format!("{writer} last wrote the load balancer status of {example}"),
                 "remove that load balancer (K3s: --disable servicelb), or give its Services a loadBalancerClass",
             ));
@@ -173,7 +174,7 @@ fn permissions(manager: &Manager, leases: &[(String, String)]) -> Vec<Permission
 }
 
 /// Compares the local API server's certificate with the VIPs and their DNS names.
-pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Finding>> {
+pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Condition>> {
     let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
     let own = config.local_peer.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
     let (server, mut found) = (SocketAddr::new(own, plane.port), Vec::new());
@@ -195,7 +196,8 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
             .context("the server sent no certificate")?;
         if let Err(error) = verify_server_name(&ParsedCertificate::try_from(certificate)?, &name) {
             has_alias |= presents_alias(&error, &config.local_peer.id);
-            found.push(Topic::Certificate.warning(
+            found.push(Code::CertificateMismatch.condition(
+                server,
                 format!("the certificate of {server} is not valid for {text}, so clients that use this address reject it"),
                 format!("add {text} to kubeadm's apiServer.certSANs and reissue the certificate (K3s and RKE2: --tls-san {text})"),
             ));

@@ -17,7 +17,9 @@ use crate::features;
 use crate::plan::Frontend;
 use crate::sources::duplicates::{self, Segment};
 use crate::status::steps::{Outcome, Step};
-use crate::status::{Finding, ProxyStatus, Severity, Status, Topic, VipStatus, diagnosis};
+use crate::status::{
+    Code, Condition, HOST, ProxyStatus, Severity, Status, Topic, VipStatus, diagnosis,
+};
 use crate::view::Mac;
 
 /// The steps on a backend's host, in the order in which they are probed.
@@ -34,13 +36,13 @@ pub(crate) struct Examination {
     verdicts: Arc<Verdicts>,
     ports: Vec<Port>,
     /// The backends that this host has probed in place of their own.
-    remote: BTreeMap<(Port, SocketAddr), Option<Finding>>,
+    remote: BTreeMap<(Port, SocketAddr), Option<Condition>>,
     /// Who has answered for each address of another host that this one could ask for.
     answers: BTreeMap<IpAddr, Option<Mac>>,
 }
 
 /// Examines a sample of all frontends, and returns what fails.
-pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Result<Vec<Finding>> {
+pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Result<Vec<Condition>> {
     let inputs = running.connections.inputs();
     let mut names = BTreeSet::new();
     let (mut ports, further): (Vec<_>, Vec<_>) =
@@ -48,7 +50,9 @@ pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Resul
     ports.extend(further);
     let mut found = Vec::from_iter((ports.len() > MAX_TARGETS).then(|| {
         let evidence = format!("probed {MAX_TARGETS} of {} ports", ports.len());
-        Topic::Backend.note(evidence, "`kube-vip doctor NAMESPACE/NAME` probes any other")
+        Code::NotChecked
+            .condition(HOST, evidence, "`kube-vip doctor NAMESPACE/NAME` probes any other")
+            .under(Topic::Backend)
     }));
     let examination = Examination::run(subject, running, ports).await?;
     let silent = examination.answers.iter().filter(|(_, mac)| mac.is_none());
@@ -129,11 +133,11 @@ impl Examination {
         subject: &Subject,
         running: &Running,
         ports: Vec<Port>,
-    ) -> anyhow::Result<(Self, Vec<Finding>)> {
+    ) -> anyhow::Result<(Self, Vec<Condition>)> {
         tokio::try_join!(Self::run(subject, running, ports), duplicates(subject))
     }
 
-    fn finding(&self, port: Port, backend: SocketAddr) -> Option<Finding> {
+    fn finding(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
         // Many networks have no router.
         let is_routerless = self.verdicts.verdict(port, backend)
             == Some(&Verdict::OnLinkOnly(Fault::NoDefaultRoute));
@@ -147,14 +151,14 @@ impl Examination {
         subject: &Subject,
         running: &Running,
         status: &Status,
-        duplicates: &[Finding],
+        duplicates: &[Condition],
     ) -> Vec<Step> {
         let mut steps = Vec::new();
         for service in &status.services {
             let name = format!("{}/{}", service.namespace, service.name);
             let passed =
                 (!service.addresses.is_empty()).then(|| Outcome::Passed(list(&service.addresses)));
-            let problems = diagnosis::service(service).map(Outcome::Finding);
+            let problems = diagnosis::service(service).into_iter().map(Outcome::Finding);
             steps.extend(passed.into_iter().chain(problems).map(|it| step(&name, "address", it)));
         }
         let names = list(&Vec::from_iter(
@@ -190,7 +194,7 @@ impl Examination {
         subject: &Subject,
         status: &Status,
         vip: &VipStatus,
-        duplicates: &[Finding],
+        duplicates: &[Condition],
     ) -> Vec<Step> {
         let address = vip.address;
         let owner = match (diagnosis::no_owner(status, vip), &vip.owner, &vip.route) {
@@ -199,16 +203,15 @@ impl Examination {
             (None, Some(owner), _) => Outcome::Passed(owner.clone()),
             (None, None, _) => Outcome::Skipped("this election does not tell who it is".to_owned()),
         };
-        let suffix = format!(" {address}");
         let duplicates =
-            duplicates.iter().filter(|finding| finding.evidence.ends_with(&suffix)).cloned();
+            duplicates.iter().filter(|finding| finding.subject == address.to_string()).cloned();
         let problems = duplicates
             .chain(diagnosis::conflicts(status, vip))
             .chain(super::host::outside_network(subject, address));
         let problem = problems.filter(|finding| finding.severity != Severity::Note).min();
         let announcement = match (problem, &vip.route, self.answers.get(&address)) {
             (Some(finding), ..) => Outcome::Finding(finding),
-            (None, Some(route), _) => match diagnosis::routers(status).min() {
+            (None, Some(route), _) => match diagnosis::routers(status).into_iter().min() {
                 Some(finding) => Outcome::Finding(finding),
                 None if route.announced => {
                     Outcome::Passed("this host announces a route".to_owned())
@@ -326,31 +329,37 @@ fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
     }
 }
 
-fn no_answer(subject: &Subject, address: IpAddr) -> Finding {
+fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
     let interface = subject.config.interface_of(&address).map_or("", String::as_str);
     if !subject.config.election.fails_over() {
         let fix = "start the agent on the host whose file has startAsLeader";
-        return Topic::Owner.error(format!("no host answers for {address} on {interface}"), fix);
+        return Code::NoOwner.condition(
+            address,
+            format!("no host answers for {address} on {interface}"),
+            fix,
+        );
     }
-    Topic::Owner.warning(
+    Code::OwnerSilent.condition(
+        address,
         format!("the owner of {address} does not answer for it on {interface}"),
         "put both hosts' interfaces on one link, and let the switch pass ARP and neighbour discovery for the VIP",
     )
 }
 
-fn no_backend(inputs: &Inputs, port: Port) -> Option<Finding> {
+fn no_backend(inputs: &Inputs, port: Port) -> Option<Condition> {
     let is_served = |it: &Frontend| it.served_by().values().any(|backend| backend.weight > 0);
     let frontend = inputs.frontends.get(&port.key()).filter(|frontend| !is_served(frontend))?;
     let evidence = format!("{port} of {} has no ready backend", frontend.name);
     Some(match inputs.service(port) {
-        Some(_) => Topic::Backend.error(
+        Some(_) => Code::NoBackend.condition(
+            port,
             evidence,
             "run a Pod of this IP family; a named targetPort needs a container port with that name and protocol",
         ),
         None if inputs.frontends.values().any(|it| it.name == frontend.name && is_served(it)) => {
-            Topic::Backend.note(evidence, "add one of this IP family, if clients use it")
+            Code::NoBackend.condition(port, evidence, "add one of this IP family, if clients use it").with_severity(Severity::Note)
         }
-        None => Topic::Backend.error(evidence, "add one that is not drained"),
+        None => Code::NoBackend.condition(port, evidence, "add one that is not drained"),
     })
 }
 

@@ -11,32 +11,20 @@ use crate::drivers::dataplane::ebpf::sys::tcx_programs;
 use crate::linux::capabilities::missing_for_ebpf;
 use crate::linux::reverse_path;
 use crate::linux::{netlink, offloads, tc_filters};
-use crate::status::{Finding, Topic, XdpMode};
+use crate::status::links;
+use crate::status::{Code, Condition, HOST, Severity, XdpMode};
 use crate::view::Link;
 
 /// The device to which kube-proxy in IPVS mode adds the addresses of all Services.
 const IPVS_DEVICE: &str = "kube-ipvs0";
 
-pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
-    let (config, mut found) = (&subject.config, Vec::new());
-    for name in config.interfaces() {
-        found.extend(match subject.links.get(name) {
-            None => Some(
-                Topic::Link
-                    .error(format!("there is no interface {name}"), "name one of `ip -brief link`"),
-            ),
-            Some(link) if !link.up => {
-                Some(Topic::Link.error(format!("{name} is down"), format!("ip link set {name} up")))
-            }
-            Some(link) if !link.carrier => Some(Topic::Link.error(
-                format!("{name} has no carrier"),
-                format!("check the cable and the switch port: ethtool {name}"),
-            )),
-            Some(_) => None,
-        });
-    }
+pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
+    let config = &subject.config;
+    let mut found = links::conditions(config, &subject.links);
+
     for name in reverse_path::strict(config.interfaces()) {
-        found.push(Topic::ReversePath.warning(
+        found.push(Code::StrictReversePath.condition(
+            &name,
             format!(
                 "{name} has a strict rp_filter, which drops clients whose route uses another device"
             ),
@@ -45,7 +33,8 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
     }
     if missing_for_ebpf().is_none() {
         if !can_pin() {
-            found.push(Topic::Mounts.warning(
+            found.push(Code::NoBpfFileSystem.condition(
+                HOST,
                 "/sys/fs/bpf is not a bpffs, so a restart ends connections, and `explain` and `capture` do not work",
                 "mount -t bpf -o mode=0700 bpf /sys/fs/bpf; a container needs it as a hostPath",
             ));
@@ -53,7 +42,8 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
         if config.local_clients != LocalClients::None
             && let Err(error) = root::find(config.cgroup_root.as_deref())
         {
-            found.push(Topic::Mounts.note(
+            found.push(Code::NoCgroup.condition(
+                HOST,
                 format!("local clients go through the owner: {error}"),
                 "mount the host's /sys/fs/cgroup at /host/cgroup",
             ));
@@ -72,7 +62,7 @@ pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
 pub(super) fn outside_network(
     Subject { config, links, .. }: &Subject,
     address: IpAddr,
-) -> Option<Finding> {
+) -> Option<Condition> {
     config.vips.get(&address).filter(|vip| !vip.is_routed() && vip.macvlan.is_none())?;
     let name = config.interface_of(&address)?;
     let networks = links.get(name)?.addresses.iter().filter(|it| {
@@ -84,7 +74,8 @@ pub(super) fn outside_network(
     }
     let listed: Vec<_> = networks.map(|network| network.trunc().to_string()).collect();
     (!listed.is_empty()).then(|| {
-        Topic::Configuration.warning(
+        Code::AddressOffNetwork.condition(
+            address,
             format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
             "choose an address from those, or give the router a route for it to this link",
         )
@@ -92,11 +83,12 @@ pub(super) fn outside_network(
 }
 
 /// With fraglist GRO each datagram keeps its own headers, and the balancer sees only the first.
-fn merged_datagrams(subject: &Subject) -> Vec<Finding> {
+fn merged_datagrams(subject: &Subject) -> Vec<Condition> {
     let devices = subject.config.interfaces().flat_map(|name| offloads::with_lower_devices(name));
     let merging = devices.filter(|name| offloads::is_on(name, "rx-gro-list").unwrap_or(false));
     let finding = |name| {
-        Topic::Link.warning(
+        Code::UdpCoalescing.condition(
+            &name,
             format!("{name} has rx-gro-list on, so bursts of UDP for another host lose datagrams"),
             format!("ethtool -K {name} rx-gro-list off"),
         )
@@ -105,12 +97,13 @@ fn merged_datagrams(subject: &Subject) -> Vec<Finding> {
 }
 
 /// The program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
-fn filtered_tags(subject: &Subject) -> Option<Finding> {
+fn filtered_tags(subject: &Subject) -> Option<Condition> {
     let (name, ..) = uplinks(subject).find(|(_, link, _)| link.kind == "bridge")?;
     let value =
         std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-filter-vlan-tagged").ok()?;
     (value.trim() != "0").then(|| {
-        Topic::Firewall.warning(
+        Code::BridgeNetfilter.condition(
+            name,
             format!(
                 "netfilter can translate packets on the bridge {name} before they are balanced"
             ),
@@ -119,7 +112,7 @@ fn filtered_tags(subject: &Subject) -> Option<Finding> {
     })
 }
 
-fn strict_arp(subject: &Subject) -> Option<Finding> {
+fn strict_arp(subject: &Subject) -> Option<Condition> {
     let (manager, _) = subject.kubernetes.as_ref()?;
     let applies = manager.services.is_some()
         && !manager.mode.is_routed()
@@ -127,7 +120,8 @@ fn strict_arp(subject: &Subject) -> Option<Finding> {
     // `strictARP` sets this value. The agent's own setting for its uplink ends with the agent.
     let arp_ignore = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").ok()?;
     (applies && arp_ignore.trim() == "0").then(|| {
-        Topic::StrictArp.warning(
+        Code::StrictArpOff.condition(
+            HOST,
             format!("{IPVS_DEVICE} exists and arp_ignore is 0, so nodes without an agent answer ARP for every VIP"),
             "kubectl -n kube-system edit configmap kube-proxy; set ipvs.strictARP to true and restart kube-proxy",
         )
@@ -142,13 +136,14 @@ fn uplinks(subject: &Subject) -> impl Iterator<Item = (&String, &Link, XdpMode)>
     })
 }
 
-pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let (occupied, mut found) = (netlink::links_with_xdp().await?, Vec::new());
     for (name, link, hook) in uplinks(subject) {
         let is_ours =
             matches!(hook, XdpMode::Native | XdpMode::Generic) || Pins::has_xdp_link(link.index);
         if occupied.contains(&link.index) && !is_ours {
-            found.push(Topic::ForeignProgram.warning(
+            found.push(Code::ForeignProgram.condition(
+                name,
                 format!("another XDP program on {name} sees packets before kube-vip"),
                 format!("if it drops them, stop its owner: bpftool net show dev {name}"),
             ));
@@ -157,7 +152,7 @@ pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Finding
     Ok(found)
 }
 
-pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let mut found = Vec::new();
     for (name, link, hook) in uplinks(subject) {
         let filters =
@@ -169,10 +164,11 @@ pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
         // Kernels before 6.6 have no TCX.
         let links = tcx_programs(link.index, true).unwrap_or_default().len().saturating_sub(ours);
         if filters + links > 0 {
-            found.push(Topic::ForeignProgram.note(
+            found.push(Code::ForeignProgram.condition(
+                name,
                 format!("other TC ingress programs on {name} ({}) see balanced packets with the backend's address", filters + links),
                 format!("normal with an eBPF network plugin; otherwise: bpftool net show dev {name}"),
-            ));
+            ).with_severity(Severity::Note));
         }
     }
     Ok(found)

@@ -8,9 +8,9 @@ use super::network::MAX_TARGETS;
 use crate::config::Protocol;
 use crate::connections::{Port, trace_servers};
 use crate::linux::socket_table::tcp_listeners;
-use crate::status::{Finding, Severity};
+use crate::status::{Condition, Severity};
 
-pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Some(running) = &subject.running else { return Ok(Vec::new()) };
     let (config, inputs) = (&subject.config, running.connections.inputs());
     let is_unbalanced = |vip: &&IpAddr| {
@@ -48,7 +48,7 @@ pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
             let is_selected = is_unreachable || listeners.contains(address);
             let severity = if is_selected { Severity::Error } else { Severity::Note };
             found.extend(
-                finding.clone().map(|it| Finding { severity: it.severity.max(severity), ..it }),
+                finding.clone().map(|it| Condition { severity: it.severity.max(severity), ..it }),
             );
         }
     }

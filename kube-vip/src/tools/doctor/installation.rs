@@ -9,13 +9,17 @@ use crate::linux::capabilities;
 use crate::linux::netfilter::Filter;
 use crate::plan::plan;
 use crate::sources::firewall::{Balanced, scan};
-use crate::status::{Finding, Topic, diagnosis};
+use crate::status::{Code, Condition, HOST, diagnosis};
 use crate::view::View;
 
 /// Passes the programs through this kernel's verifier, without attaching or pinning them.
-pub(super) fn programs(subject: &Subject) -> Option<Finding> {
+pub(super) fn programs(subject: &Subject) -> Option<Condition> {
     if let Err(error) = capabilities::check() {
-        return Some(Topic::Capabilities.error(format!("{error:#}"), "run this with sudo"));
+        return Some(Code::MissingCapability.condition(
+            HOST,
+            format!("{error:#}"),
+            "run this with sudo",
+        ));
     }
 
     let limits =
@@ -24,13 +28,10 @@ pub(super) fn programs(subject: &Subject) -> Option<Finding> {
 
     let cause = dataplane::explain_load_error(format!("{error:#}"));
     let evidence = format!("nftables would balance instead of eBPF: {cause}");
-    if let Some(fix) = dataplane::remedy() {
-        return Some(Topic::Capabilities.warning(evidence, fix));
-    }
-    Some(Topic::Kernel.warning(evidence, diagnosis::KERNEL_REMEDY))
+    Some(diagnosis::no_ebpf(evidence, dataplane::remedy().as_deref()))
 }
 
-pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let view = View::beginning(
         Arc::clone(&subject.config),
         ServicePorts::default(),
@@ -38,5 +39,5 @@ pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
     );
     let balanced = Balanced { frontends: plan(&view).dataplane.frontends, by_nftables: false };
     let report = scan(&Filter::open()?, &balanced)?;
-    Ok(report.warnings.values().map(|it| diagnosis::from_warning(it)).collect())
+    Ok(report.warnings.values().map(|text| Code::FirewallRuleBypassed.about(HOST, text)).collect())
 }

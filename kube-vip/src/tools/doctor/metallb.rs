@@ -10,8 +10,7 @@ use kube_vip_kubernetes::pools::policy::{NODE_ADDRESS_REMEDY, Policy, PolicyWatc
 use serde_json::Value;
 
 use super::cluster::client;
-use crate::status::finding::split;
-use crate::status::{Finding, Topic};
+use crate::status::{Code, Condition, Topic, diagnosis};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
@@ -19,7 +18,7 @@ pub(super) async fn check(
     namespace: &str,
     access: &Access,
     is_running: bool,
-) -> Result<Vec<Finding>> {
+) -> Result<Vec<Condition>> {
     // Another check reports an API server that does not answer.
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };
     let mut findings = Vec::from_iter(dead_conversion_webhook(&client).await?);
@@ -31,7 +30,7 @@ pub(super) async fn check(
     Ok(findings)
 }
 
-async fn differences(client: &Client, namespace: &str, access: &Access) -> Result<Vec<Finding>> {
+async fn differences(client: &Client, namespace: &str, access: &Access) -> Result<Vec<Condition>> {
     let nodes = list(client, "/api/v1/nodes", Query::All).await?;
 
     let sources = Sources { metallb: Some(namespace.to_owned()), ..Sources::default() };
@@ -40,10 +39,7 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
 
     let mut findings = Vec::new();
     for problem in policy.iter().flat_map(|policy| &policy.problems) {
-        let message = problem.to_string();
-        let (evidence, fix) = split(&message, "correct the object");
-        let report = if problem.is_refused { Topic::error } else { Topic::warning };
-        findings.push(report(Topic::OtherBalancer, evidence, fix));
+        findings.push(diagnosis::pool_object(problem).under(Topic::OtherBalancer));
     }
     if let Some(policy) = &*policy {
         findings.extend(nodes.iter().flat_map(|node| node_addresses(policy, node)));
@@ -51,7 +47,7 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
     Ok(findings)
 }
 
-fn node_addresses(policy: &Policy, node: &Value) -> Vec<Finding> {
+fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
     let mut findings = Vec::new();
     for entry in items(&node["status"]["addresses"]) {
         let Ok(address) = text(&entry["address"]).parse::<IpAddr>() else { continue };
@@ -59,18 +55,19 @@ fn node_addresses(policy: &Policy, node: &Value) -> Vec<Finding> {
 
         if policy.node_ports(address).is_none() {
             let node = text(&node["metadata"]["name"]);
-            findings.push(Topic::OtherBalancer.warning(
+            findings.push(Code::WouldDiffer.condition(
+                &pool,
                 format!(
                     "pool {pool} contains {address} of node {node}, which a Service would lose"
                 ),
                 format!("if one uses it, give it a pool of its own, and {NODE_ADDRESS_REMEDY}"),
-            ));
+            ).under(Topic::OtherBalancer));
         }
     }
     findings
 }
 
-async fn dead_conversion_webhook(client: &Client) -> Result<Option<Finding>> {
+async fn dead_conversion_webhook(client: &Client) -> Result<Option<Condition>> {
     let crd =
         list(client, CRDS, Query::Name("bgppeers.metallb.io")).await?.pop().unwrap_or_default();
     let service = &crd["spec"]["conversion"]["webhook"]["clientConfig"]["service"];
@@ -86,7 +83,8 @@ async fn dead_conversion_webhook(client: &Client) -> Result<Option<Finding>> {
         return Ok(None);
     }
 
-    Ok(Some(Topic::OtherBalancer.warning(
+    Ok(Some(Code::WebhookLeftOver.condition(
+        "bgppeers.metallb.io",
         "MetalLB's conversion webhook has no Pod, so v1beta1 BGPPeers cannot be read or applied",
         r#"kubectl patch crd bgppeers.metallb.io --type merge -p '{"spec":{"conversion":null}}'"#,
     )))

@@ -13,10 +13,10 @@ use crate::config::{Protocol, TransportAddr};
 use crate::linux::netfilter::Filter;
 use crate::settings::Services;
 use crate::sources::firewall::for_each_rule;
-use crate::status::finding::announce_only_command;
-use crate::status::{Finding, Topic};
+use crate::status::condition::announce_only_command;
+use crate::status::{Code, Condition, HOST, Topic};
 
-pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Finding>> {
+pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condition>> {
     // Another check reports an API server that does not answer.
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };
     let scope = rules.namespace.as_ref().map(|it| format!("namespaces/{it}/")).unwrap_or_default();
@@ -44,7 +44,9 @@ pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Findi
     match spawn_blocking(move || firewall_rules(&services)).await? {
         Ok(more) => findings.extend(more),
         Err(error) => findings.push(
-            Topic::Firewall.note(format!("not checked: {error:#}"), "run this as root on a node"),
+            Code::NotChecked
+                .condition(HOST, format!("not checked: {error:#}"), "run this as root on a node")
+                .under(Topic::Firewall),
         ),
     }
     Ok(findings)
@@ -62,7 +64,7 @@ fn would_balance(rules: &Services, service: &Value) -> bool {
 }
 
 /// Blocks.
-fn firewall_rules(services: &[Value]) -> Result<Vec<Finding>> {
+fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
     let ports: Vec<_> = services.iter().map(ports).collect();
 
     let mut findings = Vec::new();
@@ -73,7 +75,11 @@ fn firewall_rules(services: &[Value]) -> Result<Vec<Finding>> {
                     "{}: this node would leave it to kube-proxy, because {cause}",
                     name(service)
                 );
-                findings.push(Topic::Service.note(evidence, "keep kube-proxy running"));
+                findings.push(Code::LeftToKubeProxy.condition(
+                    name(service),
+                    evidence,
+                    "keep kube-proxy running",
+                ));
             } else if ports.iter().any(|port| rule.names(port)) {
                 let cause = format!(
                     "a rule in chain `{}` names its address, which netfilter would not see",
@@ -106,10 +112,11 @@ fn name(service: &Value) -> String {
     format!("{}/{}", text(&service["metadata"]["namespace"]), text(&service["metadata"]["name"]))
 }
 
-fn warning(service: &Value, cause: &str, remedy: &str) -> Finding {
+fn warning(service: &Value, cause: &str, remedy: &str) -> Condition {
     let metadata = &service["metadata"];
     let command = announce_only_command(text(&metadata["namespace"]), text(&metadata["name"]));
-    Topic::Service.warning(
+    Code::WouldDiffer.condition(
+        name(service),
         format!("{}: {cause}", name(service)),
         format!("{remedy}, or leave it to kube-proxy: {command}"),
     )

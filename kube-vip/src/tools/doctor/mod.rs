@@ -29,7 +29,7 @@ use crate::config::Config;
 use crate::connections::Monitor;
 use crate::settings::Manager;
 use crate::sources::links::Links;
-use crate::status::{Finding, Topic, UplinkStatus};
+use crate::status::{Code, Condition, HOST, Topic, UplinkStatus};
 
 /// All checks run concurrently, and the command must end within 10 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
@@ -53,13 +53,13 @@ pub(crate) struct Running {
     /// The peers whose agents are connected.
     pub(crate) peers: BTreeSet<String>,
     /// The addresses from which their owner cannot send.
-    pub(crate) blocked_replies: BTreeMap<IpAddr, Finding>,
+    pub(crate) blocked_replies: BTreeMap<IpAddr, Condition>,
 }
 
 /// Returns the findings, unranked.
-pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
+pub(crate) async fn examine(subject: Subject) -> Vec<Condition> {
     let subject = &Arc::new(subject);
-    let blocking = |check: fn(&Subject) -> anyhow::Result<Vec<Finding>>| {
+    let blocking = |check: fn(&Subject) -> anyhow::Result<Vec<Condition>>| {
         let subject = Arc::clone(subject);
         async move { spawn_blocking(move || check(&subject)).await? }.boxed()
     };
@@ -104,10 +104,15 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Finding> {
                 .await
                 .unwrap_or_else(|_| Err(anyhow::anyhow!("timed out")));
             result.unwrap_or_else(|error| {
-                vec![topic.note(
-                    format!("not checked: {error:#}"),
-                    "fix the problems above, and run this again; it needs root",
-                )]
+                vec![
+                    Code::NotChecked
+                        .condition(
+                            HOST,
+                            format!("not checked: {error:#}"),
+                            "fix the problems above, and run this again; it needs root",
+                        )
+                        .under(topic),
+                ]
             })
         });
     }

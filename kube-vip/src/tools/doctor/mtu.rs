@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Subject;
 use super::network::{MAX_TARGETS, truncation};
 use crate::config::Config;
-use crate::status::{Finding, Topic};
+use crate::status::{Code, Condition, Topic};
 
 /// Common MTUs of links and tunnels.
 const SIZES: [u16; 8] = [576, 1280, 1400, 1420, 1450, 1480, 1492, 1500];
@@ -23,7 +23,7 @@ const ROUNDS: usize = 3;
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 const ECHO_ID: u16 = u16::from_be_bytes(*b"kv");
 
-pub(super) async fn check(subject: &Subject) -> Vec<Finding> {
+pub(super) async fn check(subject: &Subject) -> Vec<Condition> {
     let (interface, peers) = (&subject.config.interface, &subject.config.remote_peers);
     let Some(mtu) = subject.links.get(interface).and_then(|it| u16::try_from(it.mtu).ok()) else {
         return Vec::new();
@@ -35,10 +35,15 @@ pub(super) async fn check(subject: &Subject) -> Vec<Finding> {
             Ok(largest) => largest.filter(|it| *it < mtu)?,
             Err(error) => {
                 let evidence = format!("the path MTU to {address} was not checked: {error}");
-                return Some(Topic::Mtu.note(evidence, "run as root, once the peer is reachable"));
+                return Some(
+                    Code::NotChecked
+                        .condition(address, evidence, "run as root, once the peer is reachable")
+                        .under(Topic::Mtu),
+                );
             }
         };
-        Some(Topic::Mtu.error(
+        Some(Code::MtuBlackHole.condition(
+            address,
             format!("{address} answers packets of {largest} bytes, but those of {mtu} vanish without an ICMP error"),
             format!("raise the network's MTU to {mtu}, or on all hosts: ip link set {interface} mtu {largest}"),
         ))

@@ -12,7 +12,7 @@ use super::Subject;
 use crate::config::{Election, Peer, Protocol};
 use crate::sources::duplicates::{self, Segment};
 use crate::sources::health::half_open;
-use crate::status::{Finding, Topic, diagnosis};
+use crate::status::{Code, Condition, HOST, Topic, diagnosis};
 
 /// Allows for one retransmitted SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,13 +28,16 @@ async fn probe_listener(address: SocketAddr) -> io::Result<()> {
 }
 
 /// Says so if a check covers only some of its targets.
-pub(super) fn truncation(topic: Topic, total: usize) -> Option<Finding> {
-    (total > MAX_TARGETS)
-        .then(|| topic.note(format!("probed {MAX_TARGETS} of {total} addresses"), "none needed"))
+pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
+    (total > MAX_TARGETS).then(|| {
+        Code::NotChecked
+            .condition(HOST, format!("probed {MAX_TARGETS} of {total} addresses"), "none needed")
+            .under(topic)
+    })
 }
 
 /// Asks the link for VIPs that only this host or a peer may use.
-pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Subject { config, links, running, kubernetes } = subject;
     let vips = config
         .vips
@@ -54,7 +57,6 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Finding>
         .collect();
     // A host that is about to join may not know the current owner.
     let knows_peers = running.is_some() || kubernetes.is_none() && config.election.vrrp().is_none();
-    let report = if knows_peers { Topic::error } else { Topic::warning };
     for (vip, mac) in
         duplicates::find_in_use(targets.into_iter().take(MAX_TARGETS).collect(), peers).await?
     {
@@ -67,14 +69,18 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Finding>
             } else {
                 fix
             };
-            found.push(report(Topic::DuplicateAddress, format!("{mac} answers for {vip}"), fix));
+            found.push(
+                Code::VirtualIPConflict
+                    .condition(vip, format!("{mac} answers for {vip}"), fix)
+                    .error_if(knows_peers),
+            );
         }
     }
     Ok(found)
 }
 
 /// A refused connection proves that the port is reachable, even if the peer's agent is not running yet.
-pub(super) async fn peer_ports(subject: &Subject) -> Vec<Finding> {
+pub(super) async fn peer_ports(subject: &Subject) -> Vec<Condition> {
     if !matches!(subject.config.election, Election::Quorum(_)) {
         return Vec::new();
     }
@@ -83,18 +89,19 @@ pub(super) async fn peer_ports(subject: &Subject) -> Vec<Finding> {
     found.into_iter().flatten().chain(truncation(Topic::PeerPort, peers.len())).collect()
 }
 
-async fn peer_port(peer: &Peer) -> Option<Finding> {
+async fn peer_port(peer: &Peer) -> Option<Condition> {
     let (id, port, address) = (&peer.id, peer.port, *peer.socket_addresses().first()?);
     let error =
         connect(address).await.err().filter(|it| it.kind() != ErrorKind::ConnectionRefused)?;
-    Some(Topic::PeerPort.error(
+    Some(Code::PeerPortBlocked.condition(
+        id,
         format!("failed to connect to {id} at {address}: {error}"),
         format!("start {id}, or open the port there: nft insert rule inet filter input meta l4proto '{{ tcp, udp }}' th dport {port} accept"),
     ))
 }
 
 /// Connects to the TCP backends that no agent is checking.
-pub(super) async fn backends(subject: &Subject) -> Vec<Finding> {
+pub(super) async fn backends(subject: &Subject) -> Vec<Condition> {
     let mut targets = Vec::new();
     for balancer in &subject.config.load_balancers {
         if balancer.protocol == Protocol::Tcp && subject.running.is_none() {
@@ -120,9 +127,13 @@ pub(super) async fn backends(subject: &Subject) -> Vec<Finding> {
         .map(|it| it.err().map(|error| format!("failed to connect: {error}")));
     let results: Vec<_> = targets.into_iter().zip(errors).collect();
     for group in results.chunk_by(|a, b| a.0.0 == b.0.0) {
-        let states: Vec<_> =
-            group.iter().map(|((_, address), error)| (*address, error.as_deref())).collect();
-        found.extend(diagnosis::backends(group[0].0.0, &states));
+        let states: Vec<_> = group
+            .iter()
+            .filter_map(|((_, address), error)| {
+                Some((*address, Code::BackendUnhealthy, error.as_deref()?))
+            })
+            .collect();
+        found.extend(diagnosis::backends(group[0].0.0, &states, group.len()));
     }
     found
 }

@@ -8,8 +8,9 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::status::diagnosis::diagnose;
-use crate::status::{BackendState, BackendStatus, DataPlaneKind, Finding, HandshakeStatus, Status};
+use crate::status::{
+    BackendState, BackendStatus, Condition, DataPlaneKind, HandshakeStatus, Status,
+};
 use crate::text::words::printable;
 
 /// The headings of the tables of VIPs, Services and backends.
@@ -48,7 +49,7 @@ pub(crate) struct Rate {
 }
 
 impl Sample {
-    pub(crate) fn new(status: &Status, time: Instant) -> Self {
+    pub(crate) fn new(status: &Status, conditions: &[Condition], time: Instant) -> Self {
         let mut tables: [BTreeMap<String, Counters>; 3] = Default::default();
         let [vips, services, backends] = &mut tables;
         for vip in &status.vips {
@@ -99,13 +100,13 @@ impl Sample {
             Some(plane) if plane.kind != DataPlaneKind::Programs => {
                 Some("packets are counted only with eBPF".to_owned())
             }
-            _ => Finding::rank(diagnose(status)).split_first().map(|(first, others)| {
+            _ => conditions.split_first().map(|(first, others)| {
                 let more = if others.is_empty() {
                     String::new()
                 } else {
                     format!(" (and {} more)", others.len())
                 };
-                format!("{}{more}", printable(&first.evidence))
+                format!("{}{more}", printable(&first.message))
             }),
         };
         Self { time, tables, problem }
@@ -184,7 +185,7 @@ mod tests {
                 backends: Vec::new(),
             };
             Sample::new(
-                &Status { frontends: vec![frontend(80), frontend(443)], ..Status::default() },
+                &Status { frontends: vec![frontend(80), &[], frontend(443)], ..Status::default() },
                 start + Duration::from_secs(seconds),
             )
         };

@@ -1,0 +1,32 @@
+//! The kinds of those notices that report a fault. The released list holds only their texts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::Config;
+
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NoticeKind {
+    UnresolvedBackend,
+    UnknownNode,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Kinds(BTreeMap<String, NoticeKind>);
+
+#[doc(hidden)]
+impl Config {
+    pub fn add_notice(&mut self, kind: NoticeKind, text: String) {
+        let Kinds(mut kinds) = self.features.data.get().cloned().unwrap_or_default();
+        kinds.insert(text.clone(), kind);
+        Arc::make_mut(&mut self.features).data.set(Kinds(kinds));
+        self.notices.push(text);
+    }
+
+    pub fn kind_of_notice(&self, notice: &str) -> Option<NoticeKind> {
+        let Kinds(kinds) = self.features.data.get()?;
+        kinds.get(notice).copied()
+    }
+}

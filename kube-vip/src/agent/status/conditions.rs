@@ -1,0 +1,120 @@
+//! The list of all conditions that the agent knows. With many Services, it has a sample of each kind.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::services::services;
+use super::{Snapshot, blocked_replies, frontends, vips};
+use crate::config::{Protocol, ServiceCondition};
+use crate::plan::{DataPlane, ForwardingPath, Frontend};
+use crate::status::diagnosis::diagnose;
+use crate::status::{Code, Condition, ServiceStatus, Status};
+
+const SAMPLE_SIZE: usize = 50;
+
+/// Adds the known conditions to those that probes have found, if any.
+pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Snapshot) {
+    found.extend(diagnose(&suspects(snapshot)));
+    found.extend(snapshot.connections.problems());
+    found.extend(blocked_replies(snapshot).take(SAMPLE_SIZE).map(|(_, condition)| condition));
+    found.extend(snapshot.outdated());
+
+    let codes: BTreeSet<Code> = found.iter().map(|condition| condition.code).collect();
+    for condition in snapshot.conditions.all() {
+        if !details_of(condition.code).iter().any(|code| codes.contains(code)) {
+            found.push(condition.clone());
+        }
+    }
+}
+
+/// The codes that describe a host's condition in more detail, and replace it in the list.
+fn details_of(code: Code) -> &'static [Code] {
+    match code {
+        Code::EbpfNotPermitted | Code::EbpfUnavailable | Code::NothingBalances => {
+            &[Code::EbpfNotPermitted, Code::EbpfUnavailable]
+        }
+        Code::NotAnnouncing | Code::AnnouncementFailed => {
+            &[Code::BGPSessionDown, Code::BGPSessionDegraded]
+        }
+        Code::StaleView => &[Code::ApiUnreachable, Code::StaleView],
+        Code::StrictReversePath => &[Code::StrictReversePath],
+        Code::FeatureFailed => &[Code::TunnelDown, Code::DHCPFailed],
+        _ => &[],
+    }
+}
+
+/// A status with the entries that may have a problem.
+fn suspects(snapshot: &Snapshot) -> Status {
+    let planned = &snapshot.desired.dataplane;
+    let contested =
+        planned.vips.iter().filter(|(address, _)| snapshot.conflicts.contains_key(address));
+    let unowned = planned.vips.iter().filter(|(_, vip)| vip.owner.is_none());
+
+    // The first frontend shows whether anything needs balancing.
+    let first = planned.frontends.iter().take(1);
+    let degraded = planned.frontends.iter().filter(|(_, frontend)| is_degraded(frontend));
+
+    Status {
+        vips: vips(snapshot, contested.chain(unowned.take(SAMPLE_SIZE))),
+        services: [troubled_services(snapshot), failing_proxied_services(snapshot)].concat(),
+        frontends: frontends(snapshot, first.chain(degraded.take(SAMPLE_SIZE))),
+        ..snapshot.head()
+    }
+}
+
+fn is_degraded(frontend: &Frontend) -> bool {
+    let mut backends = frontend.backends.values();
+    frontend.all_down
+        || backends
+            .any(|backend| backend.excluded || matches!(backend.way, ForwardingPath::None(_)))
+}
+
+fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
+    let mut counts = BTreeMap::new();
+    let mut sample = Vec::new();
+
+    for service in snapshot.config.services.values().filter(|service| !service.troubles.is_empty())
+    {
+        let reasons = Vec::from_iter(service.troubles.iter().map(|condition| condition.reason));
+        let count = counts.entry(reasons).or_insert(0);
+        *count += 1;
+        if *count <= SAMPLE_SIZE {
+            sample.push(service);
+        }
+    }
+    services(snapshot, sample.into_iter())
+}
+
+/// The problems of these show only in their status.
+fn failing_proxied_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
+    let planned = &snapshot.desired.dataplane;
+    let mut failing = Vec::new();
+
+    for service in snapshot.config.services.values() {
+        if service.troubles.is_empty()
+            && service.vips.iter().any(|vip| is_proxied_here(planned, *vip))
+        {
+            failing
+                .extend(services(snapshot, std::iter::once(service)).into_iter().filter(may_fail));
+        }
+        if failing.len() == SAMPLE_SIZE {
+            break;
+        }
+    }
+    failing
+}
+
+fn may_fail(service: &ServiceStatus) -> bool {
+    let mut reasons = service.troubles.iter().map(|problem| &problem.reason);
+    reasons.any(|reason| service.policy == "Local" || reason != ServiceCondition::DELEGATED)
+}
+
+fn is_proxied_here(planned: &DataPlane, vip: IpAddr) -> bool {
+    if planned.vips.get(&vip).is_none_or(|vip| vip.grant.is_none()) {
+        return false;
+    }
+
+    let ports = planned.frontends.starting_at(&(vip, 0, Protocol::Tcp));
+    let mut ports = ports.take_while(|((address, ..), _)| *address == vip).peekable();
+    ports.peek().is_none() || ports.any(|(_, frontend)| frontend.delegated.is_some())
+}

@@ -1,0 +1,223 @@
+//! The conditions of the host as a whole. They decide its readiness, and are the status's warnings and notices.
+
+use super::{frontends, peers};
+use crate::agent::kubernetes::api;
+use crate::agent::state::State;
+use crate::config::NoticeKind;
+use crate::drivers::dataplane::{self, Balancer};
+use crate::linux::reverse_path;
+use crate::plan;
+use crate::status::{AgentHealth, Code, Condition, HOST, Severity, diagnosis, links};
+
+/// The codes that `status` prints as warnings. It has the others in its tables, or as notices.
+const WARNINGS: [Code; 9] = [
+    Code::BridgePortUnprotected,
+    Code::FirewallRuleBypassed,
+    Code::FlowsEvicted,
+    Code::LinkDown,
+    Code::NodesDown,
+    Code::NoServiceProxy,
+    Code::OtherLinkDown,
+    Code::TableNearlyFull,
+    Code::VrrpDegraded,
+];
+
+#[derive(Default)]
+pub(in crate::agent) struct HostConditions(Vec<Condition>);
+
+impl HostConditions {
+    /// The first that blocks readiness is the one that `/readyz` names.
+    pub(in crate::agent) fn of(state: &State) -> Self {
+        let mut all = Self::default();
+        all.add_configuration(state);
+        all.add(Code::ReconcileFailed, &state.failures);
+        all.add_election(state);
+        all.add_host(state);
+
+        if !state.ready {
+            all.add(Code::Starting, ["the agent is starting"]);
+        }
+        all.add_data_plane(state);
+        all.add_announcements(state);
+        all.add_backends(state);
+        all.add(Code::StaleView, state.api.as_ref().and_then(api::staleness));
+        all
+    }
+
+    pub(super) fn all(&self) -> &[Condition] {
+        &self.0
+    }
+
+    pub(in crate::agent) fn blocking(&self) -> impl Iterator<Item = &Condition> {
+        self.0.iter().filter(|condition| condition.code.blocks_readiness())
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.blocking().next().is_none()
+    }
+
+    pub(in crate::agent) fn health(&self) -> AgentHealth {
+        let broken = self
+            .blocking()
+            .find(|each| matches!(each.code, Code::InterfaceMissing | Code::DataPlaneBroken));
+        AgentHealth { broken: broken.map(text), unready: self.blocking().next().map(text) }
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.0.iter().filter(|condition| WARNINGS.contains(&condition.code)).map(text).collect()
+    }
+
+    pub(super) fn notices(&self) -> Vec<String> {
+        self.0.iter().filter(|condition| !WARNINGS.contains(&condition.code)).map(text).collect()
+    }
+
+    fn add(&mut self, code: Code, messages: impl IntoIterator<Item = impl Into<String>>) {
+        for message in messages {
+            self.0.push(code.about(HOST, message));
+        }
+    }
+
+    fn add_configuration(&mut self, state: &State) {
+        for notice in &state.config.notices {
+            let code = match state.config.kind_of_notice(notice) {
+                Some(NoticeKind::UnresolvedBackend) => Code::BackendNameNotFound,
+                Some(NoticeKind::UnknownNode) => Code::NodeNotFound,
+                _ => Code::ConfigurationNotice,
+            };
+            self.add(code, [notice]);
+        }
+
+        self.add(Code::EndpointNotServed, &state.unserved);
+    }
+
+    fn add_election(&mut self, state: &State) {
+        if let Some(quorum) = &state.quorum {
+            self.add(Code::NoQuorum, &quorum.trouble);
+            self.add(Code::WeakFence, unfenced(state));
+        }
+
+        // Only the main Lease counts, so that no Service can make the agent unready.
+        if let Some(cluster) = &state.cluster
+            && let Some(lease) = &cluster.lease
+            && let Some(error) = cluster.server.lease_error(lease)
+        {
+            self.0.push(Code::LeaseUnusable.about(lease, error));
+        }
+
+        for group in &state.vrrp {
+            self.0.extend(group.problems().map(|text| Code::VrrpDegraded.about(&group.name, text)));
+        }
+        self.add(Code::ElectionNotice, &state.election_notice);
+    }
+
+    fn add_host(&mut self, state: &State) {
+        let State { config, view, .. } = state;
+        self.0.extend(state.connections.node_fault());
+        self.0.extend(links::conditions(config, &view.links));
+
+        self.add(Code::OtherLinkDown, view.dead_links().problems(&view.links));
+        self.add(Code::FirewallRuleBypassed, &state.firewall_warnings);
+        self.add(Code::ForeignAddress, &state.foreign);
+        self.add(Code::StrictReversePath, reverse_path::notices(config.interfaces()));
+    }
+
+    fn add_data_plane(&mut self, state: &State) {
+        let driver = &state.drivers.dataplane;
+        if let Some(reason) = &driver.unavailable {
+            let condition = diagnosis::no_ebpf(reason, dataplane::remedy().as_deref());
+            self.0.push(condition.with_severity(Severity::Note));
+        }
+
+        self.add(Code::DataPlaneBroken, driver.trouble());
+        self.add(Code::BridgePortUnprotected, driver.port_errors());
+        self.add(Code::TableNearlyFull, driver.capacity_warning());
+        self.add(Code::FlowsEvicted, driver.eviction_warning());
+        self.0.extend(no_service_proxy(state));
+
+        let Balancer::Nobody(reason) = driver.balancer() else { return };
+
+        // The service proxy has the Services. Nothing stands in for the other load balancers.
+        if driver.has_rules() && !state.desired.dataplane.frontends.is_empty() {
+            self.add(Code::NothingBalances, [format!("nothing balances: {reason}")]);
+        }
+        if state.config.vips.records().any(|vip| vip.guarded) {
+            self.add(
+                Code::ServiceSecurityOff,
+                [format!("failed to enforce enable_service_security: {reason}")],
+            );
+        }
+    }
+
+    fn add_announcements(&mut self, state: &State) {
+        let applied = state.applied();
+        for feature in &state.drivers.features {
+            self.add(Code::FeatureFailed, feature.unready(&applied));
+        }
+
+        for announcer in &state.drivers.announcers {
+            let code =
+                if announcer.is_heard() { Code::AnnouncementFailed } else { Code::NotAnnouncing };
+            self.add(code, announcer.trouble());
+        }
+    }
+
+    fn add_backends(&mut self, state: &State) {
+        self.add(Code::NodesWithoutAgent, peers::agentless_notice(state));
+        self.add(Code::NodesDown, peers::agentless_warning(state));
+
+        for balancer in &state.config.load_balancers {
+            if plan::is_left_to_host(balancer, &state.view.health) {
+                let name = &balancer.name;
+                let message = format!(
+                    "{name}: no backend accepts connections, so port {} is not balanced; check that \
+                     `port` is the API servers' port",
+                    balancer.port
+                );
+                self.0.push(Code::AllBackendsDown.about(name, message));
+            }
+        }
+
+        let desired = &state.desired;
+        self.add(
+            Code::AllBackendsDown,
+            desired.dataplane.frontends.iter().filter_map(frontends::all_down),
+        );
+        self.add(Code::AllBackendsDown, desired.proxies.iter().filter_map(frontends::proxy_down));
+    }
+}
+
+/// The message, with the remedy where a code always has its own.
+fn text(condition: &Condition) -> String {
+    match condition.code {
+        Code::NotForwarding | Code::FirewallDropsAllPods | Code::NoServiceProxy => {
+            condition.summary()
+        }
+        _ => condition.message.clone(),
+    }
+}
+
+fn no_service_proxy(state: &State) -> Option<Condition> {
+    let view = &state.view;
+    if view.forwards.is_none() || view.has_service_proxy || view.ports.is_empty() {
+        return None;
+    }
+
+    let message = "connections to Services may fail, because this node has no eBPF programs and \
+                   no kube-proxy was detected";
+    let remedy = "run kube-proxy here, or let the agent load its programs";
+    Some(Code::NoServiceProxy.condition(HOST, message, remedy).with_severity(Severity::Warning))
+}
+
+fn unfenced(state: &State) -> Option<String> {
+    if state.is_fenced() {
+        return None;
+    }
+
+    let interface = &state.config.interface;
+    let reason = state.drivers.dataplane.nftables_error().map(|reason| format!(" ({reason})"));
+    Some(format!(
+        "this host votes but cannot own VIPs: {interface} has no fence to end ownership if the \
+         agent hangs; fencing requires eBPF (capabilities BPF and PERFMON) or nftables{}",
+        reason.unwrap_or_default()
+    ))
+}

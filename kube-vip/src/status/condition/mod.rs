@@ -1,0 +1,182 @@
+//! The one description of what is wrong. `status`, `doctor`, `/readyz`, metrics and the status page are views of it.
+//!
+//! Code decides by a condition's [`Code`], never by its text.
+
+mod codes;
+mod ranking;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+pub(crate) use self::codes::Code;
+use super::columns::Style;
+use super::{Finding, Severity, Topic};
+use crate::text::words::printable;
+
+/// The subject of a condition that concerns the reporting host as a whole.
+pub(crate) const HOST: &str = "host";
+
+/// Its JSON has all fields of a [`Finding`], and can be read from one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Condition {
+    pub(crate) severity: Severity,
+    #[serde(rename = "check")]
+    pub(crate) topic: Topic,
+    /// What was observed. It names the subject.
+    #[serde(rename = "evidence")]
+    pub(crate) message: String,
+    /// The command or change that ends the condition, or else narrows it down.
+    #[serde(rename = "fix")]
+    pub(crate) remedy: String,
+    #[serde(default = "Code::unknown")]
+    pub(crate) code: Code,
+    /// A Service, address, backend, interface or peer, or [`HOST`].
+    #[serde(default)]
+    pub(crate) subject: String,
+    #[serde(default)]
+    pub(crate) effect: Effect,
+}
+
+/// What a condition means for the clients of its subject, the worst first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Effect {
+    Fail,
+    #[default]
+    MayFail,
+    /// They are served by a fallback, or with less redundancy.
+    Degraded,
+    None,
+}
+
+impl Effect {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Fail => "fail",
+            Self::MayFail => "may-fail",
+            Self::Degraded => "degraded",
+            Self::None => "none",
+        }
+    }
+}
+
+impl Code {
+    fn unknown() -> Self {
+        Self::Unknown
+    }
+
+    pub(crate) fn remedy(self) -> &'static str {
+        self.definition().remedy
+    }
+
+    /// A condition with this code's general remedy.
+    pub(crate) fn about(self, subject: impl Display, message: impl Into<String>) -> Condition {
+        self.condition(subject, message, self.remedy())
+    }
+
+    pub(crate) fn condition(
+        self,
+        subject: impl Display,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Condition {
+        let definition = self.definition();
+        Condition {
+            code: self,
+            subject: subject.to_string(),
+            topic: definition.topic,
+            severity: definition.severity,
+            effect: definition.effect,
+            message: message.into(),
+            remedy: remedy.into(),
+        }
+    }
+}
+
+/// A newer agent may have further codes.
+impl<'de> Deserialize<'de> for Code {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self::from_name(&String::deserialize(deserializer)?))
+    }
+}
+
+impl Condition {
+    /// The effect on clients follows a changed severity.
+    pub(crate) fn with_severity(self, severity: Severity) -> Self {
+        let effect = match severity {
+            _ if severity == self.severity => self.effect,
+            Severity::Error => Effect::Fail,
+            Severity::Warning => self.effect.max(Effect::MayFail),
+            Severity::Note => Effect::None,
+        };
+        Self { severity, effect, ..self }
+    }
+
+    /// Makes it an error or a warning.
+    pub(crate) fn error_if(self, is_error: bool) -> Self {
+        self.with_severity(if is_error { Severity::Error } else { Severity::Warning })
+    }
+
+    /// Lists it under the check that has found it.
+    pub(crate) fn under(self, topic: Topic) -> Self {
+        Self { topic, ..self }
+    }
+
+    /// One line for logs and events.
+    pub(crate) fn summary(&self) -> String {
+        format!("{}; {}", self.message, self.remedy)
+    }
+
+    pub(crate) fn render(&self, style: Style) -> String {
+        let topic = serde_json::json!(self.topic);
+        format!(
+            "{}  {}: {} [{}]\n         fix: {}\n",
+            self.severity.label(style),
+            topic.as_str().unwrap_or_default(),
+            printable(&self.message),
+            self.code.name(),
+            printable(&self.remedy)
+        )
+    }
+}
+
+impl From<Condition> for Finding {
+    fn from(Condition { severity, topic, message, remedy, .. }: Condition) -> Self {
+        Self { severity, check: topic, evidence: message, fix: remedy }
+    }
+}
+
+impl From<Finding> for Condition {
+    fn from(Finding { severity, check, evidence, fix }: Finding) -> Self {
+        Self { severity, topic: check, ..Code::Unknown.condition("", evidence, fix) }
+    }
+}
+
+/// It is no [`Request`](super::Request), because released callers match on all of those.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ConditionsRequest {
+    pub(super) conditions: Scope,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Scope {
+    /// What the agent knows already.
+    Known,
+    /// Also what the checks of `doctor` find.
+    Probed,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ConditionsResponse {
+    Conditions(Vec<Condition>),
+    Refused(String),
+}
+
+pub(crate) fn announce_only_command(namespace: &str, name: &str) -> String {
+    format!("kubectl -n {namespace} annotate service {name} kube-vip.io/announce-only=true")
+}
