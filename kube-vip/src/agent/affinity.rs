@@ -18,17 +18,20 @@ const IDLE_FACTOR: u32 = 20;
 
 /// Scans the affinity records and sends changes to peers. Never returns.
 pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Peers>>) {
-    let mut took = Duration::ZERO;
+    let mut scan_time = Duration::ZERO;
     loop {
-        beat::sleep(SCAN_INTERVAL.max(took * IDLE_FACTOR)).await;
+        beat::sleep(SCAN_INTERVAL.max(scan_time * IDLE_FACTOR)).await;
         if sessions.are_unused() {
             continue;
         }
-        let (began, known) = (Instant::now(), sessions.clone());
-        if let Ok(Err(error)) = spawn_blocking(move || known.look()).await {
+
+        let start = Instant::now();
+        let scanned = sessions.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || scanned.look()).await {
             warn!("failed to scan session affinity records; clients may change backend: {error:#}");
         }
-        took = began.elapsed();
+        scan_time = start.elapsed();
+
         if let Some(peers) = peers.as_ref().and_then(Weak::upgrade) {
             peers.tell_sessions();
         }

@@ -13,16 +13,16 @@ use crate::linux::beat;
 
 const TICK: Duration = Duration::from_secs(1);
 
-/// Advances the clock on the main loop's heartbeats. Notifies `late` if the clock had stalled long enough for the
+/// Advances the clock on the main loop's heartbeats. Notifies `stalled` if the clock had stalled long enough for the
 /// eBPF programs to consider the agent gone.
 pub(super) async fn advance(
     mut clock_writer: ClockWriter,
     mut heartbeat: watch::Receiver<Instant>,
-    late: Arc<Notify>,
+    stalled: Arc<Notify>,
 ) {
     while heartbeat.changed().await.is_ok() {
         match clock_writer.set() {
-            Ok(true) => late.notify_one(),
+            Ok(true) => stalled.notify_one(),
             Ok(false) => {}
             Err(error) => error!(%error, "failed to write the CLOCK map"),
         }

@@ -14,52 +14,67 @@ use crate::sources::links::Links;
 use crate::view::{Mac, VipRole, VipRoles};
 
 pub(super) struct ConflictDetector {
-    questions: watch::Sender<ProbeTargets>,
-    answers: watch::Receiver<ProbeResults>,
+    targets: watch::Sender<ProbeTargets>,
+    results: watch::Receiver<ProbeResults>,
     /// VIPs that need no more probes: found unused, or already owned by a peer.
     settled: BTreeSet<IpAddr>,
     /// Conflicting VIPs and the MAC address that answers for each.
-    taken: BTreeMap<IpAddr, Mac>,
+    conflicts: BTreeMap<IpAddr, Mac>,
 }
 
 impl ConflictDetector {
     /// Starts probing the configured VIPs.
     pub(super) fn start(config: &Config, links: &Links) -> Self {
-        let (questions, asked) = watch::channel(ProbeTargets::default());
         // Skip VIPs left on the interface by a previous agent: they would be removed while being probed.
-        let addresses = links.get(&config.interface).into_iter().flat_map(|link| &link.addresses);
-        let settled =
-            addresses.map(ipnet::IpNet::addr).filter(|it| config.vips.contains(it)).collect();
-        let taken = BTreeMap::new();
-        let conflict_detector =
-            Self { questions, answers: duplicates::follow(asked), settled, taken };
-        conflict_detector.update_probe_targets(config, links);
-        conflict_detector
+        let mut settled = BTreeSet::new();
+        if let Some(link) = links.get(&config.interface) {
+            let addresses = link.addresses.iter().map(ipnet::IpNet::addr);
+            settled.extend(addresses.filter(|address| config.vips.contains(address)));
+        }
+
+        let targets = watch::Sender::default();
+        let results = duplicates::follow(targets.subscribe());
+        let detector = Self { targets, results, settled, conflicts: BTreeMap::new() };
+        detector.update_probe_targets(config, links);
+        detector
     }
 
     /// Updates the set of probed VIPs from the configuration.
     pub(super) fn update_probe_targets(&self, config: &Config, links: &Links) {
+        let mut targets = ProbeTargets::default();
+        if config.conflict_detection {
+            targets.addresses = self.addresses_to_probe(config, links);
+        }
+
+        targets.nodes.extend(config.remote_peers.iter().flat_map(|peer| &peer.addresses));
+        targets.nodes.extend(config.link_addresses.values().flatten());
+        update(&self.targets, targets);
+    }
+
+    fn addresses_to_probe(&self, config: &Config, links: &Links) -> BTreeMap<IpAddr, Segment> {
         // The Kubernetes source has already probed Service addresses.
-        let of_services: HashSet<&IpAddr> =
-            config.services.values().flat_map(|it| &it.vips).collect();
-        let on_link =
-            config.vips.iter().filter(|(_, vip)| !vip.is_routed()).map(|(address, _)| address);
-        let vips = on_link.filter(|vip| !of_services.contains(vip));
-        let open = vips.filter(|vip| config.conflict_detection && !self.settled.contains(vip));
-        let addresses: BTreeMap<IpAddr, Segment> = open
-            .filter_map(|vip| {
-                Some((*vip, Segment::of(*vip, links.get(config.interface_of(vip)?)?)?))
-            })
-            .collect();
-        let further = config.link_addresses.values().flatten();
-        let nodes = config.remote_peers.iter().flat_map(|peer| &peer.addresses).chain(further);
-        let questions = ProbeTargets { addresses, nodes: nodes.copied().collect() };
-        update(&self.questions, questions);
+        let service_vips: HashSet<&IpAddr> =
+            config.services.values().flat_map(|service| &service.vips).collect();
+
+        let mut addresses = BTreeMap::new();
+        for (address, vip) in config.vips.iter() {
+            if vip.is_routed() || service_vips.contains(address) || self.settled.contains(address) {
+                continue;
+            }
+
+            if let Some(interface) = config.interface_of(address)
+                && let Some(link) = links.get(interface)
+                && let Some(segment) = Segment::of(*address, link)
+            {
+                addresses.insert(*address, segment);
+            }
+        }
+        addresses
     }
 
     /// Waits for a new probe result.
     pub(super) async fn changed(&mut self) {
-        if self.answers.changed().await.is_err() {
+        if self.results.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -73,48 +88,48 @@ impl ConflictDetector {
         is_verified: impl Fn(&IpAddr) -> Option<bool>,
     ) {
         for vip in self.unverified() {
-            let is_new = match roles.get(&vip) {
-                Some(VipRole::Owner { epoch }) => *epoch == first_epoch,
-                Some(VipRole::Follower { owner: Some(_) }) => false,
+            let own_epoch = match roles.get(&vip) {
+                Some(VipRole::Owner { epoch }) => Some(*epoch),
+                Some(VipRole::Follower { owner: Some(_) }) => None,
                 Some(VipRole::Follower { owner: None }) | None => continue,
             };
-            let is_new = is_verified(&vip).map_or(is_new, |is_verified| !is_verified);
-            let owns = matches!(roles.get(&vip), Some(VipRole::Owner { .. }));
-            let answer = self.answers.borrow().get(&vip).cloned();
-            match answer {
-                _ if !is_new => self.mark_conflict_free(&vip),
-                Some(ProbeResult::Nobody) => self.mark_conflict_free(&vip),
-                _ if !owns => {}
-                Some(ProbeResult::Somebody(mac)) => {
-                    roles.insert(vip, VipRole::Follower { owner: None });
-                    if self.taken.insert(vip, mac) != Some(mac) {
-                        error!("{}", conflict_message(vip, mac));
-                    }
-                }
-                None => {
-                    roles.insert(vip, VipRole::Follower { owner: None });
-                }
+
+            let was_in_use = is_verified(&vip).unwrap_or(own_epoch != Some(first_epoch));
+            let result = self.results.borrow().get(&vip).cloned();
+            if was_in_use || matches!(result, Some(ProbeResult::Nobody)) {
+                self.mark_conflict_free(&vip);
+                continue;
+            }
+            if own_epoch.is_none() {
+                continue;
+            }
+
+            roles.insert(vip, VipRole::Follower { owner: None });
+            if let Some(ProbeResult::Somebody(mac)) = result
+                && self.conflicts.insert(vip, mac) != Some(mac)
+            {
+                error!("{}", conflict_message(vip, mac));
             }
         }
     }
 
     /// The addresses that have not passed conflict detection.
     pub(super) fn unverified(&self) -> BTreeSet<IpAddr> {
-        self.questions.borrow().addresses.keys().copied().collect()
+        self.targets.borrow().addresses.keys().copied().collect()
     }
 
     /// Describes the first address conflict, if any.
     pub(super) fn notice(&self) -> Option<String> {
-        self.taken.first_key_value().map(|(vip, mac)| conflict_message(*vip, *mac))
+        self.conflicts.first_key_value().map(|(vip, mac)| conflict_message(*vip, *mac))
     }
 
     fn mark_conflict_free(&mut self, vip: &IpAddr) {
         self.settled.insert(*vip);
-        if self.taken.remove(vip).is_some() {
+        if self.conflicts.remove(vip).is_some() {
             info!(%vip, "VIP is no longer in use by another host");
         }
-        self.questions.send_modify(|asked| {
-            asked.addresses.remove(vip);
+        self.targets.send_modify(|targets| {
+            targets.addresses.remove(vip);
         });
     }
 }
@@ -138,19 +153,19 @@ mod tests {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.100\n";
         let config = Config::parse(text, "test", "a").unwrap();
         let links = Links::from([("eth0".to_owned(), link(2, &["10.0.0.1/24"]))]);
-        let answers = answer.map(|answer| (VIP, answer)).into_iter().collect();
+        let results = answer.map(|answer| (VIP, answer)).into_iter().collect();
         let mut conflict_detector = ConflictDetector {
-            questions: watch::channel(ProbeTargets::default()).0,
-            answers: watch::channel(answers).1,
+            targets: watch::channel(ProbeTargets::default()).0,
+            results: watch::channel(results).1,
             settled: BTreeSet::new(),
-            taken: BTreeMap::new(),
+            conflicts: BTreeMap::new(),
         };
         conflict_detector.update_probe_targets(&config, &links);
         let mut roles: VipRoles = [(VIP, state)].into();
         conflict_detector.withhold_conflicts(&mut roles, epoch, |_| None);
         let owns = matches!(roles.get(&VIP), Some(VipRole::Owner { .. }));
-        let asks = !conflict_detector.questions.borrow().addresses.is_empty();
-        assert_eq!(conflict_detector.notice().is_some(), !conflict_detector.taken.is_empty());
+        let asks = !conflict_detector.targets.borrow().addresses.is_empty();
+        assert_eq!(conflict_detector.notice().is_some(), !conflict_detector.conflicts.is_empty());
         (owns, asks)
     }
 

@@ -37,15 +37,21 @@ impl Convergence {
     /// are known; `had_routes`, that the last plan had routes. A new peer never withdraws announced routes.
     pub(super) fn evaluate(&mut self, is_complete: bool, had_routes: bool, now: Instant) -> bool {
         let since = self.waits_since.take().unwrap_or(now);
-        self.is_converged =
-            is_complete || had_routes && (self.is_converged || now >= since + CONVERGENCE_TIMEOUT);
-        self.waits_since = (had_routes && !self.is_converged).then_some(since);
+        let has_timed_out = now >= since + CONVERGENCE_TIMEOUT;
+
+        if !had_routes {
+            self.is_converged = is_complete;
+        } else if is_complete || has_timed_out {
+            self.is_converged = true;
+        } else if !self.is_converged {
+            self.waits_since = Some(since);
+        }
         self.is_converged
     }
 
     /// Returns whether a partition may have removed healthy peers from this host's tables. A router that missed the
     /// partition resumes sending immediately.
-    pub(super) fn is_cut_off(&mut self, has_lost_all_peers: bool, now: Instant) -> bool {
+    pub(super) fn update_isolation(&mut self, has_lost_all_peers: bool, now: Instant) -> bool {
         self.link = match self.link {
             _ if has_lost_all_peers => Link::Lost,
             Link::Lost => Link::BackSince(now),
@@ -57,8 +63,9 @@ impl Convergence {
 
     /// Time until the next evaluation, if the result can change without an event.
     pub(super) fn changes_in(&self, has_routes: bool) -> Option<Duration> {
-        (has_routes && !self.is_converged || matches!(self.link, Link::BackSince(_)))
-            .then_some(POLL_INTERVAL)
+        let holds_routes_back = has_routes && !self.is_converged;
+        let is_recovering = matches!(self.link, Link::BackSince(_));
+        (holds_routes_back || is_recovering).then_some(POLL_INTERVAL)
     }
 }
 
@@ -95,7 +102,9 @@ mod tests {
     fn isolation_outlasts_the_first_recovered_path_briefly() {
         let (mut convergence, start) = (Convergence::default(), Instant::now());
         let seen = [(0, false), (1, true), (60, true), (61, false), (63, false), (64, false)].map(
-            |(second, lost)| convergence.is_cut_off(lost, start + Duration::from_secs(second)),
+            |(second, lost)| {
+                convergence.update_isolation(lost, start + Duration::from_secs(second))
+            },
         );
         assert_eq!(seen, [false, true, true, true, true, false]);
     }

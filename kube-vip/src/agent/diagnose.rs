@@ -4,42 +4,49 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use super::kubernetes::api;
 use super::status::{Reader, Snapshot};
 use super::{check_file, status};
 use crate::config::Config;
-use crate::plan::Vip;
+use crate::connections::Port;
 use crate::settings::Manager;
 use crate::sources::preflight::use_primary_names;
 use crate::sources::{kubernetes, links};
 use crate::status::condition::{ConditionsResponse, Scope};
 use crate::status::steps::{Outcome, Step, StepsResponse};
-use crate::status::{Code, Condition, HOST};
+use crate::status::{Code, Condition, HOST, Status};
 use crate::text::quote;
 use crate::tools::doctor::{Examination, Running, Subject, examine};
 
 /// The running agent, with those of its addresses that are relevant.
 fn subject(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
-    let addresses = |is_wanted: &dyn Fn(&Vip) -> bool| {
-        let vips = snapshot.desired.dataplane.vips.iter();
-        vips.filter(|(address, vip)| is_wanted(vip) && is_relevant(address))
-            .map(|it| *it.0)
-            .collect()
-    };
+    let mut owned = BTreeSet::new();
+    let mut owned_elsewhere = BTreeSet::new();
+    for (address, vip) in snapshot.desired.dataplane.vips.iter() {
+        if !is_relevant(address) {
+            continue;
+        }
+
+        let has_owner = vip.owner.is_some() || !snapshot.config.election.fails_over();
+        if vip.grant.is_some() {
+            owned.insert(*address);
+        } else if has_owner && !vip.routed && !vip.host_address {
+            owned_elsewhere.insert(*address);
+        }
+    }
+
     Subject {
         config: Arc::clone(&snapshot.config),
         links: snapshot.view.links.clone(),
-        kubernetes: snapshot.manager.as_ref().map(|it| (it.clone(), api::access(it))),
+        kubernetes: snapshot
+            .manager
+            .as_ref()
+            .map(|manager| (manager.clone(), api::access(manager))),
         running: Some(Running {
-            owned: addresses(&|vip| vip.grant.is_some()),
-            owned_elsewhere: addresses(&|vip| {
-                vip.grant.is_none()
-                    && (vip.owner.is_some() || !snapshot.config.election.fails_over())
-                    && !vip.routed
-                    && !vip.host_address
-            }),
+            owned,
+            owned_elsewhere,
             uplinks: snapshot.summary.uplinks.clone(),
             connections: snapshot.connections.clone(),
             peers: snapshot.reached.clone(),
@@ -50,49 +57,62 @@ fn subject(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subjec
 
 /// Follows the connections of a Service or load balancer.
 pub(super) async fn steps(reader: Reader, name: String) -> StepsResponse {
-    let result = diagnose_service(&reader, &name).await;
-    result.map_or_else(|error| StepsResponse::Refused(format!("{error:#}")), StepsResponse::Steps)
+    match diagnose_service(&reader, &name).await {
+        Ok(steps) => StepsResponse::Steps(steps),
+        Err(error) => StepsResponse::Refused(format!("{error:#}")),
+    }
+}
+
+/// The status of the named load balancer or Service.
+fn select(snapshot: &Snapshot, name: &str) -> Result<Status> {
+    if let Some(status) = status::of_balancer(snapshot, name) {
+        return Ok(status);
+    }
+
+    let quoted = quote(name);
+    if snapshot.config.http_balancers.iter().any(|proxy| proxy.name == name) {
+        bail!("{quoted} is an HTTP proxy, whose backends `kube-vip doctor` tests without a name");
+    }
+    if snapshot.manager.is_none() {
+        bail!("unknown load balancer {quoted}; `kube-vip status` lists them");
+    }
+
+    let result = status::of_service(snapshot, name);
+    if result.is_err()
+        && let Some(cause) = snapshot.conditions.blocking().next()
+    {
+        bail!("{quoted} is not known, and the agent is not ready: {}", cause.message);
+    }
+    result
+}
+
+/// The ports of the Services and frontends in `status`.
+fn ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
+    let mut names = BTreeSet::new();
+    for service in &status.services {
+        names.insert(format!("{}/{}", service.namespace, service.name));
+    }
+    for frontend in &status.frontends {
+        names.insert(frontend.name.clone());
+    }
+
+    let inputs = snapshot.connections.inputs();
+    inputs.all_ports().filter(|port| names.contains(inputs.name(*port))).collect()
 }
 
 async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
-    let select = |snapshot: &Snapshot| match status::of_balancer(snapshot, name) {
-        Some(status) => Ok(status),
-        None if snapshot.config.http_balancers.iter().any(|it| it.name == name) => {
-            bail!(
-                "{} is an HTTP proxy, whose backends `kube-vip doctor` tests without a name",
-                quote(name)
-            )
-        }
-        None if snapshot.manager.is_none() => {
-            bail!("unknown load balancer {}; `kube-vip status` lists them", quote(name))
-        }
-        None => status::of_service(snapshot, name).map_err(|error| {
-            match snapshot.conditions.blocking().next() {
-                Some(cause) => {
-                    anyhow!(
-                        "{} is not known, and the agent is not ready: {}",
-                        quote(name),
-                        cause.message
-                    )
-                }
-                None => anyhow!(error),
-            }
-        }),
-    };
-    let (subject, ports) = {
-        let snapshot = reader.read(Some(name)).await;
-        let (status, inputs) = (select(&snapshot)?, snapshot.connections.inputs());
-        let services = status.services.iter().map(|it| format!("{}/{}", it.namespace, it.name));
-        let names: BTreeSet<_> =
-            services.chain(status.frontends.iter().map(|it| it.name.clone())).collect();
-        let ports = inputs.all_ports().filter(|port| names.contains(inputs.name(*port))).collect();
-        (subject(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address)), ports)
-    };
+    let snapshot = reader.read(Some(name)).await;
+    let status = select(&snapshot, name)?;
+    let ports = ports(&snapshot, &status);
+    let subject =
+        subject(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address));
+    drop(snapshot);
+
     let running = subject.running.as_ref().context("the agent is not running")?;
     let (examination, duplicates) = Examination::of(&subject, running, ports).await?;
 
     let snapshot = reader.read(Some(name)).await;
-    let status = select(&snapshot)?;
+    let status = select(&snapshot, name)?;
     let mut steps = examination.steps(&subject, running, &status, &duplicates);
     ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
 
@@ -125,33 +145,28 @@ pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsRespon
 }
 
 pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {
-    let refusal = check_file(config.clone()).await.err();
-    let mut found = Vec::from_iter(refusal.map(|error| {
-        Code::InvalidConfiguration.condition(
-            HOST,
-            format!("{error:#}"),
-            "correct the file or the host",
-        )
-    }));
-    if config.election.witness().is_none() {
-        let links = links::snapshot().await.context("failed to list network interfaces")?;
-        use_primary_names(&mut config, &links);
-        found.extend(
-            examine(Subject { config: Arc::new(config), links, kubernetes: None, running: None })
-                .await,
-        );
+    let mut found = Vec::new();
+    if let Err(error) = check_file(config.clone()).await {
+        let remedy = "correct the file or the host";
+        found.push(Code::InvalidConfiguration.condition(HOST, format!("{error:#}"), remedy));
     }
+    if config.election.witness().is_some() {
+        return Ok(found);
+    }
+
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
+    use_primary_names(&mut config, &links);
+
+    let subject = Subject { config: Arc::new(config), links, kubernetes: None, running: None };
+    found.extend(examine(subject).await);
     Ok(found)
 }
 
 pub(crate) async fn manager(manager: Manager) -> Result<Vec<Condition>> {
     let links = links::snapshot().await.context("failed to list network interfaces")?;
-    let (config, access) = (kubernetes::preview(&manager, &links).await?, api::access(&manager));
-    Ok(examine(Subject {
-        config: Arc::new(config),
-        links,
-        kubernetes: Some((manager, access)),
-        running: None,
-    })
-    .await)
+    let config = Arc::new(kubernetes::preview(&manager, &links).await?);
+    let access = api::access(&manager);
+
+    let subject = Subject { config, links, kubernetes: Some((manager, access)), running: None };
+    Ok(examine(subject).await)
 }

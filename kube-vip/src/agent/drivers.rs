@@ -43,8 +43,9 @@ pub(super) fn announcers(
 ) -> anyhow::Result<Vec<Box<dyn Announcer>>> {
     let mut all: Vec<Box<dyn Announcer>> = Vec::new();
     if !config.is_only_routed() {
-        all.push(Box::new(on_link(dataplane)?));
+        all.push(Box::new(link_announcer(dataplane)?));
     }
+
     if let Some(Routing { table: Some(table), .. }) = &config.routing {
         all.push(Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?));
     } else if config.routing.is_some() || config.features.is_mixed {
@@ -53,11 +54,12 @@ pub(super) fn announcers(
     Ok(all)
 }
 
-fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
+fn link_announcer(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
     // An agent without eBPF uses a plain socket, so that leftover eBPF programs see its frames as foreign and yield.
     let socket =
         if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
     let socket = socket.context("failed to open a packet socket to announce VIPs")?;
+
     let fence = dataplane.fence();
     Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)))
 }
@@ -102,10 +104,15 @@ impl Drivers {
         let fence = self.dataplane.fence();
         let mut outcome = Outcome::default();
         outcome.fail(fence.give_up_all().err());
+
         for driver in self.all() {
             driver.close(&fence, &mut outcome).await;
         }
-        outcome.failures.iter().for_each(|failure| warn!("{failure}"));
+
+        for failure in &outcome.failures {
+            warn!("{failure}");
+        }
+
         for ifindex in outcome.qdiscs {
             if let Err(error) = netlink::delete_clsact(ifindex).await {
                 warn!(%error, ifindex, "failed to remove the clsact qdisc");
@@ -121,6 +128,7 @@ impl Drivers {
         awaits_ipv6: bool,
     ) -> anyhow::Result<()> {
         tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.log();
+
         if let Some(peers) = &self.peers
             && let Some(snapshot) = self.dataplane.snapshot(&desired.dataplane, config)
         {
@@ -146,6 +154,8 @@ impl Drivers {
 
     /// Answers a foreign claim to a VIP.
     pub(super) fn defend(&self, vip: IpAddr) {
-        self.announcers.iter().for_each(|announcer| announcer.defend(vip));
+        for announcer in &self.announcers {
+            announcer.defend(vip);
+        }
     }
 }

@@ -25,36 +25,29 @@ impl Handover {
         should_hand_over(config, verdicts) && config.vips.records().all(|vip| vip.of_service)
     }
 
-    /// The addresses that this node must not own now.
-    pub(super) fn addresses(
-        &mut self,
-        view: &View,
-        verdicts: &Verdicts,
-        now: Instant,
-    ) -> Vec<IpAddr> {
-        let vips = &view.config.vips;
+    /// Returns the addresses that this node must not own now.
+    pub(super) fn update(&mut self, view: &View, verdicts: &Verdicts, now: Instant) -> Vec<IpAddr> {
         if !should_hand_over(&view.config, verdicts) {
             self.offered = None;
             return Vec::new();
         }
-        let others: BTreeSet<_> =
-            vips.records().filter(|vip| !vip.of_service).map(|vip| vip.lease()).collect();
-        let movable = vips.iter().filter(|(_, vip)| !others.contains(&vip.lease()));
-        let mut movable: Vec<_> = movable.map(|(address, _)| *address).collect();
-        let is_owned = |vip| matches!(view.standings.get(vip), Some(VipRole::Owner { .. }));
-        let has_moved =
-            |vip| matches!(view.standings.get(vip), Some(VipRole::Follower { owner: Some(_) }));
-        let is_over = |time: Instant| time + OFFER_TIME <= now;
-        self.offered.take_if(|time| {
-            *time + RETRY_INTERVAL <= now || is_over(*time) && movable.iter().all(has_moved)
-        });
-        if movable.iter().any(is_owned) {
+
+        let movable = movable_addresses(&view.config);
+        let roles: Vec<_> = movable.iter().map(|vip| view.standings.get(vip)).collect();
+        let owns_any = roles.iter().any(|role| matches!(role, Some(VipRole::Owner { .. })));
+        let all_moved =
+            roles.iter().all(|role| matches!(role, Some(VipRole::Follower { owner: Some(_) })));
+
+        let pause = if all_moved { OFFER_TIME } else { RETRY_INTERVAL };
+        if self.offered.is_some_and(|time| time + pause <= now) {
+            self.offered = None;
+        }
+        if owns_any {
             self.offered.get_or_insert(now);
         }
-        if self.offered.is_none_or(is_over) {
-            movable.clear();
-        }
-        movable
+
+        let is_offering = self.offered.is_some_and(|time| now < time + OFFER_TIME);
+        if is_offering { movable } else { Vec::new() }
     }
 
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
@@ -64,4 +57,13 @@ impl Handover {
 
 fn should_hand_over(config: &Config, verdicts: &Verdicts) -> bool {
     verdicts.has_working_peer && verdicts.faulty_nodes.contains_key(&config.local_peer.id)
+}
+
+/// The addresses that share no Lease with the control plane.
+fn movable_addresses(config: &Config) -> Vec<IpAddr> {
+    let control_plane = config.vips.records().filter(|vip| !vip.of_service);
+    let kept_leases: BTreeSet<_> = control_plane.map(|vip| vip.lease()).collect();
+
+    let movable = config.vips.iter().filter(|(_, vip)| !kept_leases.contains(&vip.lease()));
+    movable.map(|(address, _)| *address).collect()
 }

@@ -25,6 +25,7 @@ pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> any
     if let Some(quorum) = source.config.election.witness().cloned() {
         return witness::run(source, &quorum, &mut signals).await;
     }
+
     let source = file::resolve_names(source).await;
     let setup =
         Setup { source, keep_on_exit, candidacy: None, discovery: None, cluster: None, api: None };
@@ -37,15 +38,16 @@ pub async fn run_keepalived_vip(
     options: keepalived_vip::Options,
 ) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
-    let (api, keep_on_exit) = (kubernetes::api::access(&manager), manager.keeps_data_plane);
+    let api = kubernetes::api::access(&manager);
     let source = tokio::select! {
         source = keepalived_vip::follow(manager.clone(), options, &api) => source?,
         () = waiting::serve(None, &manager) => return Ok(()),
         _ = signals.end() => return Ok(()),
     };
+
     let setup = Setup {
         source,
-        keep_on_exit,
+        keep_on_exit: manager.keeps_data_plane,
         candidacy: None,
         discovery: None,
         cluster: None,
@@ -63,12 +65,14 @@ pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
 pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let instance = instance::file_name(&manager.instance);
-    let ipv6 = manager.control_plane.iter().flat_map(|it| &it.vips).any(IpAddr::is_ipv6);
+
+    let ipv6 = manager.control_plane.iter().flat_map(|plane| &plane.vips).any(IpAddr::is_ipv6);
     let limits = Limits { ipv6, ..least_limits(&manager) };
     let mut preload = tokio::select! {
         preload = Preload::begin(&instance, &limits) => preload,
         _ = signals.end() => return Ok(()),
     };
+
     // A bind error is reported later, by `start::run`.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
     let setup = tokio::select! {
@@ -77,6 +81,7 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
         () = waiting::serve(socket.as_ref(), &manager) => Ok(None),
     };
     drop(socket);
+
     let result = match setup {
         Ok(Some(setup)) => start::run(setup, &mut preload, &mut signals).await,
         other => other.map(drop),

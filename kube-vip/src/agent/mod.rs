@@ -6,11 +6,12 @@
 //! | `start` | runs preflight checks, takes locks, starts components |
 //! | `main_loop` | waits for an event |
 //! | `configuration` | applies or rejects a configuration change |
-//! | `reconcile` | `sources` → view → plan → `drivers` |
+//! | `reconcile` | observes, elects, plans, applies and reports |
 //! | `shutdown` | hands over VIPs and restores the host |
 
 mod affinity;
 mod backlog;
+mod claims;
 mod clock;
 mod configuration;
 mod conflict_detection;
@@ -37,6 +38,7 @@ mod start;
 mod state;
 mod status;
 mod takeover;
+mod tasks;
 mod waiting;
 mod witness;
 

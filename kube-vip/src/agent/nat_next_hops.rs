@@ -13,6 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
+use super::sources::update;
 use crate::drivers::dataplane::{Link, Records};
 use crate::sources::links::Links;
 use crate::sources::neighbours::{self, Hops};
@@ -34,53 +35,65 @@ pub(super) async fn verify_moved_clients(
     mut moved: mpsc::Receiver<IpAddr>,
 ) {
     let records = Arc::new(records);
-    while let Some(first) = moved.recv().await {
-        let wanted = watch::Sender::new(BTreeSet::from([first]));
-        let hops = match neighbours::follow(wanted.subscribe()).await {
-            Ok(hops) => hops,
-            Err(error) => {
-                warn!(%error, client = %first, "failed to resolve the next hop of NAT replies");
-                continue;
-            }
-        };
-        // The data plane sends at most ten reports a second, which bounds this map.
-        let mut reported = BTreeMap::from([(first, Instant::now())]);
-        let mut written = ReturnPaths::new();
-        while !reported.is_empty() {
-            while let Ok(client) = moved.try_recv() {
-                reported.insert(client, Instant::now());
-                written.remove(&client);
-            }
-            reported.retain(|_, at| at.elapsed() < VERIFY_PERIOD);
-            if !wanted.borrow().iter().eq(reported.keys()) {
-                wanted.send_replace(reported.keys().copied().collect());
-            }
-            let now = paths(&hops.borrow(), &links.borrow());
-            if now != written {
-                let (records, paths) = (Arc::clone(&records), now.clone());
-                match spawn_blocking(move || records.lead_back(&paths)).await {
-                    Ok(Ok(0)) | Err(_) => {}
-                    Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
-                    Ok(Err(error)) => {
-                        debug!(%error, "failed to update the next hop of NAT replies");
-                    }
-                }
-                written = now;
-            }
-            sleep(POLL_INTERVAL).await;
+    while let Some(client) = moved.recv().await {
+        if let Err(error) = track_clients(client, &mut moved, &records, &links).await {
+            warn!(%error, %client, "failed to resolve the next hop of NAT replies");
         }
     }
 }
 
-fn paths(hops: &Hops, links: &Links) -> ReturnPaths {
-    let path = |(client, hop): (&IpAddr, &Hop)| {
-        let (interface, there, routed) = match hop {
-            Hop::Neighbour { mac, interface } => (*interface, *mac, false),
-            Hop::Routed { mac: Some(mac), interface, .. } => (*interface, *mac, true),
-            _ => return None,
+/// Follows the next hops of `first`, and of the clients that are reported meanwhile, until all reports are old.
+async fn track_clients(
+    first: IpAddr,
+    moved: &mut mpsc::Receiver<IpAddr>,
+    records: &Arc<Records>,
+    links: &watch::Receiver<Links>,
+) -> anyhow::Result<()> {
+    let destinations = watch::Sender::new(BTreeSet::from([first]));
+    let hops = neighbours::follow(destinations.subscribe()).await?;
+
+    // The data plane sends at most ten reports a second, which bounds this map.
+    let mut reported = BTreeMap::from([(first, Instant::now())]);
+    let mut written = ReturnPaths::new();
+
+    while !reported.is_empty() {
+        while let Ok(client) = moved.try_recv() {
+            reported.insert(client, Instant::now());
+            written.remove(&client);
+        }
+        reported.retain(|_, time| time.elapsed() < VERIFY_PERIOD);
+        update(&destinations, reported.keys().copied().collect());
+
+        let paths = return_paths(&hops.borrow(), &links.borrow());
+        if paths != written {
+            write(Arc::clone(records), paths.clone()).await;
+            written = paths;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn write(records: Arc<Records>, paths: ReturnPaths) {
+    match spawn_blocking(move || records.lead_back(&paths)).await {
+        Ok(Ok(0)) | Err(_) => {}
+        Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
+        Ok(Err(error)) => debug!(%error, "failed to update the next hop of NAT replies"),
+    }
+}
+
+fn return_paths(hops: &Hops, links: &Links) -> ReturnPaths {
+    let mut paths = ReturnPaths::new();
+    for (client, hop) in hops {
+        let (interface, mac, is_routed) = match *hop {
+            Hop::Neighbour { mac, interface } => (interface, mac, false),
+            Hop::Routed { mac: Some(mac), interface, .. } => (interface, mac, true),
+            _ => continue,
         };
-        let own = links.values().find(|link| link.index == interface)?.mac;
-        Some((*client, (Link { interface, there, own }, routed)))
-    };
-    hops.iter().filter_map(path).collect()
+
+        if let Some(link) = links.values().find(|link| link.index == interface) {
+            paths.insert(*client, (Link { interface, there: mac, own: link.mac }, is_routed));
+        }
+    }
+    paths
 }

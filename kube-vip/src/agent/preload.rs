@@ -27,17 +27,23 @@ impl Preload {
     /// failing would put it into the kubelet's restart backoff for minutes.
     pub(super) async fn begin(instance: &str, limits: &Limits) -> Self {
         let lock = wait_for_lock(&run_dir(), instance).await;
+
         // The uplink is not known yet.
         let links = links::snapshot().await.unwrap_or_default();
         let mut hooks = links.keys().map(|name| likely_hook(XdpMode::Auto, [name], &links));
         let hook = hooks.find(|hook| *hook == Hook::Xdp).unwrap_or(Hook::Tc);
-        let programs = lock.as_ref().and_then(|_| PreloadTask::begin_for(hook, instance, limits));
+
+        let programs =
+            if lock.is_some() { PreloadTask::begin_for(hook, instance, limits) } else { None };
         Self { lock, programs }
     }
 
     /// Returns the instance lock, acquiring it if necessary.
     pub(super) fn lock(&mut self, dir: &Path, instance: &str) -> Result<InstanceLock, LockError> {
-        self.lock.take().map_or_else(|| InstanceLock::acquire(dir, instance), Ok)
+        match self.lock.take() {
+            Some(lock) => Ok(lock),
+            None => InstanceLock::acquire(dir, instance),
+        }
     }
 
     /// Sets the map sizes.
@@ -64,26 +70,26 @@ pub(super) fn likely_hook<'a>(
     uplinks: impl IntoIterator<Item = &'a String>,
     links: &Links,
 ) -> Hook {
-    let is_tc = choose_hooks(mode, uplinks, links).values().all(|it| it.xdp == XdpMode::Tc);
+    let is_tc = choose_hooks(mode, uplinks, links).values().all(|hooks| hooks.xdp == XdpMode::Tc);
     if is_tc { Hook::Tc } else { Hook::Xdp }
 }
 
 /// Waits for the instance lock. Returns `None` on other errors, which [`Preload::lock`] reports later.
 async fn wait_for_lock(dir: &Path, instance: &str) -> Option<InstanceLock> {
-    let mut waits = false;
+    let mut has_waited = false;
     loop {
         match InstanceLock::acquire(dir, instance) {
             Ok(lock) => {
-                if waits {
+                if has_waited {
                     info!("the other agent has exited; starting");
                 }
                 return Some(lock);
             }
             Err(error @ LockError::InstanceTaken { .. }) => {
-                if !waits {
+                if !has_waited {
                     warn!("waiting for the other agent to exit: {error}");
                 }
-                waits = true;
+                has_waited = true;
                 sleep(LOCK_POLL_INTERVAL).await;
             }
             Err(_) => return None,

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use kube_vip_base::{Change, CowSet};
+use ipnet::IpNet;
+use kube_vip_base::CowSet;
 
 use crate::config::{Config, ServicesByName};
 use crate::plan::HeldAddress;
@@ -19,11 +20,9 @@ const MAX_INCREMENTAL_CHANGES: usize = 64;
 /// Returns `links` without the VIPs held on them, since a VIP may need to move to another interface.
 pub(super) fn without_held_vips(mut links: Links, held: &CowSet<HeldAddress>) -> Links {
     for (name, link) in &mut links {
-        let here = held.iter().filter(|it| it.interface == name.as_str()).map(|it| it.address);
-        let here: BTreeSet<IpAddr> = here.collect();
-        let is_vip =
-            |it: &ipnet::IpNet| it.prefix_len() == it.max_prefix_len() && here.contains(&it.addr());
-        link.addresses.retain(|it| !is_vip(it));
+        let on_link = held.iter().filter(|vip| vip.interface == name.as_str());
+        let vips: BTreeSet<IpNet> = on_link.map(|vip| IpNet::from(vip.address)).collect();
+        link.addresses.retain(|address| !vips.contains(address));
     }
     links
 }
@@ -34,61 +33,89 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
     use_primary_names(config, links);
     let has_interfaces = config.vips.interfaces().next().is_some();
     find_vip_interfaces(config, links);
-    let whole = config.leave_out(|config, vip| {
-        let taken = || locks.take(vip).err().map(|error| error.to_string());
-        vip_error(vip, config, links).or_else(taken)
+
+    let unpruned = config.leave_out(|config, vip| {
+        if let Some(error) = vip_error(vip, config, links) {
+            return Some(error);
+        }
+        locks.take(vip).err().map(|error| error.to_string())
     });
-    add_backend_links(config, links) || has_interfaces || whole.is_some()
+
+    let has_backend_links = add_backend_links(config, links);
+    has_backend_links || has_interfaces || unpruned.is_some()
 }
 
-/// Prunes `new` incrementally, given that `read` was pruned to `written`. Returns `None` if full validation is
+/// Prunes `new` incrementally, given that `old` was pruned to `active`. Returns `None` if full validation is
 /// needed; [`VipLocks::change`] then releases the locks taken here.
 pub(super) fn prune_incrementally(
-    (read, written): (&Config, &Config),
+    old: &Config,
+    active: &Config,
     new: &Config,
     links: &Links,
     locks: &mut VipLocks,
 ) -> Option<Config> {
     let changed: Vec<IpAddr> =
-        read.vips.differences(&new.vips).take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
-    if changed.len() > MAX_INCREMENTAL_CHANGES || !read.has_same_rest(new) {
-        return None;
-    }
-    let (mut config, mut of_services) = (written.clone(), BTreeSet::new());
-    for change @ Change { key: name, old, new } in read.services.changes(&new.services) {
-        if written.services.get(name) != old {
-            return None;
-        }
-        of_services.extend(change.values().flat_map(|service| &service.vips));
-        config.services.set(name, new.cloned());
-    }
-    let is_served = |config: &Config, vip: &IpAddr| {
-        config.vips.get(vip).is_some_and(|it| config.interface_for(it).is_some())
-    };
-    let was_pruned = |vip: &IpAddr| read.vips.contains(vip) && !is_served(written, vip);
-    // Any other added or removed address belongs to the control plane.
-    let is_known = |vip: &IpAddr| {
-        of_services.contains(vip) || read.vips.contains(vip) && new.vips.contains(vip)
-    };
-    if of_services.iter().chain(&changed).any(was_pruned) || !changed.iter().all(is_known) {
+        old.vips.differences(&new.vips).take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
+    if changed.len() > MAX_INCREMENTAL_CHANGES || !old.has_same_rest(new) {
         return None;
     }
 
+    let mut config = with_changed_services(old, active, new, &changed)?;
+
+    // Find interfaces for the changed addresses alone.
     let vips = changed.iter().filter_map(|vip| Some((*vip, new.vips.get(vip)?.clone()))).collect();
-    let mut part = Config { vips, services: ServicesByName::new(), ..written.clone() };
+    let mut part = Config { vips, services: ServicesByName::new(), ..active.clone() };
     use_primary_names(&mut part, links);
     find_vip_interfaces(&mut part, links);
-    changed.iter().for_each(|vip| config.vips.set(*vip, part.vips.get(vip)));
-    let mut fits = |vip: &IpAddr| {
-        is_served(&config, vip)
-            && vip_error(*vip, &config, links).is_none()
-            && locks.take(*vip).is_ok()
-    };
-    if !part.has_same_rest(written) || !part.vips.addresses().all(&mut fits) {
+    if !part.has_same_rest(active) {
         return None;
     }
-    changed.iter().filter(|vip| !new.vips.contains(vip)).for_each(|vip| locks.release(vip));
+    for vip in &changed {
+        config.vips.set(*vip, part.vips.get(vip));
+    }
+
+    for vip in part.vips.addresses() {
+        if !is_served(&config, vip) || vip_error(*vip, &config, links).is_some() {
+            return None;
+        }
+        locks.take(*vip).ok()?;
+    }
+    for vip in changed.iter().filter(|vip| !new.vips.contains(vip)) {
+        locks.release(vip);
+    }
     Some(config)
+}
+
+/// `active` with the Services of `new`. Returns `None` if the change touches the control plane or anything pruned.
+fn with_changed_services(
+    old: &Config,
+    active: &Config,
+    new: &Config,
+    changed_vips: &[IpAddr],
+) -> Option<Config> {
+    let mut config = active.clone();
+    let mut service_vips = BTreeSet::new();
+    for change in old.services.changes(&new.services) {
+        if active.services.get(change.key) != change.old {
+            return None;
+        }
+        service_vips.extend(change.values().flat_map(|service| &service.vips));
+        config.services.set(change.key, change.new.cloned());
+    }
+
+    for vip in service_vips.iter().chain(changed_vips) {
+        let was_pruned = old.vips.contains(vip) && !is_served(active, vip);
+        let is_kept = old.vips.contains(vip) && new.vips.contains(vip);
+        let is_control_plane = !is_kept && !service_vips.contains(vip);
+        if was_pruned || is_control_plane {
+            return None;
+        }
+    }
+    Some(config)
+}
+
+fn is_served(config: &Config, address: &IpAddr) -> bool {
+    config.vips.get(address).is_some_and(|vip| config.interface_for(vip).is_some())
 }
 
 #[cfg(test)]
@@ -145,7 +172,7 @@ mod tests {
                 let is_first = services == [None; 4] && service.is_some_and(|it| it.0 > 2 && it.1.is_empty());
                 services[number] = service;
                 let (new, mut whole) = (config(&services), config(&services));
-                let revised = prune_incrementally((&read, &written), &new, &links, &mut locks);
+                let revised = prune_incrementally(&read, &written, &new, &links, &mut locks);
                 let locked: Vec<IpAddr> = locks.vips().collect();
                 prune(&mut whole, &links, &mut locks);
                 keep_uplinks(&mut whole, &written, &links);

@@ -13,53 +13,63 @@ use super::status::{self, HostConditions, Reader, Snapshot};
 use crate::agent::state::State;
 use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Reply, Request, offload};
 
-/// Handles a control socket request. `beat` is the time of the main loop's last iteration.
+/// Handles a control socket request. `heartbeat` is the time of the main loop's last iteration.
 pub(super) async fn reply(
     reader: &Reader,
-    beat: &watch::Receiver<Instant>,
+    heartbeat: &watch::Receiver<Instant>,
     orders: Option<&watch::Receiver<Option<AdminClient>>>,
     request: Request,
 ) -> Reply {
-    let order = match request {
-        Request::Status => {
-            let snapshot = reader.read(None).await;
-            return match status::in_parts(&snapshot) {
-                Some(status) => Reply::Long(Box::new(status)),
-                None => Reply::Now(Answer::Status(Box::new(status::of(&snapshot)))),
-            };
-        }
+    match request {
+        Request::Status => full_status(reader).await,
         Request::Service(name) => {
-            let status = status::of_service(&*reader.read(Some(&name)).await, &name);
-            return Reply::Now(status.map_or_else(Answer::Refused, |it| Answer::Status(it.into())));
+            let snapshot = reader.read(Some(&name)).await;
+            match status::of_service(&snapshot, &name) {
+                Ok(status) => Reply::Now(Answer::Status(Box::new(status))),
+                Err(error) => Reply::Now(Answer::Refused(error.to_string())),
+            }
         }
-        Request::Silence => return Reply::Now(Answer::Silence(beat.borrow().elapsed())),
-        Request::Diagnose => {
-            let reader = reader.clone();
-            return Reply::Later(Box::pin(async move {
-                let conditions = diagnose::diagnose_agent(&reader).await;
-                Answer::Findings(conditions.into_iter().map(Into::into).collect())
-            }));
-        }
-        Request::Order(order) => order,
-    };
-    let Some(orders) = orders else {
-        if let AdminCommand::Drain { host, drained } = &order
-            && let Some(answer) = drain(&mut *reader.state.lock().await, host, *drained)
-        {
-            return Reply::Now(answer);
-        }
-        let why = "this command requires a quorum; this agent uses `election: file`, VRRP, a Lease or etcd";
-        return Reply::Now(Answer::Refused(why.to_owned()));
-    };
-    submit(orders, order)
+        Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
+        Request::Diagnose => Reply::Later(Box::pin(findings(reader.clone()))),
+        Request::Order(order) => match orders {
+            Some(orders) => submit(orders, order),
+            None => Reply::Now(run_without_quorum(reader, &order).await),
+        },
+    }
+}
+
+async fn full_status(reader: &Reader) -> Reply {
+    let snapshot = reader.read(None).await;
+    match status::in_parts(&snapshot) {
+        Some(status) => Reply::Long(Box::new(status)),
+        None => Reply::Now(Answer::Status(Box::new(status::of(&snapshot)))),
+    }
+}
+
+async fn findings(reader: Reader) -> Answer {
+    let conditions = diagnose::diagnose_agent(&reader).await;
+    Answer::Findings(conditions.into_iter().map(Into::into).collect())
+}
+
+async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
+    if let AdminCommand::Drain { host, drained } = order
+        && let Some(answer) = drain(&mut *reader.state.lock().await, host, *drained)
+    {
+        return answer;
+    }
+
+    let reason =
+        "this command requires a quorum; this agent uses `election: file`, VRRP, a Lease or etcd";
+    Answer::Refused(reason.to_owned())
 }
 
 /// Passes an admin command to the quorum.
 pub(super) fn submit(orders: &watch::Receiver<Option<AdminClient>>, order: AdminCommand) -> Reply {
     let Some(orders) = orders.borrow().clone() else {
-        let why = "this host is not a quorum member; see `kube-vip status` for the reason";
-        return Reply::Now(Answer::Refused(why.to_owned()));
+        let reason = "this host is not a quorum member; see `kube-vip status` for the reason";
+        return Reply::Now(Answer::Refused(reason.to_owned()));
     };
+
     info!(command = %serde_json::to_string(&order).unwrap_or_default(), "received admin command");
     Reply::Later(Box::pin(async move { Answer::Ordered(orders.give(order).await) }))
 }
@@ -67,22 +77,25 @@ pub(super) fn submit(orders: &watch::Receiver<Option<AdminClient>>, order: Admin
 /// Withdraws or restores this host's routes. Returns `None` without BGP or a routing table.
 fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
     let routing = state.config.routing.as_ref()?;
+
     if host != state.config.local_peer.id {
-        let why = format!(
+        let reason = format!(
             "run this on {host}, or: kubectl annotate node {host} kube-vip.io/drain={drained} --overwrite"
         );
-        return Some(Answer::Refused(why));
+        return Some(Answer::Refused(reason));
     }
+
     if routing.drained && !drained {
-        let why = format!(
+        let reason = format!(
             "drained by a Node annotation; to undo: kubectl annotate node {host} \
              kube-vip.io/drain-"
         );
-        return Some(Answer::Refused(why));
+        return Some(Answer::Refused(reason));
     }
+
     info!(drained, "received drain command");
-    state.drain_ordered = drained;
-    state.ordered.notify_one();
+    state.is_drained = drained;
+    state.drain_changed.notify_one();
     Some(Answer::Ordered(Ok(())))
 }
 

@@ -11,7 +11,7 @@ use crate::sources::links::Links;
 pub(super) struct RunDir(PathBuf);
 
 impl RunDir {
-    pub(super) fn of(path: PathBuf) -> Self {
+    pub(super) fn new(path: PathBuf) -> Self {
         Self(path)
     }
 }
@@ -39,10 +39,10 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
-    pub(super) fn of(driver: Driver, vips: &Vips, links: &Links) -> Self {
-        let goes_on = driver.unavailable.is_none() && !driver.started_empty();
-        let mut here = links.values().flat_map(|link| &link.addresses);
-        let stays = goes_on || here.any(|net| vips.contains(&net.addr()));
+    pub(super) fn new(driver: Driver, vips: &Vips, links: &Links) -> Self {
+        let is_inherited = driver.unavailable.is_none() && !driver.started_empty();
+        let mut assigned = links.values().flat_map(|link| &link.addresses);
+        let stays = is_inherited || assigned.any(|net| vips.contains(&net.addr()));
         Self { driver, stays }
     }
 

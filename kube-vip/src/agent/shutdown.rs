@@ -39,19 +39,23 @@ impl Agent {
         self.set_eligibility(&state, &state.view);
         state.connections.end_exclusions();
         drop(state);
+
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
         loop {
-            let owns = self.election.summary().can_hand_over;
+            let can_hand_over = self.election.summary().can_hand_over;
+
             // Reconcile at least once, to remove and report VIPs that were just released.
             self.reconcile().await;
-            if !owns {
+            if !can_hand_over {
                 break;
             }
-            if timeout_at(deadline, self.election.changed(self.last_turn)).await.is_err() {
+
+            if timeout_at(deadline, self.election.changed(self.last_iteration)).await.is_err() {
                 warn!("VIP handover timed out; ownership will end when the lease expires");
                 break;
             }
         }
+
         let peers = self.state.lock().await.drivers.peers.clone();
         if let Some(peers) = peers {
             peers.flush(FLUSH_TIMEOUT).await;
@@ -62,6 +66,7 @@ impl Agent {
         for announcer in &mut self.state.lock().await.drivers.announcers {
             announcer.leave(matches!(mode, ShutdownMode::Keep));
         }
+
         let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
             ShutdownMode::Keep => None,
@@ -70,6 +75,7 @@ impl Agent {
         if let Some(takeover) = takeover {
             self.await_takeover(takeover).await;
         }
+
         match mode {
             ShutdownMode::Clear => info!("shutting down; restoring the host"),
             ShutdownMode::Keep => info!(
@@ -79,6 +85,7 @@ impl Agent {
         }
         self.election.stop().await;
         self.ipv6_upgrade.settle().await;
+
         let mut state = self.state.lock().await;
         state.drivers.stop_announcing().await;
         match mode {
@@ -89,7 +96,7 @@ impl Agent {
                     sleep(DRAIN_DELAY).await;
                 }
                 state.drivers.close().await;
-                self.parameters.close();
+                self.sysctls.close();
             }
             ShutdownMode::Keep => {
                 vacate(&mut state).await;
@@ -97,8 +104,10 @@ impl Agent {
                 std::mem::forget(Arc::clone(&self.state));
             }
         }
+
         // Stop probes and release locks first, because the last API writes may take a second.
-        drop((self.sources, self.http, self.locks, self.heartbeat));
+        drop((self.sources, self.http, self.configs, self.heartbeat));
+
         let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
         tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)));
@@ -111,6 +120,7 @@ async fn vacate(state: &mut State) {
     if keeps_routes || !state.config.election.fails_over() {
         return;
     }
+
     match links::snapshot().await {
         Ok(links) => state.drivers.dataplane.vacate(&state.desired.dataplane, &links),
         Err(error) => warn!("failed to list addresses; the fence stays until it expires: {error}"),

@@ -17,20 +17,21 @@ impl Signals {
     pub(super) fn listen() -> io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
+
         let (sender, received) = watch::channel(None);
         tokio::spawn(async move {
-            let by = tokio::select! {
+            let kind = tokio::select! {
                 _ = terminate.recv() => SignalKind::terminate(),
                 _ = interrupt.recv() => SignalKind::interrupt(),
             };
-            sender.send_replace(Some(by));
+            sender.send_replace(Some(kind));
         });
         Ok(Self { received })
     }
 
     /// Waits for a shutdown signal and returns it.
     pub(super) async fn end(&mut self) -> SignalKind {
-        let received = self.received.wait_for(Option::is_some).await.ok().and_then(|by| *by);
+        let received = self.received.wait_for(Option::is_some).await.ok().and_then(|kind| *kind);
         // The sender is dropped early only when the runtime shuts down.
         received.unwrap_or(SignalKind::terminate())
     }

@@ -125,8 +125,11 @@ impl Sources {
 
     /// Sets the peers to probe.
     pub(super) fn probe(&self, config: &Config, mut targets: Targets) {
-        if let Some(port) = self.election_port.filter(|_| targets.peers.is_empty()) {
-            (targets.from, targets.port) = (config.local_peer.addresses.clone(), port);
+        if targets.peers.is_empty()
+            && let Some(port) = self.election_port
+        {
+            targets.from.clone_from(&config.local_peer.addresses);
+            targets.port = port;
         }
         update(&self.targets, targets);
     }
@@ -184,6 +187,7 @@ impl Sources {
         self.election_port = Some(port);
         let dead_links = watch::Sender::default();
         self.dead_links = dead_links.subscribe();
+
         Connections {
             dead_links,
             messages: self.detector.messages.clone(),
@@ -210,14 +214,16 @@ impl Sources {
     /// Starts the health checks from the previous agent's verdicts, and waits a moment for their results.
     pub(super) async fn start_checks(&mut self, config: &Config) {
         self.checks.set(&plan::checks(config), &self.saved_verdicts.read());
-        let have_results = |all: &Healths| {
-            all.iter().all(|(check, it)| check.how.held || it.sure || it.error.is_some())
-        };
-        drop(timeout(FIRST_CHECK_TIMEOUT, self.health.wait_for(have_results)).await);
+
+        let results = self.health.wait_for(|all| {
+            all.iter()
+                .all(|(check, health)| check.how.held || health.sure || health.error.is_some())
+        });
+        drop(timeout(FIRST_CHECK_TIMEOUT, results).await);
     }
 
     /// Updates the backend health checks from the configuration.
-    pub(super) fn check(&mut self, config: &Config) {
+    pub(super) fn update_checks(&mut self, config: &Config) {
         self.checks.set(&plan::checks(config), &Verdicts::new());
     }
 
@@ -226,14 +232,10 @@ impl Sources {
     }
 
     /// Waits a moment for the next hops to these peers.
-    pub(super) async fn resolved(&mut self, config: &Config) {
-        let is_resolved = |hops: &Hops, peer: &Peer| {
-            let is_known = |hop: &Hop| !matches!(hop, Hop::Unresolved { .. });
-            peer.addresses.iter().any(|address| hops.get(address).is_some_and(is_known))
-        };
-        let all =
+    pub(super) async fn await_next_hops(&mut self, config: &Config) {
+        let resolved =
             self.hops.wait_for(|hops| config.probed_peers().all(|peer| is_resolved(hops, peer)));
-        let _ = timeout(RESOLVE_TIMEOUT, all).await;
+        drop(timeout(RESOLVE_TIMEOUT, resolved).await);
     }
 
     /// Waits for an observation since [`Self::mark_seen`]. Cancel safe.
@@ -268,4 +270,9 @@ impl Sources {
 /// Wakes the receivers only for a value that differs.
 pub(super) fn update<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
     sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
+}
+
+fn is_resolved(hops: &Hops, peer: &Peer) -> bool {
+    let mut hops = peer.addresses.iter().filter_map(|address| hops.get(address));
+    hops.any(|hop| !matches!(hop, Hop::Unresolved { .. }))
 }

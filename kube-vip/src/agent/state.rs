@@ -1,5 +1,6 @@
 //! The agent's state.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use kube_vip_quorum::node;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
+use super::configuration::Configs;
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::drivers::Drivers;
@@ -17,9 +19,10 @@ use super::inheritance::Inheritance;
 use super::kubernetes::Cluster;
 use super::local_connections::LocalConnections;
 use super::peers::PeerVerdicts;
+use super::reconcile::Planner;
 use super::sources::Sources;
 use super::status::SavedSnapshot;
-use crate::config::{Config, ServicePorts, is_network};
+use crate::config::{Config, is_network};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::election::{Election, LoopIteration};
@@ -29,46 +32,44 @@ use crate::status::api::{ConnectionEvents, PathEvents};
 use crate::status::history::conflicts::Conflicts;
 use crate::status::history::owners::Owners;
 use crate::status::history::peer_macs::PeerMacs;
-use crate::status::{HttpServer, VipLocks, VrrpStatus};
+use crate::status::{HttpServer, VrrpStatus};
 use crate::view::{Mac, Probes, View};
 
 /// State private to the main loop.
 pub(super) struct Agent {
     pub(super) state: Arc<Mutex<State>>,
-    pub(super) snapshot: SavedSnapshot,
+    pub(super) phase: Phase,
+    /// Time of the main loop's last iteration.
+    pub(super) heartbeat: watch::Sender<Instant>,
+    pub(super) last_iteration: LoopIteration,
+
+    // Observe
+    pub(super) configs: Configs,
     pub(super) sources: Sources,
+    pub(super) peers: PeerVerdicts,
+    pub(super) convergence: Convergence,
+    pub(super) inheritance: Inheritance,
+
+    // Elect
     pub(super) election: Box<dyn Election>,
     pub(super) conflict_detector: Option<ConflictDetector>,
-    pub(super) convergence: Convergence,
     pub(super) local_connections: LocalConnections,
-    pub(super) peers: PeerVerdicts,
-    pub(super) inheritance: Inheritance,
-    pub(super) connection_events: ConnectionEvents,
     pub(super) handover: Handover,
-    pub(super) parameters: Sysctls,
-    pub(super) locks: VipLocks,
-    pub(super) http: HttpServer,
+
+    // Plan and apply
+    pub(super) planner: Planner,
+    pub(super) sysctls: Sysctls,
     /// Clients with session affinity.
     pub(super) sessions: Sessions,
     /// Replaces IPv4-only eBPF programs with dual-stack ones.
     pub(super) ipv6_upgrade: Ipv6Upgrade,
-    /// Time of the main loop's last iteration.
-    pub(super) heartbeat: watch::Sender<Instant>,
-    pub(super) last_turn: LoopIteration,
-    /// The pruned configuration, without the peers that only the quorum knows.
-    pub(super) written: Arc<Config>,
-    /// The configuration before pruning, including Service addresses that this host cannot serve.
-    pub(super) read: Config,
-    /// The pruning result depends on interfaces or other instances, so it needs rechecking.
-    pub(super) is_pruned: bool,
     /// The next reconciliation compares the full plan with the kernel's state.
     pub(super) is_audit_due: bool,
-    /// A newer configuration that this host cannot run yet.
-    pub(super) deferred: Option<Config>,
-    /// Service ports for the next plan, if they have changed.
-    pub(super) next_ports: Option<ServicePorts>,
-    pub(super) has_planned: bool,
-    pub(super) phase: Phase,
+
+    // Report
+    pub(super) snapshot: SavedSnapshot,
+    pub(super) connection_events: ConnectionEvents,
+    pub(super) http: HttpServer,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,7 +100,7 @@ pub(super) struct State {
     /// Errors of the last reconciliation.
     pub(super) failures: Vec<String>,
     /// Notices about VIPs that were on this host before the agent started.
-    pub(super) foreign: Vec<String>,
+    pub(super) foreign_addresses: Vec<String>,
     /// Raft state, with quorum election.
     pub(super) quorum: Option<node::NodeStatus>,
     pub(super) vrrp: Vec<VrrpStatus>,
@@ -109,16 +110,17 @@ pub(super) struct State {
     /// How often VIPs have changed hands.
     pub(super) owners: Owners,
     /// Bind errors of the metrics and health endpoints.
-    pub(super) unserved: Vec<String>,
+    pub(super) bind_errors: Vec<String>,
     /// Host filter rules that name a balanced VIP.
     pub(super) firewall_warnings: Vec<String>,
     pub(super) path_events: PathEvents,
     pub(super) election_notice: Option<String>,
     /// `kube-vip drain` has withdrawn this host's routes.
-    pub(super) drain_ordered: bool,
-    /// Wakes the main loop when `drain_ordered` changes.
-    pub(super) ordered: Arc<Notify>,
-    pub(super) ready: bool,
+    pub(super) is_drained: bool,
+    /// Wakes the main loop when `is_drained` changes.
+    pub(super) drain_changed: Arc<Notify>,
+    /// A complete plan has been applied.
+    pub(super) has_started: bool,
 }
 
 impl Agent {
@@ -151,19 +153,19 @@ impl State {
             cluster,
             api,
             failures: Vec::new(),
-            foreign: Vec::new(),
+            foreign_addresses: Vec::new(),
             quorum: None,
             vrrp: Vec::new(),
             conflicts: Conflicts::default(),
             peer_macs: PeerMacs::default(),
             owners: Owners::default(),
-            unserved: Vec::new(),
+            bind_errors: Vec::new(),
             firewall_warnings: Vec::new(),
             path_events: PathEvents::default(),
             election_notice: None,
-            drain_ordered: false,
-            ordered: Arc::default(),
-            ready: false,
+            is_drained: false,
+            drain_changed: Arc::default(),
+            has_started: false,
         }
     }
 
@@ -174,12 +176,28 @@ impl State {
 
     /// The member that uses this MAC address, or did when it was last reachable.
     pub(super) fn member_at(&self, mac: Mac) -> Option<&str> {
-        self.desired
-            .dataplane
-            .senders
-            .get(&mac)
-            .map(String::as_str)
-            .or_else(|| self.peer_macs.host(mac))
+        match self.desired.dataplane.senders.get(&mac) {
+            Some(member) => Some(member),
+            None => self.peer_macs.host(mac),
+        }
+    }
+
+    /// The peers whose agents are connected.
+    pub(super) fn reached_peers(&self) -> BTreeSet<String> {
+        let Some(peers) = &self.drivers.peers else { return BTreeSet::new() };
+
+        let all = peers.report().sent.into_iter();
+        all.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect()
+    }
+
+    /// Whether the eBPF programs are loaded.
+    pub(super) fn has_programs(&self) -> bool {
+        self.drivers.dataplane.unavailable.is_none()
+    }
+
+    /// Whether IPv6 is needed but the loaded programs do not support it.
+    pub(super) fn lacks_ipv6(&self) -> bool {
+        self.config.limits.ipv6 && self.drivers.dataplane.lacks_ipv6()
     }
 
     /// Whether the last plan had routes to announce.

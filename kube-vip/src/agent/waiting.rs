@@ -17,7 +17,8 @@ const HTTP_DELAY: Duration = Duration::from_secs(2);
 
 /// Serves until it is cancelled.
 pub(super) async fn serve(socket: Option<&AgentSocket>, manager: &Manager) {
-    tokio::join!(OptionFuture::from(socket.map(|it| it.serve(reply))), serve_http(manager));
+    let serve_socket = OptionFuture::from(socket.map(|socket| socket.serve(reply)));
+    tokio::join!(serve_socket, serve_http(manager));
 }
 
 async fn reply(request: Request) -> Reply {
@@ -32,9 +33,12 @@ async fn reply(request: Request) -> Reply {
 /// The agent is alive, since a restart would not help, but not ready.
 async fn serve_http(manager: &Manager) {
     sleep(HTTP_DELAY).await;
+
     let (sender, mut queries) = mpsc::channel(1);
-    let mut server = HttpServer::new(sender, watch::channel(Instant::now()).1, Duration::MAX);
+    let (_, heartbeat) = watch::channel(Instant::now());
+    let mut server = HttpServer::new(sender, heartbeat, Duration::MAX);
     server.listen(manager.health_check_port, manager.prometheus_server, manager.prometheus_details);
+
     while let Some(query) = queries.recv().await {
         if let HttpQuery::Verdict(answer) = query {
             let _ = answer.send(AgentHealth { broken: None, unready: Some(REASON.to_owned()) });

@@ -1,7 +1,9 @@
 //! A quorum member that only votes: no data plane, no interface and no capability.
 
+use std::future::ready;
 use std::time::Duration;
 
+use kube_vip_quorum::node::AdminClient;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -17,10 +19,12 @@ use crate::linux::{memory, run_dir};
 use crate::settings::LinkDownPolicy;
 use crate::sources::preflight::check_change;
 use crate::sources::{Change, Source};
+use crate::status::condition::ConditionsResponse;
 use crate::status::diagnosis::diagnose;
+use crate::status::steps::StepsResponse;
 use crate::status::{
     AgentHealth, AgentSocket, Answer, Condition, ConfigStatus, HttpQuery, HttpServer, InstanceLock,
-    Overview, Reply, Request,
+    Overview, Reply, Request, Status,
 };
 
 pub(super) async fn run(
@@ -33,38 +37,31 @@ pub(super) async fn run(
     let socket = AgentSocket::bind(&run_dir(), &config.instance).await?;
     // Without a handler, asking for a state dump would end the process.
     let _dump = signal(SignalKind::user_defined1())?;
-    config.warnings().iter().for_each(|warning| warn!("{warning}"));
+    for warning in config.warnings() {
+        warn!("{warning}");
+    }
+
     let heartbeat = watch::Sender::new(Instant::now());
-    let mut member = Member::start(
-        &config,
-        quorum,
-        Fence::none(),
-        LinkDownPolicy::default(),
-        heartbeat.subscribe(),
-    )
-    .await?;
+    let on_link_down = LinkDownPolicy::default();
+    let mut member =
+        Member::start(&config, quorum, Fence::none(), on_link_down, heartbeat.subscribe()).await?;
+
     let (query_sender, mut queries) = mpsc::channel(1);
     let mut http = HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT);
     let mut file = ConfigStatus { path: name, refused: None };
     let current = watch::Sender::new(status::of_witness(&config, &file, &member, Vec::new()));
+
     let orders = member.orders();
-    let findings = || Condition::rank(diagnose(&current.borrow()));
-    let serve = socket.serve(|request| {
-        std::future::ready(match request {
-            Request::Status => Reply::Now(Answer::Status(Box::new(current.borrow().clone()))),
-            Request::Service(_) => {
-                Reply::Now(Answer::Refused("a witness has no Services".to_owned()))
-            }
-            Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
-            Request::Diagnose => {
-                Reply::Now(Answer::Findings(findings().into_iter().map(Into::into).collect()))
-            }
-            Request::Order(order) => requests::submit(&orders, order),
-        })
-    });
+    let serve = socket.serve_with_doctor(
+        |request| ready(reply(request, &current.borrow(), *heartbeat.borrow(), &orders)),
+        |_| ready(StepsResponse::Refused("this agent balances nothing".to_owned())),
+        |_| ready(ConditionsResponse::Conditions(conditions(&current.borrow()))),
+    );
     tokio::pin!(serve);
+
     tokio::spawn(memory::release_startup_pages());
     info!(instance = config.instance, "started as a witness");
+
     let mut tick = interval(Duration::from_secs(1));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -74,26 +71,65 @@ pub(super) async fn run(
             _ = tick.tick() => member.tick(&config, &ports).await,
             () = member.changed(LoopIteration::since(Instant::now())) => {}
             Some(change) = changes.recv() => {
-                file.refused = reload(change, &mut config, &mut member).err().map(|error| format!("{error:#}"));
-                file.refused.iter().for_each(|why| error!("configuration refused; keeping the previous one: {why}"));
+                file.refused = None;
+                if let Err(error) = reload(change, &mut config, &mut member) {
+                    error!("configuration refused; keeping the previous one: {error:#}");
+                    file.refused = Some(format!("{error:#}"));
+                }
             }
-            Some(query) = queries.recv() => match query {
-                HttpQuery::Status(reply) => drop(reply.send(current.borrow().clone())),
-                HttpQuery::Overview(_, reply) => {
-                    let status = current.borrow().clone();
-                    drop(reply.send(Overview { status, findings: findings(), conditions: findings(), total_vips: 0, total_frontends: 0 }));
-                }
-                HttpQuery::Verdict(reply) => {
-                    let unready = (!current.borrow().ready).then(|| "the witness is not part of a majority".to_owned());
-                    drop(reply.send(AgentHealth { broken: None, unready }));
-                }
-            },
+            Some(query) = queries.recv() => answer_query(query, &current.borrow()),
         }
+
         heartbeat.send_replace(Instant::now());
         current.send_replace(status::of_witness(&config, &file, &member, http.apply(&config)));
     }
+
     Box::new(member).stop().await;
     Ok(())
+}
+
+fn conditions(status: &Status) -> Vec<Condition> {
+    Condition::rank(diagnose(status))
+}
+
+fn reply(
+    request: Request,
+    status: &Status,
+    heartbeat: Instant,
+    orders: &watch::Receiver<Option<AdminClient>>,
+) -> Reply {
+    let answer = match request {
+        Request::Status => Answer::Status(Box::new(status.clone())),
+        Request::Service(_) => Answer::Refused("a witness has no Services".to_owned()),
+        Request::Silence => Answer::Silence(heartbeat.elapsed()),
+        Request::Diagnose => {
+            Answer::Findings(conditions(status).into_iter().map(Into::into).collect())
+        }
+        Request::Order(order) => return requests::submit(orders, order),
+    };
+    Reply::Now(answer)
+}
+
+fn answer_query(query: HttpQuery, status: &Status) {
+    match query {
+        HttpQuery::Status(reply) => drop(reply.send(status.clone())),
+        HttpQuery::Overview(_, reply) => {
+            let conditions = conditions(status);
+            let overview = Overview {
+                status: status.clone(),
+                findings: conditions.clone(),
+                conditions,
+                total_vips: 0,
+                total_frontends: 0,
+            };
+            drop(reply.send(overview));
+        }
+        HttpQuery::Verdict(reply) => {
+            let unready =
+                (!status.ready).then(|| "the witness is not part of a majority".to_owned());
+            drop(reply.send(AgentHealth { broken: None, unready }));
+        }
+    }
 }
 
 fn reload(

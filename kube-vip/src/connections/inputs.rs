@@ -71,6 +71,10 @@ impl Inputs {
         }
     }
 
+    pub(crate) fn updated(&self, view: &View, plan: &DataPlane) -> Self {
+        Self::new(view, plan, self.has_peers)
+    }
+
     pub(crate) fn host(&self) -> &str {
         &self.config.local_peer.id
     }

@@ -28,60 +28,84 @@ pub(crate) fn access(manager: &Manager) -> Access {
 }
 
 pub(crate) fn status(server: &Access, cluster: Option<&Cluster>) -> KubernetesStatus {
-    let counts = server.requests().counts().into_iter();
-    let requests = counts.map(|(kind, count)| RequestStatus {
-        verb: kind.verb.to_owned(),
-        resource: kind.resource,
-        code: kind.status,
-        count,
-    });
-    let watches = server.freshness().resources().into_iter();
-    let watches = watches.map(|(resource, stale)| WatchStatus {
-        resource,
-        stale_seconds: stale.as_ref().map_or(0, |it| it.duration.as_secs()),
-        error: stale.map(|it| it.error),
-    });
+    let mut requests = Vec::new();
+    for (kind, count) in server.requests().counts() {
+        requests.push(RequestStatus {
+            verb: kind.verb.to_owned(),
+            resource: kind.resource,
+            code: kind.status,
+            count,
+        });
+    }
+
+    let mut watches = Vec::new();
+    for (resource, stale) in server.freshness().resources() {
+        watches.push(WatchStatus {
+            resource,
+            stale_seconds: stale.as_ref().map_or(0, |stale| stale.duration.as_secs()),
+            error: stale.map(|stale| stale.error),
+        });
+    }
+
     KubernetesStatus {
         server: server.server(),
-        lease: cluster.and_then(|it| it.lease.clone()),
+        lease: cluster.and_then(|cluster| cluster.lease.clone()),
         outage: outage(server, cluster),
         features: Default::default(),
-        requests: requests.collect(),
-        watches: watches.collect(),
+        requests,
+        watches,
     }
 }
 
 fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
-    // One watch that fails among working ones lacks a permission.
-    let watches = server.freshness().resources().into_values().map(|it| Some(it?.duration));
-    let watches = watches.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
-    let report = cluster.and_then(|it| Some(it.group.as_ref()?.report()));
-    let duration = watches.max(report.as_ref().and_then(|it| it.without_api));
-    let (rule, reason) = match report.as_ref().map(|it| &it.rule) {
-        None => (cluster.and_then(|it| it.lease.as_ref()).map(|_| OutageRule::Strict), None),
-        Some(Rule::Alone) => (Some(OutageRule::Alone), None),
-        Some(Rule::Link) => {
-            let node = report.as_ref().and_then(|it| it.unprobed.as_ref());
-            let reason =
-                |node| format!("{node} does not answer pings; allow ICMP echo between the nodes");
-            (Some(OutageRule::Link), node.map(reason))
+    let mut status = match cluster {
+        Some(Cluster { group: Some(group), .. }) => group_outage(group),
+        Some(Cluster { lease: Some(_), .. }) => {
+            OutageStatus { rule: Some(OutageRule::Strict), ..OutageStatus::default() }
         }
-        Some(Rule::UnverifiedLink) if report.as_ref().is_some_and(|it| !it.has_dead_link) => {
+        _ => OutageStatus::default(),
+    };
+
+    status.seconds = status.seconds.max(seconds_without_watches(server));
+    status
+}
+
+/// `None` while any watch works. One that fails among working ones lacks a permission.
+fn seconds_without_watches(server: &Access) -> Option<u64> {
+    let mut longest = None;
+    for stale in server.freshness().resources().into_values() {
+        longest = longest.max(Some(stale?.duration.as_secs()));
+    }
+    longest
+}
+
+fn group_outage(group: &AgentGroup) -> OutageStatus {
+    let report = group.report();
+    let (rule, reason) = match report.rule {
+        Rule::Alone => (OutageRule::Alone, None),
+        Rule::Link => {
+            let reason = report.unprobed.map(|node| {
+                format!("{node} does not answer pings; allow ICMP echo between the nodes")
+            });
+            (OutageRule::Link, reason)
+        }
+        Rule::UnverifiedLink if !report.has_dead_link => {
             let reason = "no other agent's frames arrive on the addresses' link; if other nodes \
                           are on it, disable port isolation between the nodes, and allow \
                           broadcasts of EtherType 0x88b5";
-            (Some(OutageRule::Majority), Some(reason.to_owned()))
+            (OutageRule::Majority, Some(reason.to_owned()))
         }
-        Some(Rule::Strict(reason)) => (Some(OutageRule::Strict), Some(reason.clone())),
-        Some(_) => (Some(OutageRule::Majority), None),
+        Rule::Strict(reason) => (OutageRule::Strict, Some(reason)),
+        _ => (OutageRule::Majority, None),
     };
-    let (seconds, kept_leases) = (duration.map(|it| it.as_secs()), report.map_or(0, |it| it.kept));
-    let group = cluster.and_then(|cluster| cluster.group.as_ref());
-    let failover_delays = match group {
-        Some(group) if rule == Some(OutageRule::Link) => failover_delays(group),
-        _ => Vec::new(),
-    };
-    OutageStatus { seconds, kept_leases, rule, reason, failover_delays }
+
+    OutageStatus {
+        seconds: report.without_api.map(|duration| duration.as_secs()),
+        kept_leases: report.kept,
+        failover_delays: if rule == OutageRule::Link { failover_delays(group) } else { Vec::new() },
+        rule: Some(rule),
+        reason,
+    }
 }
 
 fn failover_delays(group: &AgentGroup) -> Vec<FailoverDelay> {
@@ -98,12 +122,15 @@ fn failover_delays(group: &AgentGroup) -> Vec<FailoverDelay> {
 
 /// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.
 pub(crate) fn staleness(server: &Access) -> Option<String> {
-    let resources = server.freshness().resources().into_iter();
-    let (names, causes): (Vec<_>, Vec<_>) =
-        resources.filter_map(|(name, stale)| Some((name, stale?))).unzip();
-    let (error, names) = (causes.into_iter().max()?.error, names.join(", "));
-    let saved = server.freshness().saved_age();
-    let saved =
-        saved.map(|age| format!(" (state saved {}s ago)", age.as_secs())).unwrap_or_default();
+    let mut resources = server.freshness().resources();
+    resources.retain(|_, stale| stale.is_some());
+
+    let error = &resources.values().flatten().max()?.error;
+    let names = Vec::from_iter(resources.keys().cloned()).join(", ");
+    let saved = match server.freshness().saved_age() {
+        Some(age) => format!(" (state saved {}s ago)", age.as_secs()),
+        None => String::new(),
+    };
+
     Some(format!("stale view of {names}{saved}: failed to watch the API server: {error}"))
 }

@@ -7,7 +7,7 @@ use kube_vip_kubernetes::{Client, etcd};
 
 use super::raft;
 use crate::election::kubernetes::{Candidacy, ElectionStore};
-use crate::settings::{ControlPlane, ElectionBackend, Lease, Manager};
+use crate::settings::{ElectionBackend, Lease, Manager};
 use crate::sources::kubernetes::lease_name;
 
 /// Returns the election parameters; `None` with Raft or VRRP, or if neither control plane nor Services are enabled.
@@ -15,61 +15,73 @@ pub(super) async fn candidacy(
     manager: &Manager,
     server: &Access,
 ) -> anyhow::Result<Option<Candidacy>> {
-    let (plane, services) = (&manager.control_plane, &manager.services);
-    let by = match (plane, services) {
-        (Some(ControlPlane { agreement: ElectionBackend::Raft(raft), lease, .. }), _) => {
-            raft::fetch_secret(server, &lease.fallback_namespace, raft).await?;
-            return Ok(None);
-        }
-        (Some(ControlPlane { agreement: ElectionBackend::Vrrp(_), .. }), _) => return Ok(None),
-        (Some(ControlPlane { agreement: ElectionBackend::Etcd(endpoints), lease, .. }), _) => {
-            // etcd reuses the Lease's name and timing.
-            let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;
-            let election = format!("{}-{}", lease.namespace, lease.name);
-            let settings = etcd::Settings { election, name, timing };
-            let clients = endpoints.clients(timing.request()).await?;
-            ElectionStore::Etcd { clients, settings }
-        }
-        (Some(ControlPlane { lease, .. }), _)
-        | (None, Some(crate::settings::Services { lease, .. })) => {
-            let settings = Box::new(settings(manager, lease, server.clone())?);
-            ElectionStore::Lease { client: client(server, &settings).await?, settings }
-        }
-        (None, None) => return Ok(None),
-    };
-    let seed = match (&by, services) {
+    let Some(store) = election_store(manager, server).await? else { return Ok(None) };
+
+    let seed = match (&store, &manager.services) {
         // All agents that serve Services must share a hash seed, so that their tables match.
         (ElectionStore::Lease { .. }, Some(services)) => lease_name(&services.lease)?.to_string(),
         (ElectionStore::Lease { settings, .. }, None) => settings.lease.to_string(),
         (ElectionStore::Etcd { settings, .. }, _) => settings.election.clone(),
     };
-    let always = plane.is_some() || services.as_ref().is_some_and(|services| !services.elect_each);
-    Ok(Some(Candidacy { by, always, seed, services: None, registry: None }))
+
+    let has_shared_lease = manager.services.as_ref().is_some_and(|services| !services.elect_each);
+    let always = manager.control_plane.is_some() || has_shared_lease;
+    Ok(Some(Candidacy { by: store, always, seed, services: None, registry: None }))
+}
+
+async fn election_store(
+    manager: &Manager,
+    server: &Access,
+) -> anyhow::Result<Option<ElectionStore>> {
+    let lease = match (&manager.control_plane, &manager.services) {
+        (Some(plane), _) => &plane.lease,
+        (None, Some(services)) => &services.lease,
+        (None, None) => return Ok(None),
+    };
+
+    match manager.control_plane.as_ref().map(|plane| &plane.agreement) {
+        Some(ElectionBackend::Raft(raft)) => {
+            raft::fetch_secret(server, &lease.fallback_namespace, raft).await?;
+            Ok(None)
+        }
+        Some(ElectionBackend::Vrrp(_)) => Ok(None),
+        Some(ElectionBackend::Etcd(endpoints)) => {
+            // etcd reuses the Lease's name and timing.
+            let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;
+            let election = format!("{}-{}", lease.namespace, lease.name);
+            let settings = etcd::Settings { election, name, timing };
+
+            let clients = endpoints.clients(timing.request()).await?;
+            Ok(Some(ElectionStore::Etcd { clients, settings }))
+        }
+        _ => {
+            let settings = Box::new(settings(manager, lease, server.clone())?);
+            let client = client(server, &settings).await?;
+            Ok(Some(ElectionStore::Lease { client, settings }))
+        }
+    }
 }
 
 pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Result<Client> {
-    match server.look().await {
-        Ok(way) => {
-            let client = lease::client(server, way, &settings.timing);
-            // kube's errors repeat their cause in their own text.
-            client.map_err(|error| {
-                let why = error.to_string();
-                anyhow!(
-                    "failed to create the API client: {}",
-                    why.trim_start_matches("ServiceError: ")
-                )
-            })
-        }
+    let config = match server.look().await {
+        Ok(config) => config,
         // kubeadm may write the kubeconfig later. The election retries the lookup.
-        Err(error @ ConnectError::NoWay(_)) => Ok(server.nobody(&error)),
-        Err(error) => Err(error.into()),
-    }
+        Err(error @ ConnectError::NoWay(_)) => return Ok(server.nobody(&error)),
+        Err(error) => return Err(error.into()),
+    };
+
+    // kube's errors repeat their cause in their own text.
+    lease::client(server, config, &settings.timing).map_err(|error| {
+        let text = error.to_string();
+        anyhow!("failed to create the API client: {}", text.trim_start_matches("ServiceError: "))
+    })
 }
 
 /// The Leases for Service addresses; `None` if Services are off or share the control plane's Lease.
 pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Shards>> {
     let Some(services) = &manager.services else { return Ok(None) };
     let leases = Shards { first: lease_name(&services.lease)?, number: services.leases };
+
     if let Some(plane) = &manager.control_plane
         && lease_name(&plane.lease)? == leases.first
     {
@@ -90,6 +102,7 @@ pub(super) fn settings(
 ) -> anyhow::Result<Settings> {
     let Lease { duration, renew_deadline, retry_period, .. } = *lease;
     let timing = Timing { lease: duration, renew: renew_deadline, retry: retry_period };
+
     Ok(Settings {
         server,
         lease: lease_name(lease)?,

@@ -22,7 +22,7 @@ use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, Se
 use crate::features::{ClusterAccess, PoolInputs};
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::health::api_server;
-use crate::sources::kubernetes::{self, Publisher};
+use crate::sources::kubernetes::{self, Publisher, Watches};
 use crate::status::api::Reporter;
 
 /// Time allowed for the last API writes at shutdown.
@@ -52,73 +52,114 @@ pub(crate) async fn join(manager: Manager, options: ManagerOptions) -> anyhow::R
     let server = saved::enable(api::access(&manager), &manager).await;
     api_server::use_credentials(&server);
     let mut candidacy = candidacy(&manager, &server).await?;
-    let plane = manager.control_plane.as_ref();
-    if plane
-        .is_some_and(|plane| plane.health.is_some() && plane.balancer.is_some() && plane.elected)
-    {
-        warn!(
-            "control_plane_health_check_address: has no effect with lb_enable, which already \
-             excludes unresponsive API servers"
-        );
-    }
+    warn_of_unused_check(&manager);
+
     let leases = services_leases(&manager)?;
     let publisher = Publisher::default();
     let (source, watches, policy) =
         kubernetes::follow_with_features(manager.clone(), &server, leases.as_ref(), &publisher)
             .await?;
-    if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
-        let node = manager.node.clone();
-        candidacy.services = leases.map(|leases| ServiceElection { leases, node, nodes });
-    }
-    if let (Some(candidacy), Some(rules), Some(services)) =
-        (&mut candidacy, &manager.services, &watches.services)
-    {
-        candidacy.registry = Some(RegistrySettings::new(rules, services.clone())?);
-    }
+
     let mut lease = None;
-    if let Some(Candidacy { by: ElectionStore::Lease { settings, .. }, .. }) = &mut candidacy {
-        lease = Some(settings.lease.to_string());
-        if let Some(plane) = plane {
-            let named = source.config.vips.iter().filter(|(_, vip)| vip.named).map(|(it, _)| it);
-            let vips: Vec<IpAddr> = plane.vips.iter().chain(named).copied().collect();
-            settings.annotations.extend([lease::control_plane_annotation(&vips)]);
+    if let Some(candidacy) = &mut candidacy {
+        add_service_elections(candidacy, &manager, leases, &watches)?;
+
+        if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
+            lease = Some(settings.lease.to_string());
+            settings.annotations.extend(control_plane_annotation(&manager, &source.config));
         }
     }
-    let all_nodes = watches.nodes.clone();
-    let discovers = lease.is_some() || source.config.election.vrrp().is_some();
-    let discovery = watches.nodes.clone().filter(|_| discovers).map(|nodes| Discovery {
-        server: server.clone(),
-        node: manager.node.clone(),
-        key: if manager.services.is_some() { SERVICES_PEER } else { PEER },
-        port: manager.peer_port,
-        addresses: watches.link_address_updates,
-        vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
-        nodes,
-        leases: manager.services.as_ref().map_or(1, |services| services.leases),
-    });
-    let nodes = watches.nodes.map(|nodes| server.saved().confirmed(nodes));
+
+    let discovers_peers = lease.is_some() || source.config.election.vrrp().is_some();
+    let discovery = if discovers_peers { discovery(&manager, &server, &watches) } else { None };
     let pools = watches
         .services
         .clone()
         .map(|services| PoolInputs { policy: policy.policy.clone(), services });
-    let allocator = pools::allocator(&manager, &server, nodes, watches.reserved, policy).await?;
-    let services = watches.services.map(|services| server.saved().confirmed(services));
-    let reporter = Reporter::start(&manager, &server, services);
+
+    // What writes to the API must not act on saved state.
+    let confirmed_nodes = watches.nodes.clone().map(|nodes| server.saved().confirmed(nodes));
+    let allocator =
+        pools::allocator(&manager, &server, confirmed_nodes, watches.reserved, policy).await?;
+    let confirmed_services = watches.services.map(|services| server.saved().confirmed(services));
+    let reporter = Reporter::start(&manager, &server, confirmed_services);
+
     let keep_on_exit = manager.keeps_data_plane;
-    let api = Some(server.clone());
-    let cluster = Some(Cluster {
+    let cluster = Cluster {
         manager,
         options,
         lease,
         reporter,
-        server,
+        server: server.clone(),
         publisher,
         group: None,
-        nodes: all_nodes,
+        nodes: watches.nodes,
         allocator,
         pools,
-    });
-    Ok(Setup { source, keep_on_exit, candidacy, discovery, cluster, api })
+    };
+    Ok(Setup {
+        source,
+        keep_on_exit,
+        candidacy,
+        discovery,
+        cluster: Some(cluster),
+        api: Some(server),
+    })
+}
+
+fn warn_of_unused_check(manager: &Manager) {
+    let Some(plane) = &manager.control_plane else { return };
+
+    if plane.health.is_some() && plane.balancer.is_some() && plane.elected {
+        warn!(
+            "control_plane_health_check_address: has no effect with lb_enable, which already \
+             excludes unresponsive API servers"
+        );
+    }
+}
+
+fn add_service_elections(
+    candidacy: &mut Candidacy,
+    manager: &Manager,
+    leases: Option<lease::Shards>,
+    watches: &Watches,
+) -> anyhow::Result<()> {
+    if let Some(leases) = leases
+        && let Some(nodes) = watches.nodes.clone()
+    {
+        candidacy.services = Some(ServiceElection { leases, node: manager.node.clone(), nodes });
+    }
+
+    if let Some(settings) = &manager.services
+        && let Some(services) = watches.services.clone()
+    {
+        candidacy.registry = Some(RegistrySettings::new(settings, services)?);
+    }
+    Ok(())
+}
+
+/// Lists the control plane's VIPs on its Lease, including those given by name.
+fn control_plane_annotation(manager: &Manager, config: &Config) -> Option<(String, String)> {
+    let mut vips = manager.control_plane.as_ref()?.vips.clone();
+    for (address, vip) in config.vips.iter() {
+        if vip.named {
+            vips.push(*address);
+        }
+    }
+    Some(lease::control_plane_annotation(&vips))
+}
+
+fn discovery(manager: &Manager, server: &Access, watches: &Watches) -> Option<Discovery> {
+    Some(Discovery {
+        nodes: watches.nodes.clone()?,
+        server: server.clone(),
+        node: manager.node.clone(),
+        key: if manager.services.is_some() { SERVICES_PEER } else { PEER },
+        port: manager.peer_port,
+        addresses: watches.link_address_updates.clone(),
+        vips: manager.control_plane.as_ref().map(|plane| plane.vips.clone()).unwrap_or_default(),
+        leases: manager.services.as_ref().map_or(1, |services| services.leases),
+    })
 }
 
 impl Cluster {
@@ -139,17 +180,18 @@ impl Cluster {
         sources: &mut Sources,
         contested: mpsc::Sender<Vec<IpAddr>>,
     ) -> anyhow::Result<Option<GroupTasks>> {
-        let Manager { strict_lease: false, peer_port: port, services, .. } = &self.manager else {
+        if self.manager.strict_lease {
             return Ok(None);
+        }
+
+        let membership = Membership {
+            port: self.manager.peer_port,
+            has_services: self.manager.services.is_some(),
+            nodes: self.nodes.clone(),
         };
-        let (has_services, nodes) = (services.is_some(), self.nodes.clone());
-        let connections = sources.connect_group(*port, contested);
-        let tasks = GroupTasks::start(
-            config,
-            main,
-            Membership { port: *port, has_services, nodes },
-            connections,
-        )?;
+        let connections = sources.connect_group(membership.port, contested);
+        let tasks = GroupTasks::start(config, main, membership, connections)?;
+
         self.group = Some(tasks.handle.clone());
         Ok(Some(tasks))
     }

@@ -25,8 +25,10 @@ pub(super) async fn allocator(
     reserved: Reserved,
     policy: PolicyWatch,
 ) -> anyhow::Result<Option<Allocator>> {
-    let Some((services, nodes)) = manager.services.as_ref().zip(nodes) else { return Ok(None) };
+    let Some(services) = &manager.services else { return Ok(None) };
+    let Some(nodes) = nodes else { return Ok(None) };
     let Some(config_map) = services.pools.clone() else { return Ok(None) };
+
     let mut election = candidacy::settings(manager, &services.lease, server.clone())?;
     let [namespace, name] = LEASE.map(str::to_owned);
     election.lease = LeaseName { namespace, name };
@@ -34,6 +36,7 @@ pub(super) async fn allocator(
     election.name = format!("{}_{}", manager.node, manager.instance);
     // The allocator sends no write that could arrive after its leadership term.
     election.fenced = true;
+
     let client = candidacy::client(server, &election).await?;
     let class = services.class.clone();
     let settings = Settings {

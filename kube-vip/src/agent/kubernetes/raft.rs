@@ -1,7 +1,8 @@
 //! Fetches the Raft secret from a Kubernetes Secret on first start. Later starts do not need the API server.
 
-use std::fs;
+use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Context as _;
 use kube_vip_kubernetes::client::{self, Access};
@@ -20,16 +21,20 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const KEY: &str = "secret";
 
 /// Retries until an API client can be created: a cluster's first node starts before its kubeconfig exists.
-async fn api(server: &Access) -> Client {
+async fn wait_for_client(server: &Access) -> Client {
     let mut last_error = String::new();
     loop {
-        let way = server.look().await.map_err(anyhow::Error::from);
-        match way.and_then(|way| Ok(server.client(way)?)) {
+        match connect(server).await {
             Ok(client) => return client,
             Err(error) => warn_once(&mut last_error, format!("{error:#}")),
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+async fn connect(server: &Access) -> anyhow::Result<Client> {
+    let config = server.look().await?;
+    Ok(server.client(config)?)
 }
 
 /// Copies the Kubernetes Secret to the secret file, unless that file exists.
@@ -38,17 +43,17 @@ pub(super) async fn fetch_secret(
     fallback_namespace: &str,
     raft: &Raft,
 ) -> anyhow::Result<()> {
-    let (SecretSource::File(path), Some((namespace, name))) = (&raft.secret, &raft.secret_object)
-    else {
-        return Ok(());
-    };
+    let SecretSource::File(path) = &raft.secret else { return Ok(()) };
+    let Some((namespace, name)) = &raft.secret_object else { return Ok(()) };
     if path.exists() {
         return Ok(());
     }
+
     let namespace = namespace.clone().or_else(client::own_namespace);
     let namespace = namespace.unwrap_or_else(|| fallback_namespace.to_owned());
     info!("fetching the quorum secret from Secret {namespace}/{name} (first start only)");
-    let client = api(server).await;
+
+    let client = wait_for_client(server).await;
     let mut last_error = String::new();
     let text = loop {
         match secrets::text(&client, &namespace, name, KEY).await {
@@ -57,17 +62,23 @@ pub(super) async fn fetch_secret(
         }
         sleep(RETRY_INTERVAL).await;
     };
+
     let secrets: Secrets =
         text.parse().with_context(|| format!("invalid Secret {namespace}/{name}"))?;
-    let written = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let written = written.and_then(|()| secret_file::write(path, &secrets.text()));
-    written.with_context(|| format!("failed to write {}", path.display()))
+    save(path, &secrets).with_context(|| format!("failed to write {}", path.display()))
+}
+
+fn save(path: &Path, secrets: &Secrets) -> io::Result<()> {
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
+    }
+    secret_file::write(path, &secrets.text())
 }
 
 /// Logs the error unless it repeats the previous one.
-fn warn_once(last_error: &mut String, why: String) {
-    if *last_error != why {
-        warn!("waiting for the API server: {why}");
-        *last_error = why;
+fn warn_once(last_error: &mut String, error: String) {
+    if *last_error != error {
+        warn!("waiting for the API server: {error}");
+        *last_error = error;
     }
 }

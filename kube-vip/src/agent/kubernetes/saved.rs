@@ -25,6 +25,7 @@ pub(super) async fn enable(server: Access, manager: &Manager) -> Access {
         );
         return server;
     }
+
     let instance = instance::file_name(&manager.instance);
     server.with_storage(Files { dir, instance, scope: scope(manager).await })
 }
@@ -36,6 +37,7 @@ pub(in crate::agent) async fn close(state: &SavedState, instance: &str, mode: Sh
     if keeps {
         return;
     }
+
     for (path, result) in state_file::remove_all(&run_dir(), instance) {
         if let Err(error) = result {
             warn!("failed to remove {}: {error}; run `kube-vip cleanup`", path.display());
@@ -51,21 +53,27 @@ async fn scope(manager: &Manager) -> String {
         address: manager.kubernetes.address.clone(),
         ..ClientOptions::default()
     };
-    let cluster = connect(&options).await.ok().map(|it| (it.cluster_url.to_string(), it.root_cert));
-    let (plane, services) = (manager.control_plane.as_ref(), manager.services.as_ref());
-    let leases = [plane.map(|it| &it.lease), services.map(|it| &it.lease)];
+    let cluster = connect(&options)
+        .await
+        .ok()
+        .map(|config| (config.cluster_url.to_string(), config.root_cert));
+
+    let plane = manager.control_plane.as_ref();
+    let services = manager.services.as_ref();
+    let leases = [plane.map(|plane| &plane.lease), services.map(|services| &services.lease)];
     let settings = serde_json::json!([
         cluster,
         manager.node,
         own_namespace(),
-        services.map(|it| [&it.namespace]),
-        plane.map(|it| it.balancer.is_some()),
-        leases.map(|lease| lease.map(|it| (&it.namespace, &it.fallback_namespace))),
+        services.map(|services| [&services.namespace]),
+        plane.map(|plane| plane.balancer.is_some()),
+        leases.map(|lease| lease.map(|lease| (&lease.namespace, &lease.fallback_namespace))),
         manager.mode.is_routed() || manager.bgp.is_some(),
-        manager.bgp.as_ref().map(|it| &it.secret),
+        manager.bgp.as_ref().map(|bgp| &bgp.secret),
         manager.wireguard_namespace,
     ]);
-    let metallb = services.and_then(|it| it.metallb.as_deref()).unwrap_or_default();
+
+    let metallb = services.and_then(|services| services.metallb.as_deref()).unwrap_or_default();
     format!("{:x}", Sha256::digest(format!("{settings}{metallb}")))
 }
 

@@ -23,10 +23,13 @@ impl DeadHosts {
     /// The nodes in this host's tables. With eBPF, a non-owner's tables must agree with the owner's.
     pub(super) fn targets(view: &View) -> BTreeSet<IpAddr> {
         let has_tables = view.forwards.is_none() || plan::is_entry(view);
-        let peers = plan::watched_peers(view).filter(|_| has_tables);
-        peers
-            .filter_map(|peer| peer.addresses.iter().min_by_key(|it| it.is_ipv6()))
-            .copied()
+        if !has_tables {
+            return BTreeSet::new();
+        }
+
+        // One address is enough, preferably IPv4.
+        plan::watched_peers(view)
+            .filter_map(|peer| peer.addresses.iter().copied().min_by_key(IpAddr::is_ipv6))
             .collect()
     }
 
@@ -43,26 +46,23 @@ impl DeadHosts {
         pace: &Pace,
         now: Instant,
     ) -> bool {
-        let is_dead = |peer: &&Peer| {
-            if self.contains(peer) && is_unconfirmed(&peer.id) {
-                return true;
-            }
-            let since = peer.addresses.iter().find_map(|address| down.get(address));
-            since.is_some_and(|since| {
-                let mut answers = peer.addresses.iter().filter_map(|address| probes.get(address));
-                // By then the slower sources agree, unless the host has merely begun to filter the probes.
-                now < *since + RESET_AFTER * pace.usual_factor()
-                    && !answers.any(|probe| matches!(probe, Probe::Answered(it) if it.at > *since))
-            })
-        };
         let mut dead = BTreeSet::new();
-        for peer in peers.iter().filter(is_dead) {
-            if !self.contains(peer) {
+        for peer in peers {
+            let was_dead = self.contains(peer);
+            let stays_dead = was_dead && is_unconfirmed(&peer.id);
+            if !stays_dead && !has_just_failed(peer, down, probes, pace, now) {
+                continue;
+            }
+
+            if !was_dead {
                 warn!(node = %peer.id, "the node has stopped answering; new connections avoid its backends");
             }
             dead.extend(&peer.addresses);
         }
-        std::mem::replace(&mut self.0, dead) != self.0
+
+        let has_changed = self.0 != dead;
+        self.0 = dead;
+        has_changed
     }
 
     /// Asks the peers to probe the dead nodes now. In a large cluster, only owners probe all nodes often.
@@ -74,7 +74,7 @@ impl DeadHosts {
 
     /// The addresses in an owner's [hints](Self::hints).
     pub(super) fn parse_hints(excluded: &BTreeSet<String>) -> BTreeSet<IpAddr> {
-        excluded.iter().filter_map(|it| it.strip_prefix(HINT_PREFIX)?.parse().ok()).collect()
+        excluded.iter().filter_map(|entry| entry.strip_prefix(HINT_PREFIX)?.parse().ok()).collect()
     }
 
     pub(super) fn contains(&self, peer: &Peer) -> bool {
@@ -85,6 +85,26 @@ impl DeadHosts {
     pub(super) fn mark(&self, probes: &mut Probes, hops: &mut Hops) {
         mark(self.0.iter(), probes, hops);
     }
+}
+
+fn has_just_failed(
+    peer: &Peer,
+    down: &BTreeMap<IpAddr, Instant>,
+    probes: &Probes,
+    pace: &Pace,
+    now: Instant,
+) -> bool {
+    let Some(&since) = peer.addresses.iter().find_map(|address| down.get(address)) else {
+        return false;
+    };
+
+    // By then the slower sources agree, unless the host has merely begun to filter the probes.
+    if now >= since + RESET_AFTER * pace.usual_factor() {
+        return false;
+    }
+
+    let mut results = peer.addresses.iter().filter_map(|address| probes.get(address));
+    !results.any(|probe| matches!(probe, Probe::Answered(reply) if reply.at > since))
 }
 
 /// Marks addresses as silent and unresolved.

@@ -138,6 +138,7 @@ impl Timer {
             && !peer.addresses.iter().any(|address| seen.down.contains_key(address));
         let has_answered = self.has_answered(peer, seen);
         let is_back = is_kernel_up || has_answered;
+
         if is_back && self.host.had_data_plane() {
             self.probe_deadline.get_or_insert(now + PROBE_TIMEOUT * seen.probe_factor.max(1));
         } else if self.probe_deadline.take().is_some() && self.host.keeps_connections() {

@@ -2,14 +2,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use super::Snapshot;
+use super::services::is_delegated;
 use crate::agent::state::State;
-use crate::config::{Config, ServiceCondition, TransportAddr};
+use crate::config::{Config, TransportAddr};
 use crate::connections::{Port, Verdict};
 use crate::drivers::dataplane::{self, Balancer};
-use crate::drivers::proxy::Traffic;
 use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
 use crate::status::{
     BackendPath, BackendState, BackendStatus, Code, ConnectionStatus, FrontendStatus, HealthStatus,
@@ -21,67 +21,78 @@ pub(super) fn frontends<'a>(
     snapshot: &Snapshot,
     planned: impl Iterator<Item = (&'a TransportAddr, &'a Arc<Frontend>)>,
 ) -> Vec<FrontendStatus> {
-    planned
-        .map(|(port, frontend)| {
-            let traffic = snapshot.traffic.frontend(*port, frontend.size);
-            FrontendStatus {
-                name: frontend.name.to_string(),
-                address: port.0,
-                port: port.1,
-                protocol: port.2.name().to_owned(),
-                packets: traffic.packets,
-                bytes: traffic.bytes,
-                backends: backends(snapshot, port, frontend),
-            }
-        })
-        .collect()
+    let mut all = Vec::new();
+    for (key, frontend) in planned {
+        let (address, port, protocol) = *key;
+        let traffic = snapshot.traffic.frontend(*key, frontend.size);
+
+        all.push(FrontendStatus {
+            name: frontend.name.to_string(),
+            address,
+            port,
+            protocol: protocol.name().to_owned(),
+            packets: traffic.packets,
+            bytes: traffic.bytes,
+            backends: backends(snapshot, key, frontend),
+        });
+    }
+    all
 }
 
 /// A note on a frontend whose backends all fail their checks.
 pub(super) fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
-    let (address, name) = (SocketAddr::new(port.0, port.1), &frontend.name);
-    let note = format!("{name} at {address}: all backends are unhealthy; failing open");
-    frontend.all_down.then_some(note)
+    if !frontend.all_down {
+        return None;
+    }
+
+    let (vip, number, _) = *port;
+    let address = SocketAddr::new(vip, number);
+    Some(format!("{} at {address}: all backends are unhealthy; failing open", frontend.name))
 }
 
 /// A note on a proxy whose backends all fail their checks.
 pub(super) fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
-    let (name, some) = (&proxy.name, !proxy.upstreams.is_empty());
-    let unavailable = proxy.upstreams.iter().all(|upstream| upstream.share() == 0);
-    match proxy.all_down {
-        true => Some(format!("{name} at {address}: all backends are unhealthy; failing open")),
-        false if some && unavailable => {
-            let answer =
-                if proxy.upstreams[0].backend.authority.is_empty() { "a reset" } else { "503" };
-            Some(format!("{name} at {address}: no backend available; clients get {answer}"))
-        }
-        false => None,
+    let name = &proxy.name;
+    if proxy.all_down {
+        return Some(format!("{name} at {address}: all backends are unhealthy; failing open"));
     }
+    if proxy.upstreams.iter().any(|upstream| upstream.share() > 0) {
+        return None;
+    }
+
+    let is_tcp = proxy.upstreams.first()?.backend.authority.is_empty();
+    let answer = if is_tcp { "a reset" } else { "503" };
+    Some(format!("{name} at {address}: no backend available; clients get {answer}"))
 }
 
 pub(super) fn proxies(state: &State) -> Vec<ProxyStatus> {
-    let of = |(address, proxy): (&SocketAddr, &Proxy)| {
-        let traffic = state.drivers.proxies.traffic(address);
-        let count = |counter: fn(&Traffic) -> &AtomicU64| {
-            traffic.as_ref().map_or(0, |traffic| counter(traffic).load(Ordering::Relaxed))
-        };
-        let total: u32 = proxy.upstreams.iter().map(|it| u32::from(it.share())).sum();
-        ProxyStatus {
-            name: proxy.name.clone(),
-            address: address.ip(),
-            port: address.port(),
-            listening: traffic.is_some(),
-            connections: count(|traffic| &traffic.connections),
-            requests: count(|traffic| &traffic.requests),
-            failed: count(|traffic| &traffic.failed),
-            backends: proxy
-                .upstreams
-                .iter()
-                .map(|upstream| proxied(state, proxy, upstream, total))
-                .collect(),
-        }
-    };
-    state.desired.proxies.iter().map(of).collect()
+    state
+        .desired
+        .proxies
+        .iter()
+        .map(|(address, proxy)| proxy_status(state, address, proxy))
+        .collect()
+}
+
+fn proxy_status(state: &State, address: &SocketAddr, proxy: &Proxy) -> ProxyStatus {
+    let traffic = state.drivers.proxies.traffic(address);
+    let listening = traffic.is_some();
+    let traffic = traffic.unwrap_or_default();
+
+    let total: u32 = proxy.upstreams.iter().map(|upstream| u32::from(upstream.share())).sum();
+    let backends =
+        proxy.upstreams.iter().map(|upstream| upstream_status(state, proxy, upstream, total));
+
+    ProxyStatus {
+        name: proxy.name.clone(),
+        address: address.ip(),
+        port: address.port(),
+        listening,
+        connections: traffic.connections.load(Ordering::Relaxed),
+        requests: traffic.requests.load(Ordering::Relaxed),
+        failed: traffic.failed.load(Ordering::Relaxed),
+        backends: backends.collect(),
+    }
 }
 
 /// Why a healthy backend gets no connections, if it is a backup.
@@ -91,11 +102,19 @@ fn standby(config: &Config, balancer: &str, backend: &SocketAddr, weight: u16) -
 }
 
 fn failure(health: &Health) -> Option<String> {
-    health.error.clone().or_else(|| health.is_pending().then(|| "not checked yet".to_owned()))
+    if health.error.is_none() && health.is_pending() {
+        return Some("not checked yet".to_owned());
+    }
+    health.error.clone()
 }
 
-fn proxied(state: &State, proxy: &Proxy, upstream: &Upstream, total: u32) -> ProxyBackendStatus {
-    let fails = match &upstream.health {
+fn upstream_status(
+    state: &State,
+    proxy: &Proxy,
+    upstream: &Upstream,
+    total: u32,
+) -> ProxyBackendStatus {
+    let exclusion = match &upstream.health {
         _ if !upstream.excluded => None,
         Some(health) if !health.up => failure(health),
         _ => Some("this address leads back to the proxy itself".to_owned()),
@@ -105,7 +124,7 @@ fn proxied(state: &State, proxy: &Proxy, upstream: &Upstream, total: u32) -> Pro
         url: upstream.backend.url(),
         address: upstream.backend.address,
         state: if upstream.excluded { BackendState::NotReady } else { BackendState::Ready },
-        reason: fails.or_else(|| {
+        reason: exclusion.or_else(|| {
             standby(&state.config, &proxy.name, &upstream.backend.address, upstream.backend.weight)
         }),
         health: upstream.health.as_ref().map(health),
@@ -123,101 +142,141 @@ fn health(health: &Health) -> HealthStatus {
 }
 
 fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
-    let (port, verdicts) = (Port::of(key), snapshot.connections.verdicts());
-    let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
-        ForwardingPath::None(_) => 0,
-        ForwardingPath::Here
-        | ForwardingPath::Peer
-        | ForwardingPath::Tunnel
-        | ForwardingPath::Link(_)
-        | ForwardingPath::Kernel(_)
-        | ForwardingPath::Nat(_) => u32::from(backend.share()),
-    };
     let backends = frontend.served_by();
-    let total: u32 = backends.iter().map(weight_of).sum();
-    let has_no_endpoint = frontend.pods.as_ref().is_some_and(|pods| {
-        !pods.balancer.serving_endpoints().any(|pod| pod.address.is_ipv4() == key.0.is_ipv4())
-    });
-    let has_placeholder = || {
-        let inputs = snapshot.connections.inputs();
-        let service = port.and_then(|port| inputs.service(port));
-        service.is_some_and(|service| {
-            service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED)
-        })
+    let total: u32 = backends.values().map(effective_weight).sum();
+    let common_fault = frontend_fault(snapshot, key, frontend);
+    let (_, _, protocol) = *key;
+
+    let mut all = Vec::new();
+    for (address, backend) in backends.iter() {
+        let fault = backend_fault(snapshot, backend, common_fault.as_ref());
+        let (connections, reason) = connection_status(snapshot, key, *address, fault);
+        let is_ready = reason.is_none() && !backend.excluded;
+        let traffic = snapshot.traffic.backend(&dataplane::server(protocol, *address));
+
+        all.push(BackendStatus {
+            address: address.ip(),
+            port: address.port(),
+            node: backend.node.as_deref().map(str::to_owned),
+            way: backend_path(&backend.way),
+            state: if is_ready { BackendState::Ready } else { BackendState::NotReady },
+            reason: reason
+                .or_else(|| standby(&snapshot.config, &frontend.name, address, backend.weight)),
+            health: backend.health.as_deref().map(health),
+            agreed: backend.agreed,
+            weight: backend.weight,
+            share: f64::from(effective_weight(backend)) / f64::from(total.max(1)),
+            packets: traffic.sent.packets,
+            bytes: traffic.sent.bytes,
+            reply_packets: traffic.replies.packets,
+            reply_bytes: traffic.replies.bytes,
+            connections,
+        });
+    }
+    all
+}
+
+fn effective_weight(backend: &plan::Backend) -> u32 {
+    match backend.way {
+        ForwardingPath::None(_) => 0,
+        _ => backend.share().into(),
+    }
+}
+
+fn backend_path(path: &ForwardingPath) -> BackendPath {
+    match path {
+        ForwardingPath::Here => BackendPath::Here,
+        ForwardingPath::Peer | ForwardingPath::Link(_) => BackendPath::Peer,
+        ForwardingPath::Tunnel => BackendPath::Tunnel,
+        ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => BackendPath::Nat,
+        ForwardingPath::None(_) => BackendPath::None,
+    }
+}
+
+/// Why the plan gives a backend no new connections.
+type Fault = (Code, String);
+
+/// A fault that all backends of the frontend share.
+fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Option<Fault> {
+    if let Balancer::Nobody(reason) = &snapshot.balancer {
+        return Some((Code::BackendUnreachable, reason.clone()));
+    }
+
+    let (vip, ..) = key;
+    let mut endpoints = frontend.pods.as_ref()?.balancer.serving_endpoints();
+    if endpoints.any(|pod| pod.address.is_ipv4() == vip.is_ipv4()) {
+        return None;
+    }
+
+    // The backend of a delegated Service stands for the service proxy.
+    let inputs = snapshot.connections.inputs();
+    let service = Port::of(key).and_then(|port| inputs.service(port));
+    if service.is_some_and(|service| is_delegated(service)) {
+        return None;
+    }
+
+    let reason = "the Pod does not serve; only its open sessions continue";
+    Some((Code::BackendNotServing, reason.to_owned()))
+}
+
+fn backend_fault(
+    snapshot: &Snapshot,
+    backend: &plan::Backend,
+    common_fault: Option<&Fault>,
+) -> Option<Fault> {
+    if let ForwardingPath::None(reason) = &backend.way {
+        return Some((Code::BackendUnreachable, reason.clone()));
+    }
+    if let Some(fault) = common_fault {
+        return Some(fault.clone());
+    }
+    if !backend.excluded {
+        return None;
+    }
+
+    let health = backend.health.as_deref();
+    let is_down_here = health.is_some_and(|health| !health.up);
+    let reason = if is_down_here || backend.agreed != Some(false) {
+        failure(health?)?
+    } else if snapshot.summary.quorum.is_some() {
+        "reported down by a majority of hosts".to_owned()
+    } else {
+        "reported down by the owner".to_owned()
     };
-    let unavailable = match &snapshot.balancer {
-        Balancer::Programs | Balancer::Rules if has_no_endpoint && !has_placeholder() => Some((
-            Code::BackendNotServing,
-            "the Pod does not serve; only its open sessions continue".to_owned(),
-        )),
-        Balancer::Programs | Balancer::Rules => None,
-        Balancer::Nobody(reason) => Some((Code::BackendUnreachable, reason.clone())),
+    Some((Code::BackendUnhealthy, reason))
+}
+
+/// Also returns why the backend is not ready. A failed probe says more than the plan's `fault`, and replaces it.
+fn connection_status(
+    snapshot: &Snapshot,
+    key: &TransportAddr,
+    backend: SocketAddr,
+    fault: Option<Fault>,
+) -> (ConnectionStatus, Option<String>) {
+    let monitor = &snapshot.connections;
+    let (mut cause, mut reason) = fault.unzip();
+
+    let mut problem = None;
+    if let Some(port) = Port::of(key) {
+        let has_failed =
+            matches!(monitor.verdicts().verdict(port, backend), Some(Verdict::Fails(_)));
+        if has_failed || reason.is_none() {
+            problem = monitor.problem(port, backend);
+        }
+        if has_failed && let Some(condition) = &problem {
+            cause = None;
+            reason = Some(condition.message.clone());
+        }
+    }
+
+    let (_, _, protocol) = *key;
+    let server = dataplane::server(protocol, backend);
+    let status = ConnectionStatus {
+        handshakes: monitor.handshakes(&server),
+        shared: snapshot.traffic.is_shared(&server),
+        problem: problem.clone().map(Into::into),
+        probed: problem.map(Box::new),
+        cause,
     };
-    backends
-        .iter()
-        .map(|(address, backend)| {
-            let server = dataplane::server(key.2, *address);
-            let traffic = snapshot.traffic.backend(&server);
-            let (path, reason) = match &backend.way {
-                ForwardingPath::Here => (BackendPath::Here, None),
-                ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
-                ForwardingPath::Tunnel => (BackendPath::Tunnel, None),
-                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => (BackendPath::Nat, None),
-                ForwardingPath::None(reason) => {
-                    (BackendPath::None, Some((Code::BackendUnreachable, reason.clone())))
-                }
-            };
-            let reason = reason.or_else(|| unavailable.clone());
-            let seen = backend.health.as_deref().filter(|health| !health.up);
-            let others = match snapshot.summary.quorum {
-                Some(_) => "reported down by a majority of hosts",
-                None => "reported down by the owner",
-            };
-            let fails = || match seen {
-                None if backend.agreed == Some(false) => Some(others.to_owned()),
-                _ => failure(backend.health.as_deref()?),
-            };
-            let reason = reason.or_else(|| {
-                if backend.excluded { Some((Code::BackendUnhealthy, fails()?)) } else { None }
-            });
-            let verdict = port.and_then(|port| verdicts.verdict(port, *address));
-            let has_failed = matches!(verdict, Some(Verdict::Fails(_)));
-            let problem = port.filter(|_| has_failed || reason.is_none());
-            let problem = problem.and_then(|port| snapshot.connections.problem(port, *address));
-            let failure = problem.as_ref().filter(|_| has_failed);
-            let (cause, reason) = match failure {
-                Some(condition) => (None, Some(condition.message.clone())),
-                None => reason.unzip(),
-            };
-            let share = f64::from(weight_of((address, backend))) / f64::from(total.max(1));
-            BackendStatus {
-                address: address.ip(),
-                port: address.port(),
-                node: backend.node.as_deref().map(str::to_owned),
-                way: path,
-                state: if reason.is_none() && !backend.excluded {
-                    BackendState::Ready
-                } else {
-                    BackendState::NotReady
-                },
-                reason: reason
-                    .or_else(|| standby(&snapshot.config, &frontend.name, address, backend.weight)),
-                health: backend.health.as_deref().map(health),
-                agreed: backend.agreed,
-                weight: backend.weight,
-                share,
-                packets: traffic.sent.packets,
-                bytes: traffic.sent.bytes,
-                reply_packets: traffic.replies.packets,
-                reply_bytes: traffic.replies.bytes,
-                connections: ConnectionStatus {
-                    handshakes: snapshot.connections.handshakes(&server),
-                    shared: snapshot.traffic.is_shared(&server),
-                    problem: problem.clone().map(Into::into),
-                    probed: problem.map(Box::new),
-                    cause,
-                },
-            }
-        })
-        .collect()
+    (status, reason)
 }

@@ -34,7 +34,7 @@ impl HostConditions {
         all.add_election(state);
         all.add_host(state);
 
-        if !state.ready {
+        if !state.has_started {
             all.add(Code::Starting, ["the agent is starting"]);
         }
         all.add_data_plane(state);
@@ -87,7 +87,7 @@ impl HostConditions {
             self.add(code, [notice]);
         }
 
-        self.add(Code::EndpointNotServed, &state.unserved);
+        self.add(Code::EndpointNotServed, &state.bind_errors);
     }
 
     fn add_election(&mut self, state: &State) {
@@ -117,7 +117,7 @@ impl HostConditions {
 
         self.add(Code::OtherLinkDown, view.dead_links().problems(&view.links));
         self.add(Code::FirewallRuleBypassed, &state.firewall_warnings);
-        self.add(Code::ForeignAddress, &state.foreign);
+        self.add(Code::ForeignAddress, &state.foreign_addresses);
         self.add(Code::StrictReversePath, reverse_path::notices(config.interfaces()));
     }
 

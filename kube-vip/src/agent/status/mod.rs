@@ -29,7 +29,7 @@ use super::kubernetes::api;
 use crate::agent::state::State;
 use crate::config::LocalClients;
 use crate::drivers::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
-use crate::drivers::peers::{Progress, Report};
+use crate::drivers::peers::Report;
 use crate::features::Applied;
 use crate::linux::process::{self, Usage};
 use crate::plan;
@@ -58,7 +58,9 @@ fn summary(
 ) -> Status {
     let mut status = without_features(state, conditions);
     let applied = Applied { selection, ..state.applied() };
-    state.drivers.features.iter().for_each(|feature| feature.report(&applied, &mut status));
+    for feature in &state.drivers.features {
+        feature.report(&applied, &mut status);
+    }
     status
 }
 
@@ -83,7 +85,7 @@ fn without_features(state: &State, conditions: &HostConditions) -> Status {
         quorum: state.quorum.as_ref().map(quorum::status),
         vrrp: state.vrrp.clone(),
         replication: state.drivers.peers.as_ref().map(|peers| replication(state, peers.report())),
-        kubernetes: state.api.as_ref().map(|it| api::status(it, state.cluster.as_ref())),
+        kubernetes: state.api.as_ref().map(|server| api::status(server, state.cluster.as_ref())),
         process: Some(process(process::usage())),
         routing: routing::routing(state),
         proxies: proxies(state),
@@ -106,10 +108,12 @@ fn data_plane(state: &State) -> DataPlaneStatus {
     let unavailable = state.drivers.dataplane.unavailable.clone();
     let (kind, reason) = match state.drivers.dataplane.balancer() {
         Balancer::Programs => (DataPlaneKind::Programs, None),
-        Balancer::Rules => (DataPlaneKind::Nftables, unavailable.clone()),
+        Balancer::Rules => (DataPlaneKind::Nftables, unavailable),
         Balancer::Nobody(reason) => (DataPlaneKind::None, Some(reason)),
     };
-    DataPlaneStatus { kind, reason, remedy: unavailable.and_then(|_| dataplane::remedy()) }
+
+    let remedy = if state.has_programs() { None } else { dataplane::remedy() };
+    DataPlaneStatus { kind, reason, remedy }
 }
 
 /// The mechanism that ends this host's ownership if the agent hangs.
@@ -118,7 +122,7 @@ fn fence(state: &State) -> FenceStatus {
         FenceMechanism::Programs => FenceStrength::Programs,
         FenceMechanism::Rules => FenceStrength::Nftables,
         // A pre-existing address never expires.
-        FenceMechanism::Lifetime if state.foreign.is_empty() => FenceStrength::Lifetime,
+        FenceMechanism::Lifetime if state.foreign_addresses.is_empty() => FenceStrength::Lifetime,
         FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
     };
     FenceStatus { strength, reason: state.drivers.dataplane.nftables_error().map(str::to_owned) }
@@ -126,46 +130,41 @@ fn fence(state: &State) -> FenceStatus {
 
 fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
+
     // The main VIP interface is listed first. A newer configuration may not have been applied yet.
     let names = state.view.config.interfaces();
-    let names = names.filter(|name| state.desired.dataplane.uplinks.contains_key(*name));
     names
-        .map(|name| match attached.get(name) {
-            Some(Attachment { ingress, egress, reason, .. }) => UplinkStatus {
-                name: name.clone(),
-                xdp: match ingress {
-                    Ingress::Native => XdpMode::Native,
-                    Ingress::Generic => XdpMode::Generic,
-                    Ingress::Tc => XdpMode::Tc,
-                    Ingress::None => XdpMode::None,
-                },
-                egress: egress_mode(*egress),
-                reason: reason.clone(),
-            },
-            None => UplinkStatus {
-                name: name.clone(),
-                xdp: XdpMode::None,
-                egress: EgressMode::None,
-                reason: state.drivers.dataplane.unavailable.clone(),
-            },
-        })
+        .filter(|name| state.desired.dataplane.uplinks.contains_key(*name))
+        .map(|name| hooks(state, name, attached.get(name).copied()))
         .collect()
+}
+
+fn hooks(state: &State, name: &str, attachment: Option<&Attachment>) -> UplinkStatus {
+    let name = name.to_owned();
+    let Some(Attachment { ingress, egress, reason, .. }) = attachment else {
+        let reason = state.drivers.dataplane.unavailable.clone();
+        return UplinkStatus { name, xdp: XdpMode::None, egress: EgressMode::None, reason };
+    };
+
+    let xdp = match ingress {
+        Ingress::Native => XdpMode::Native,
+        Ingress::Generic => XdpMode::Generic,
+        Ingress::Tc => XdpMode::Tc,
+        Ingress::None => XdpMode::None,
+    };
+    UplinkStatus { name, xdp, egress: egress_mode(*egress), reason: reason.clone() }
 }
 
 fn reply_devices(state: &State) -> Vec<ReplyDeviceStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
-    let of = |name: &String| {
-        let attachment = attached.get(name);
-        ReplyDeviceStatus {
-            name: name.clone(),
-            egress: attachment.map_or(EgressMode::None, |at| egress_mode(at.egress)),
-            reason: match attachment {
-                Some(attachment) => attachment.reason.clone(),
-                None => state.drivers.dataplane.unavailable.clone(),
-            },
-        }
-    };
-    state.desired.dataplane.reply_devices.keys().map(of).collect()
+
+    let mut devices = Vec::new();
+    for name in state.desired.dataplane.reply_devices.keys() {
+        let UplinkStatus { name, egress, reason, .. } =
+            hooks(state, name, attached.get(name).copied());
+        devices.push(ReplyDeviceStatus { name, egress, reason });
+    }
+    devices
 }
 
 fn egress_mode(egress: Egress) -> EgressMode {
@@ -183,6 +182,7 @@ fn clients(state: &State) -> ClientsStatus {
         LocalClients::All => "all",
         LocalClients::None => "none",
     };
+
     ClientsStatus {
         processes: processes.to_owned(),
         way: if sockets.cgroup().is_some() { ClientsPath::Led } else { ClientsPath::Owner },
@@ -199,7 +199,8 @@ fn replication(state: &State, mut report: Report) -> ReplicationStatus {
         // Without keepalives, the state of an idle connection is unknown.
         report.sent.retain(|_, progress| progress.behind > 0);
     }
-    let host = |(id, progress): (String, Progress)| ReplicationHostStatus {
+
+    let hosts = report.sent.into_iter().map(|(id, progress)| ReplicationHostStatus {
         id,
         reached: progress.reached,
         translations: progress.translations,
@@ -207,9 +208,10 @@ fn replication(state: &State, mut report: Report) -> ReplicationStatus {
         behind: progress.behind,
         sweeping: progress.sweeping,
         lag_ms: progress.lag.as_millis() as u64,
-    };
+    });
+
     ReplicationStatus {
-        hosts: report.sent.into_iter().map(host).collect(),
+        hosts: hosts.collect(),
         translations: report.translations,
         strays: report.strays,
         refused: report.refused,

@@ -9,16 +9,18 @@ use crate::status::{Condition, Overview, Status};
 const MAX_ROWS: usize = 50;
 
 /// The first VIPs and frontends whose name or address contains `search`.
-pub(in super::super) fn overview(snapshot: &Snapshot, search: &str) -> Overview {
-    let (planned, search) = (&snapshot.desired.dataplane, search.trim().to_lowercase());
-    let has_address = |address: &IpAddr| search.is_empty() || address.to_string().contains(&search);
-    let ports = planned
-        .frontends
-        .iter()
-        .filter(|(port, it)| has_address(&port.0) || it.name.to_lowercase().contains(&search));
+pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview {
+    let planned = &snapshot.desired.dataplane;
+    let search = search.trim().to_lowercase();
+
+    let ports = planned.frontends.iter().filter(|((vip, ..), frontend)| {
+        matches(vip, &search) || frontend.name.to_lowercase().contains(&search)
+    });
     let frontends = frontends(snapshot, ports.take(MAX_ROWS));
-    let listed: BTreeSet<_> = frontends.iter().map(|it| it.address).collect();
-    let addresses = planned.vips.iter().filter(|(it, _)| listed.contains(it) || has_address(it));
+
+    let listed: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
+    let addresses =
+        planned.vips.iter().filter(|(vip, _)| listed.contains(vip) || matches(vip, &search));
 
     let mut conditions = Vec::new();
     add_conditions(&mut conditions, snapshot);
@@ -34,4 +36,8 @@ pub(in super::super) fn overview(snapshot: &Snapshot, search: &str) -> Overview 
         total_vips: snapshot.config.vips.len(),
         total_frontends: planned.frontends.len(),
     }
+}
+
+fn matches(address: &IpAddr, search: &str) -> bool {
+    search.is_empty() || address.to_string().contains(search)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use anyhow::bail;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use kube_vip_base::CowMap;
@@ -18,66 +19,80 @@ use crate::text::{nearest, quote};
 const CHUNK_SIZE: usize = 128;
 
 /// The Services that match `NAMESPACE/NAME`, `NAME` in any namespace or a VIP.
-pub(super) fn select<'a>(config: &'a Config, asked: &str) -> Vec<&'a Arc<Service>> {
-    let word = asked.trim().to_lowercase();
-    let (namespace, name) = word.split_once('/').map_or((None, &*word), |(a, b)| (Some(a), b));
-    let address = word.parse().ok();
-    let is_selected = |it: &&Arc<Service>| {
-        address.is_some_and(|address| it.vips.contains(&address))
-            || *it.name.name == *name
-                && namespace.is_none_or(|namespace| *it.name.namespace == *namespace)
-    };
-    config.services.values().filter(is_selected).collect()
+pub(super) fn select<'a>(config: &'a Config, query: &str) -> Vec<&'a Arc<Service>> {
+    let query = query.trim().to_lowercase();
+    let (namespace, name) = split_name(&query);
+    let address = query.parse().ok();
+
+    let mut found = Vec::new();
+    for service in config.services.values() {
+        let has_address = address.is_some_and(|address| service.vips.contains(&address));
+        let has_name = *service.name.name == *name
+            && namespace.is_none_or(|namespace| *service.name.namespace == *namespace);
+        if has_address || has_name {
+            found.push(service);
+        }
+    }
+    found
+}
+
+fn split_name(query: &str) -> (Option<&str>, &str) {
+    match query.split_once('/') {
+        Some((namespace, name)) => (Some(namespace), name),
+        None => (None, query),
+    }
+}
+
+/// Advice for a query that matches no Service.
+fn hint(config: &Config, query: &str) -> String {
+    let query = query.trim().to_lowercase();
+    let (_, name) = split_name(&query);
+    let names: Vec<&str> = config.services.keys().map(|service| &*service.name).collect();
+
+    if let Some(similar) = nearest(name, &names)
+        && let Some(service) = config.services.keys().find(|service| *service.name == *similar)
+    {
+        return format!("did you mean {service}?");
+    }
+    "only those of type LoadBalancer are served, and `kube-vip status` lists them".to_owned()
 }
 
 /// The status with only the [selected](select) Services, and their addresses and ports.
 ///
 /// # Errors
 /// No Service matches.
-pub(in super::super) fn of_service(snapshot: &Snapshot, asked: &str) -> Result<Status, String> {
-    let (all, planned) = (&snapshot.config.services, &snapshot.desired.dataplane);
-    let found = select(&snapshot.config, asked);
+pub(in crate::agent) fn of_service(snapshot: &Snapshot, query: &str) -> anyhow::Result<Status> {
+    let found = select(&snapshot.config, query);
     if found.is_empty() {
-        let word = asked.trim().to_lowercase();
-        let name = word.split_once('/').map_or(&*word, |(_, name)| name);
-        let names: Vec<&str> = all.keys().map(|it| &*it.name).collect();
-        let near = nearest(name, &names).and_then(|near| all.keys().find(|it| *it.name == *near));
-        let hint = near.map_or(
-            "only those of type LoadBalancer are served, and `kube-vip status` lists them"
-                .to_owned(),
-            |near| format!("did you mean {near}?"),
-        );
-        return Err(format!("unknown Service {}; {hint}", quote(asked)));
+        bail!("unknown Service {}; {}", quote(query), hint(&snapshot.config, query));
     }
-    let addresses: BTreeSet<_> = found.iter().flat_map(|it| &it.vips).collect();
-    let ports: BTreeSet<_> = found.iter().flat_map(|it| ports(it)).collect();
+
+    let planned = &snapshot.desired.dataplane;
+    let addresses: BTreeSet<_> = found.iter().flat_map(|service| &service.vips).collect();
+    let used_vips = addresses.into_iter().filter_map(|vip| Some((vip, planned.vips.get(vip)?)));
+
+    let ports: BTreeSet<_> = found.iter().flat_map(|service| ports(service)).collect();
+    let used_frontends = ports.iter().filter_map(|port| Some((port, planned.frontends.get(port)?)));
+
     Ok(Status {
-        vips: vips(
-            snapshot,
-            addresses.into_iter().filter_map(|it| Some((it, planned.vips.get(it)?))),
-        ),
-        frontends: frontends(
-            snapshot,
-            ports.iter().filter_map(|it| Some((it, planned.frontends.get(it)?))),
-        ),
+        vips: vips(snapshot, used_vips),
+        frontends: frontends(snapshot, used_frontends),
         services: services(snapshot, found.into_iter()),
         ..snapshot.head()
     })
 }
 
 /// The status with only the ports and addresses of a configured load balancer.
-pub(in super::super) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<Status> {
+pub(in crate::agent) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<Status> {
     let planned = &snapshot.desired.dataplane;
-    let name = &snapshot
-        .config
-        .load_balancers
-        .iter()
-        .find(|it| it.name.eq_ignore_ascii_case(name.trim()))?
-        .name;
-    let frontends =
-        frontends(snapshot, planned.frontends.iter().filter(|(_, it)| it.name == *name));
-    let used =
-        planned.vips.iter().filter(|(vip, _)| frontends.iter().any(|it| it.address == **vip));
+    let mut balancers = snapshot.config.load_balancers.iter();
+    let name = &balancers.find(|balancer| balancer.name.eq_ignore_ascii_case(name.trim()))?.name;
+
+    let named = planned.frontends.iter().filter(|(_, frontend)| frontend.name == *name);
+    let frontends = frontends(snapshot, named);
+
+    let addresses: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
+    let used = planned.vips.iter().filter(|(address, _)| addresses.contains(address));
 
     let mut proxies = snapshot.summary.proxies.clone();
     proxies.retain(|proxy| *proxy.name == **name);
@@ -85,14 +100,22 @@ pub(in super::super) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<S
 }
 
 /// Returns a chunked status, or `None` if the lists are short. Counters are read as each chunk is sent.
-pub(in super::super) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus> {
-    let (all, planned) = (&snapshot.config.services, &snapshot.desired.dataplane);
-    (all.len().max(planned.frontends.len()) > CHUNK_SIZE).then(|| LongStatus {
+pub(in crate::agent) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus> {
+    let planned = &snapshot.desired.dataplane;
+    if snapshot.config.services.len() <= CHUNK_SIZE && planned.frontends.len() <= CHUNK_SIZE {
+        return None;
+    }
+
+    Some(LongStatus {
         head: snapshot.head(),
-        vips: parts(snapshot, &planned.vips, |it, part| vips(it, part.iter().copied())),
-        services: parts(snapshot, all, |it, part| services(it, part.iter().map(|entry| entry.1))),
-        frontends: parts(snapshot, &planned.frontends, |it, part| {
-            frontends(it, part.iter().copied())
+        vips: parts(snapshot, &planned.vips, |snapshot, chunk| {
+            vips(snapshot, chunk.iter().copied())
+        }),
+        services: parts(snapshot, &snapshot.config.services, |snapshot, chunk| {
+            services(snapshot, chunk.iter().map(|(_, service)| *service))
+        }),
+        frontends: parts(snapshot, &planned.frontends, |snapshot, chunk| {
+            frontends(snapshot, chunk.iter().copied())
         }),
     })
 }
@@ -110,12 +133,16 @@ where
     V: Clone + Send + Sync + 'static,
     T: Send + 'static,
 {
-    let (snapshot, all) = (Arc::clone(snapshot), all.clone());
+    let snapshot = Arc::clone(snapshot);
+    let all = all.clone();
+
     let starts = stream::iter((0..all.len()).step_by(CHUNK_SIZE));
-    let part = move |start| {
-        let part = convert(&snapshot, &Vec::from_iter(all.iter().skip(start).take(CHUNK_SIZE)));
+    let parts = starts.then(move |start| {
+        let chunk: Vec<_> = all.iter().skip(start).take(CHUNK_SIZE).collect();
+        let part = convert(&snapshot, &chunk);
+
         // The elections share this thread.
         yield_now().map(|()| part)
-    };
-    starts.then(part).boxed()
+    });
+    parts.boxed()
 }

@@ -15,9 +15,15 @@ pub(in crate::agent) fn of_witness(
     config: &Config,
     file: &ConfigStatus,
     member: &Member,
-    notices: Vec<String>,
+    bind_errors: Vec<String>,
 ) -> Status {
-    let (node, reason) = (member.standing(), Some("this host is a witness".to_owned()));
+    let node = member.standing();
+    let reason = Some("this host is a witness".to_owned());
+
+    let mut notices = config.notices.clone();
+    notices.extend(bind_errors);
+    notices.extend(member.summary().notice);
+
     Status {
         instance: config.instance.clone(),
         version: version::FULL.to_owned(),
@@ -29,27 +35,12 @@ pub(in crate::agent) fn of_witness(
         clients: ClientsStatus { processes: "none".to_owned(), ..ClientsStatus::default() },
         quorum: Some(status(&node)),
         process: Some(super::process(process::usage())),
-        notices: config
-            .notices
-            .iter()
-            .cloned()
-            .chain(notices)
-            .chain(member.summary().notice)
-            .collect(),
+        notices,
         ..Status::default()
     }
 }
 
 pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
-    let host = |host: &node::MemberStatus| QuorumHostStatus {
-        id: host.name.clone(),
-        addresses: host.addresses.clone(),
-        role: role(host.role),
-        weight: host.weight,
-        drained: host.drained,
-        witness: host.witness,
-        assigned: host.assigned.clone(),
-    };
     QuorumStatus {
         role: role(status.role),
         term: status.term,
@@ -68,5 +59,17 @@ fn role(role: node::Role) -> QuorumRole {
         node::Role::Learner => QuorumRole::Learner,
         node::Role::Voter => QuorumRole::Voter,
         node::Role::Leader => QuorumRole::Leader,
+    }
+}
+
+fn host(host: &node::MemberStatus) -> QuorumHostStatus {
+    QuorumHostStatus {
+        id: host.name.clone(),
+        addresses: host.addresses.clone(),
+        role: role(host.role),
+        weight: host.weight,
+        drained: host.drained,
+        witness: host.witness,
+        assigned: host.assigned.clone(),
     }
 }

@@ -22,22 +22,24 @@ pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
 
 /// A VIP's route status; `None` unless it is routed.
 pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus> {
-    snapshot.view.config.routing.as_ref()?;
-    let vip = snapshot
-        .view
-        .config
-        .vips
-        .get(address)
-        .filter(|vip| vip.is_routed() || snapshot.view.config.routes_of(address).is_some())?;
+    let config = &snapshot.view.config;
+    let vip = config.vips.get(address)?;
+    let has_route = vip.is_routed() || config.routes_of(address).is_some();
+    if config.routing.is_none() || !has_route {
+        return None;
+    }
+
     let withheld = plan::withheld(&snapshot.view, &snapshot.desired.dataplane.vips, address);
-    let has_no_router = snapshot.view.config.lacks_router_for(address);
-    let reason = has_no_router.then_some(
-        "this node is not selected for it, or has no router for its pool and IP version",
-    );
-    let reason =
-        reason.or(withheld.map(plan::Withheld::words)).or(snapshot.announce_error.as_deref());
+    let reason = if config.lacks_router_for(address) {
+        Some("this node is not selected for it, or has no router for its pool and IP version")
+    } else if let Some(withheld) = withheld {
+        Some(withheld.words())
+    } else {
+        snapshot.announce_error.as_deref()
+    };
+
     Some(RouteStatus {
-        everyone: vip.owner == Owner::Everyone || snapshot.view.config.is_also_anycast(address),
+        everyone: vip.owner == Owner::Everyone || config.is_also_anycast(address),
         announced: reason.is_none(),
         reason: reason.map(str::to_owned),
         communities: vip.attributes.communities.iter().map(ToString::to_string).collect(),
@@ -45,12 +47,6 @@ pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus
 }
 
 fn router(report: SessionReport) -> RouterStatus {
-    let bfd = |state| match state {
-        bfd::State::AdminDown => "admin-down",
-        bfd::State::Down => "down",
-        bfd::State::Init => "init",
-        bfd::State::Up => "up",
-    };
     RouterStatus {
         name: report.router,
         address: report.address.0,
@@ -66,8 +62,17 @@ fn router(report: SessionReport) -> RouterStatus {
         },
         since_seconds: report.since.elapsed().as_secs(),
         last_error: report.error,
-        bfd: report.bfd.map(|state| bfd(state).to_owned()),
+        bfd: report.bfd.map(|state| bfd_state_name(state).to_owned()),
         announced: report.announced,
         obstacles: report.obstacles,
+    }
+}
+
+fn bfd_state_name(state: bfd::State) -> &'static str {
+    match state {
+        bfd::State::AdminDown => "admin-down",
+        bfd::State::Down => "down",
+        bfd::State::Init => "init",
+        bfd::State::Up => "up",
     }
 }

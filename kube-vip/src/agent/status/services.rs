@@ -12,7 +12,7 @@ use crate::config::{
 };
 use crate::connections::{Frontends, Port};
 use crate::plan::shared_address;
-use crate::status::{ServiceProblem, ServiceStatus};
+use crate::status::{Code, ServiceProblem, ServiceStatus};
 use crate::text::words::abridge;
 use crate::view::Silence;
 
@@ -22,35 +22,58 @@ pub(super) fn services<'a>(
     snapshot: &Snapshot,
     services: impl Iterator<Item = &'a Arc<config::Service>>,
 ) -> Vec<ServiceStatus> {
+    services.map(|service| service_status(snapshot, service)).collect()
+}
+
+fn service_status(snapshot: &Snapshot, service: &config::Service) -> ServiceStatus {
     let planned = &snapshot.desired.dataplane;
-    let owner = |vip: &IpAddr| planned.vips.get(vip)?.owner.map(|owner| owner.to_string());
-    let packets = |port: &TransportAddr| {
-        planned
-            .frontends
-            .get(port)
-            .map_or(0, |it| snapshot.traffic.frontend(*port, it.size).packets)
-    };
-    let (inputs, verdicts) = (snapshot.connections.inputs(), snapshot.connections.verdicts());
-    let with_routes = |service: &Arc<config::Service>| {
-        let route = |vip| routing::route(snapshot, vip);
-        let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
-        let mut status = of(service, &snapshot.view.ports, owner, packets);
-        status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
-        status.troubles.extend(no_proxy_endpoints(snapshot, service, &status));
-        status.troubles.extend(no_live_node(snapshot, &status));
-        status.troubles.extend(no_local_pod(snapshot, &service.name, &status));
-        let condition = verdicts.condition(&inputs, ports(service).filter_map(|it| Port::of(&it)));
-        status.troubles.extend(
-            condition.map(|(reason, text)| ServiceProblem { reason: reason.to_owned(), text }),
-        );
-        if let Some(pending) = status.troubles.iter_mut().find(|it| it.reason == "NoAddress")
-            && let Some(cause) = snapshot.pools.as_ref().and_then(|pools| pools.of(&service.name))
-        {
-            pending.text = format!("it has no address yet: {cause}");
-        }
-        ServiceStatus { announced, ..status }
-    };
-    services.map(with_routes).collect()
+    let mut status = summarise(
+        service,
+        &snapshot.view.ports,
+        |vip| Some(planned.vips.get(vip)?.owner?.to_string()),
+        |port| match planned.frontends.get(port) {
+            Some(frontend) => snapshot.traffic.frontend(*port, frontend.size).packets,
+            None => 0,
+        },
+    );
+
+    let routes = service.vips.iter().filter_map(|vip| routing::route(snapshot, vip));
+    status.announced = routes.map(|route| route.announced).max();
+
+    add_problems(&mut status, snapshot, service);
+    status
+}
+
+/// Adds the problems that only this node can see.
+fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &config::Service) {
+    let inputs = snapshot.connections.inputs();
+    status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
+    status.troubles.extend(no_proxy_endpoints(snapshot, service, status));
+    status.troubles.extend(no_live_node(snapshot, status));
+    status.troubles.extend(no_local_pod(snapshot, &service.name, status));
+
+    let probed_ports = ports(service).filter_map(|port| Port::of(&port));
+    if let Some((reason, text)) = snapshot.connections.verdicts().condition(&inputs, probed_ports) {
+        status.troubles.push(ServiceProblem { reason: reason.to_owned(), text });
+    }
+
+    let no_address =
+        status.troubles.iter_mut().find(|problem| problem.reason == Code::NoAddress.name());
+    if let Some(problem) = no_address
+        && let Some(pools) = &snapshot.pools
+        && let Some(cause) = pools.of(&service.name)
+    {
+        problem.text = format!("it has no address yet: {cause}");
+    }
+}
+
+fn has_problem(status: &ServiceStatus, reason: &str) -> bool {
+    status.troubles.iter().any(|problem| problem.reason == reason)
+}
+
+/// Whether the source has already left a port of the Service to the service proxy.
+pub(super) fn is_delegated(service: &config::Service) -> bool {
+    service.troubles.iter().any(|condition| condition.reason == ServiceCondition::DELEGATED)
 }
 
 /// A port of the service proxy has no frontend here that would report its lack of backends.
@@ -60,8 +83,8 @@ fn no_proxy_endpoints(
     status: &ServiceStatus,
 ) -> Option<ServiceProblem> {
     if !status.pods.is_empty()
-        || service.troubles.iter().any(|condition| condition.reason == ServiceCondition::DELEGATED)
-        || status.troubles.iter().any(|problem| problem.reason == "NoEndpoints")
+        || is_delegated(service)
+        || has_problem(status, Code::NoEndpoints.name())
     {
         return None;
     }
@@ -70,7 +93,7 @@ fn no_proxy_endpoints(
     let is_proxied =
         balancers.any(|port| !snapshot.has_programs || port.forwarding == Forwarding::Bypass);
     is_proxied.then(|| ServiceProblem {
-        reason: "AnnouncedWithoutEndpoints".to_owned(),
+        reason: Code::AnnouncedWithoutEndpoints.name().to_owned(),
         text: "the address is announced, but no endpoint is ready; check the selector and the readiness probes".to_owned(),
     })
 }
@@ -78,17 +101,20 @@ fn no_proxy_endpoints(
 /// Endpoints stay ready for most of a minute after their node has died.
 fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServiceProblem> {
     let nodes: Vec<&String> = status.pods.keys().collect();
-    let is_silent = |node: &&String| {
-        let host = snapshot.view.silent_hosts().get(*node);
-        host.is_some_and(|host| matches!(host.silence, Silence::Prolonged | Silence::Dead))
-    };
-    if nodes.is_empty() || !nodes.iter().all(is_silent) {
+    if nodes.is_empty() {
         return None;
+    }
+
+    for node in &nodes {
+        let host = snapshot.view.silent_hosts().get(*node)?;
+        if !matches!(host.silence, Silence::Prolonged | Silence::Dead) {
+            return None;
+        }
     }
 
     let names = abridge(&nodes, MAX_NAMES);
     Some(ServiceProblem {
-        reason: "NodesUnreachable".to_owned(),
+        reason: Code::NodesUnreachable.name().to_owned(),
         text: format!(
             "all its Pods are on nodes that do not answer: {names}; check them with `kubectl get nodes`"
         ),
@@ -101,28 +127,32 @@ fn no_local_pod(
     name: &Name,
     service: &ServiceStatus,
 ) -> Option<ServiceProblem> {
-    if service.troubles.iter().any(|problem| problem.reason == "NoEndpoints") {
+    let config = &snapshot.config;
+    let node = &config.local_peer.id;
+    let is_owner_without_pod =
+        service.owner.as_ref() == Some(node) && !service.pods.contains_key(node);
+    if service.policy != "Local"
+        || !is_owner_without_pod
+        || has_problem(service, Code::NoEndpoints.name())
+    {
         return None;
     }
 
-    let node = &snapshot.config.local_peer.id;
-    let is_proxied = !snapshot.has_programs
-        || service.addresses.iter().any(|vip| snapshot.config.tunnel(vip).is_some())
-            && !service.pods.is_empty()
-        || service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
-    let is_dropped = is_proxied && service.policy == "Local" && !service.pods.contains_key(node);
-    (is_dropped && service.owner.as_ref() == Some(node)).then(|| ServiceProblem {
-        reason: "NoLocalEndpoints".to_owned(),
-        text: shared_address(&snapshot.config, name).unwrap_or_else(|| {
-            let tunnel = service.addresses.first().and_then(|vip| snapshot.config.tunnel(vip));
-            let remedy = if tunnel.is_some() {
-                "run a Pod on a node with an agent"
-            } else {
-                "set svc_election=true"
-            };
-            format!("owner {node} has no Pod, so policy Local drops the traffic; {remedy}")
-        }),
-    })
+    let is_proxied = !snapshot.has_programs || has_problem(service, ServiceCondition::DELEGATED);
+    let is_tunnelled = !service.pods.is_empty()
+        && service.addresses.iter().any(|vip| config.tunnel(vip).is_some());
+    if !is_proxied && !is_tunnelled {
+        return None;
+    }
+
+    let remedy = match service.addresses.first().and_then(|vip| config.tunnel(vip)) {
+        Some(_) => "run a Pod on a node with an agent",
+        None => "set svc_election=true",
+    };
+    let text = shared_address(config, name).unwrap_or_else(|| {
+        format!("owner {node} has no Pod, so policy Local drops the traffic; {remedy}")
+    });
+    Some(ServiceProblem { reason: Code::NoLocalEndpoints.name().to_owned(), text })
 }
 
 /// The ports that this node leaves to the service proxy, grouped by cause.
@@ -131,38 +161,53 @@ fn delegations(
     frontends: &Frontends,
     service: &config::Service,
 ) -> Vec<ServiceProblem> {
-    let is_reported = service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
-    let cause = |port: &TransportAddr| {
-        let balancer = snapshot.view.ports.get(port)?;
-        if balancer.forwarding != Forwarding::Bypass {
-            return frontends.get(port)?.delegated.as_deref();
-        }
-
-        let has_other_cause = balancer.lacks_frontend()
-            || is_reported && (port.2 == Protocol::Sctp || balancer.backends.is_empty());
-        (!has_other_cause).then_some("svc_announce_only or kube-vip.io/announce-only is set")
-    };
     let mut by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
-    for port in ports(service) {
-        if let Some(cause) = cause(&port) {
-            by_cause.entry(cause).or_default().insert((port.1, port.2.name()));
+    for port @ (_, number, protocol) in ports(service) {
+        let Some(balancer) = snapshot.view.ports.get(&port) else { continue };
+        let cause = if balancer.forwarding == Forwarding::Bypass {
+            announce_only_cause(service, balancer, protocol)
+        } else {
+            frontends.get(&port).and_then(|frontend| frontend.delegated.as_deref())
+        };
+
+        if let Some(cause) = cause {
+            by_cause.entry(cause).or_default().insert((number, protocol.name()));
         }
     }
-    let describe = |(cause, ports): (&str, BTreeSet<(u16, &str)>)| {
-        let ports: Vec<_> = ports.iter().map(|(port, name)| format!("{port}/{name}")).collect();
+
+    let mut problems = Vec::new();
+    for (cause, ports) in by_cause {
+        let ports: Vec<_> =
+            ports.iter().map(|(number, protocol)| format!("{number}/{protocol}")).collect();
         let text = format!("{} left to the service proxy: {cause}", ports.join(", "));
-        ServiceProblem { reason: ServiceCondition::DELEGATED.to_owned(), text }
-    };
-    by_cause.into_iter().map(describe).collect()
+        problems.push(ServiceProblem { reason: ServiceCondition::DELEGATED.to_owned(), text });
+    }
+    problems
 }
 
-fn of(
+/// `None` if the port bypasses the balancer for a cause that the source reports.
+fn announce_only_cause(
+    service: &config::Service,
+    balancer: &LoadBalancer,
+    protocol: Protocol,
+) -> Option<&'static str> {
+    let cannot_be_balanced = protocol == Protocol::Sctp || balancer.backends.is_empty();
+    if balancer.lacks_frontend() || (is_delegated(service) && cannot_be_balanced) {
+        return None;
+    }
+    Some("svc_announce_only or kube-vip.io/announce-only is set")
+}
+
+fn port_name(port: &IngressPort) -> String {
+    format!("{}/{}", port.port, port.protocol.to_lowercase())
+}
+
+fn summarise(
     service: &config::Service,
     balancers: &ServicePorts,
     owner: impl Fn(&IpAddr) -> Option<String>,
     packets: impl Fn(&TransportAddr) -> u64,
 ) -> ServiceStatus {
-    let name = |it: &IngressPort| format!("{}/{}", it.port, it.protocol.to_lowercase());
     ServiceStatus {
         namespace: service.name.namespace.to_string(),
         name: service.name.name.to_string(),
@@ -173,18 +218,21 @@ fn of(
         pods: pods(ports(service).filter_map(|port| balancers.get(&port)).map(Arc::as_ref)),
         packets: ports(service).map(|port| packets(&port)).sum(),
         troubles: service.troubles.iter().map(problem).collect(),
-        ports: service.ports.iter().map(name).collect(),
+        ports: service.ports.iter().map(port_name).collect(),
     }
 }
 
 /// Each port of a Service on each of its addresses.
 pub(super) fn ports(service: &config::Service) -> impl Iterator<Item = TransportAddr> {
     service.vips.iter().flat_map(|vip| {
-        service.ports.iter().filter_map(|port| {
-            let mut known = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
-            Some((*vip, port.port, known.find(|it| port.protocol.eq_ignore_ascii_case(it.name()))?))
-        })
+        service.ports.iter().filter_map(|port| Some((*vip, port.port, protocol(port)?)))
     })
+}
+
+fn protocol(port: &IngressPort) -> Option<Protocol> {
+    [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+        .into_iter()
+        .find(|protocol| port.protocol.eq_ignore_ascii_case(protocol.name()))
 }
 
 fn problem(condition: &ServiceCondition) -> ServiceProblem {
@@ -193,19 +241,17 @@ fn problem(condition: &ServiceCondition) -> ServiceProblem {
 
 /// Counts Pods per node. A Pod counts once, even with several ports or both IP families.
 fn pods<'a>(balancers: impl Iterator<Item = &'a LoadBalancer>) -> BTreeMap<String, usize> {
-    let backends = balancers.flat_map(LoadBalancer::serving_endpoints);
-    let all: BTreeSet<(IpAddr, &str)> =
-        backends.map(|it| (it.address, it.node.as_deref().unwrap_or("-"))).collect();
+    let mut by_node: BTreeMap<&str, BTreeSet<IpAddr>> = BTreeMap::new();
+    for endpoint in balancers.flat_map(LoadBalancer::serving_endpoints) {
+        let node = endpoint.node.as_deref().unwrap_or("-");
+        by_node.entry(node).or_default().insert(endpoint.address);
+    }
+
     let mut pods = BTreeMap::new();
-    for v4 in [true, false] {
-        let mut of_family: BTreeMap<String, usize> = BTreeMap::new();
-        for (_, node) in all.iter().filter(|(address, _)| address.is_ipv4() == v4) {
-            *of_family.entry((*node).to_owned()).or_default() += 1;
-        }
-        for (node, count) in of_family {
-            let known = pods.entry(node).or_insert(count);
-            *known = count.max(*known);
-        }
+    for (node, addresses) in by_node {
+        let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+        let ipv6 = addresses.len() - ipv4;
+        pods.insert(node.to_owned(), ipv4.max(ipv6));
     }
     pods
 }
@@ -252,7 +298,7 @@ mod tests {
         });
         let counted = [(vips[0], 80), (vips[1], 443), ("10.0.0.9".parse().unwrap(), 80)];
         let packets = |it: &TransportAddr| if counted.contains(&(it.0, it.1)) { 10 } else { 0 };
-        let shown = of(&service, &ports, |_| Some("n2".to_owned()), packets);
+        let shown = summarise(&service, &ports, |_| Some("n2".to_owned()), packets);
         let expected = ServiceStatus {
             announced: None,
             namespace: "shop".to_owned(),

@@ -59,12 +59,17 @@ pub(in crate::agent) struct Snapshot {
 impl Snapshot {
     /// With `service`, features report only on the Services that it selects.
     pub(in crate::agent) fn of(state: &State, service: Option<&str>) -> Self {
-        let (dataplane, cluster) = (&state.drivers.dataplane, state.cluster.as_ref());
-        let selection = service.filter(|_| cluster.is_some()).map(|asked| {
-            parts::select(&state.config, asked).iter().map(|it| it.name.to_string()).collect()
-        });
-        let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
+        let dataplane = &state.drivers.dataplane;
+        let cluster = state.cluster.as_ref();
         let conditions = HostConditions::of(state);
+
+        let mut selection = None;
+        if cluster.is_some()
+            && let Some(query) = service
+        {
+            let services = parts::select(&state.config, query);
+            selection = Some(services.iter().map(|service| service.name.to_string()).collect());
+        }
 
         Self {
             config: Arc::clone(&state.config),
@@ -72,7 +77,7 @@ impl Snapshot {
             desired: state.desired.clone(),
             connections: state.connections.clone(),
             manager: cluster.map(|cluster| cluster.manager.clone()),
-            reached: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
+            reached: state.reached_peers(),
             summary: summary(state, &conditions, selection.as_ref()),
             conditions,
             main_lease: cluster.and_then(|cluster| cluster.lease.clone()),
@@ -111,13 +116,15 @@ pub(in crate::agent) struct SavedSnapshot(watch::Sender<Option<Arc<Snapshot>>>);
 impl SavedSnapshot {
     /// Call this before a change that may take long. Changes in quick succession share a snapshot.
     pub(in crate::agent) fn save(&self, state: &State) {
-        let is_recent = |it: &Snapshot| it.saved_at.is_some_and(|time| time.elapsed() < MAX_WAIT);
-        if state.config.services.len().max(state.view.config.services.len()) >= MIN_SERVICES
-            && !self.0.borrow().as_deref().is_some_and(is_recent)
+        let service_count = state.config.services.len().max(state.view.config.services.len());
+        let last_saved = self.0.borrow().as_ref().and_then(|snapshot| snapshot.saved_at);
+        if service_count < MIN_SERVICES || last_saved.is_some_and(|time| time.elapsed() < MAX_WAIT)
         {
-            let saved_at = Some(Instant::now());
-            self.0.send_replace(Some(Arc::new(Snapshot { saved_at, ..Snapshot::of(state, None) })));
+            return;
         }
+
+        let snapshot = Snapshot { saved_at: Some(Instant::now()), ..Snapshot::of(state, None) };
+        self.0.send_replace(Some(Arc::new(snapshot)));
     }
 
     pub(in crate::agent) fn clear(&self) {

@@ -15,48 +15,58 @@ pub(super) fn vips<'a>(
     snapshot: &Snapshot,
     planned: impl Iterator<Item = (&'a IpAddr, &'a plan::Vip)>,
 ) -> Vec<VipStatus> {
-    let desired = planned.filter(|(_, vip)| !vip.host_address);
-    let lease_name = |vip: &IpAddr| {
-        let own = snapshot.config.vips.lease(vip).map(ToString::to_string);
-        own.or_else(|| snapshot.main_lease.clone())
-    };
-    desired
-        .map(|(address, vip)| {
-            let lease =
-                vip.grant.zip(snapshot.fence.remaining(address)).map(|(grant, nanoseconds)| {
-                    LeaseStatus {
-                        epoch: grant.epoch,
-                        remaining_ms: (nanoseconds != u64::MAX).then_some(nanoseconds / 1_000_000),
-                    }
-                });
-            let route = routing::route(snapshot, address);
-            let tunnel = snapshot.config.tunnel(address).map(|it| &it.name);
-            let is_elected = route.as_ref().is_none_or(|route| !route.everyone);
-            let Changes { transitions, takeovers } = snapshot.owners.changes(address);
-            VipStatus {
-                address: *address,
-                // Without a fence, the kernel holds no lease.
-                owned: vip.grant.is_some() && (lease.is_some() || !snapshot.is_fenced),
-                owner: vip.owner.map(|owner| owner.to_string()),
-                held: vip.held,
-                unassigned: plan::is_unassigned(&snapshot.view, address),
-                interface: tunnel
-                    .or(snapshot.config.interface_of(address))
-                    .map_or("none", String::as_str)
-                    .to_owned(),
-                lease_name: lease_name(address).filter(|_| is_elected),
-                route,
-                lease,
-                transitions,
-                takeovers,
-                conflicts: snapshot.conflicts.get(address).cloned().unwrap_or_default(),
-            }
-        })
+    planned
+        .filter(|(_, vip)| !vip.host_address)
+        .map(|(address, vip)| vip_status(snapshot, address, vip))
         .collect()
 }
 
+fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStatus {
+    let lease = lease_status(snapshot, address, vip);
+    let route = routing::route(snapshot, address);
+    let is_anycast = route.as_ref().is_some_and(|route| route.everyone);
+
+    let tunnel = snapshot.config.tunnel(address).map(|tunnel| &tunnel.name);
+    let interface = tunnel.or(snapshot.config.interface_of(address));
+    let Changes { transitions, takeovers } = snapshot.owners.changes(address);
+
+    VipStatus {
+        address: *address,
+        // Without a fence, the kernel holds no lease.
+        owned: vip.grant.is_some() && (lease.is_some() || !snapshot.is_fenced),
+        owner: vip.owner.map(|owner| owner.to_string()),
+        held: vip.held,
+        unassigned: plan::is_unassigned(&snapshot.view, address),
+        interface: interface.map_or("none", String::as_str).to_owned(),
+        lease_name: if is_anycast { None } else { lease_name(snapshot, address) },
+        route,
+        lease,
+        transitions,
+        takeovers,
+        conflicts: snapshot.conflicts.get(address).cloned().unwrap_or_default(),
+    }
+}
+
+fn lease_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> Option<LeaseStatus> {
+    let epoch = vip.grant?.epoch;
+    let remaining_ms = match snapshot.fence.remaining(address)? {
+        u64::MAX => None,
+        nanoseconds => Some(nanoseconds / 1_000_000),
+    };
+    Some(LeaseStatus { epoch, remaining_ms })
+}
+
+fn lease_name(snapshot: &Snapshot, address: &IpAddr) -> Option<String> {
+    match snapshot.config.vips.lease(address) {
+        Some(lease) => Some(lease.to_string()),
+        None => snapshot.main_lease.clone(),
+    }
+}
+
 pub(super) fn conflicts(state: &State) -> BTreeMap<IpAddr, Vec<ConflictStatus>> {
-    let (now, mut all) = (Instant::now(), BTreeMap::<_, Vec<_>>::new());
+    let now = Instant::now();
+
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (claim, heard) in state.conflicts.recent(now) {
         all.entry(claim.address).or_default().push(ConflictStatus {
             mac: claim.mac.to_string(),

@@ -12,7 +12,7 @@ use self::task::Task;
 use super::counts::Counts;
 use super::judgement::traffic_finding;
 use super::report::Traffic;
-use super::{Frontends, Inputs, Port, Verdicts};
+use super::{Inputs, Port, Verdicts};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::HandshakeCounters;
 use crate::drivers::peers::Bulletin;
@@ -73,16 +73,8 @@ impl Monitor {
         (Self { shared, requests }, task.run(received))
     }
 
-    /// Follows a new plan, and takes failing backends and paths out of it.
-    pub(crate) fn adjust(&self, view: &View, plan: &mut DataPlane) {
-        let inputs = Inputs::new(view, plan, self.inputs().has_peers);
-        plan.frontends = self.verdicts().apply(&inputs);
-        self.shared.inputs.send_replace(Arc::new(inputs));
-    }
-
-    /// Undoes [`Self::adjust`] for the planner, which reuses its last result. Returns the adjusted frontends.
-    pub(crate) fn revert(&self, plan: &mut DataPlane) -> Frontends {
-        std::mem::replace(&mut plan.frontends, self.inputs().frontends.clone())
+    pub(crate) fn set_inputs(&self, inputs: Arc<Inputs>) {
+        self.shared.inputs.send_replace(inputs);
     }
 
     /// To be called once the task has ended. The peers are about to forget this host's verdicts, and a table that

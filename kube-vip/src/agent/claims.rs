@@ -1,0 +1,75 @@
+//! Handles other hosts' claims to VIPs.
+
+use tokio::time::Instant;
+use tracing::{debug, info, warn};
+
+use super::state::{Agent, State};
+use crate::status::history::conflicts::Claim;
+
+impl Agent {
+    pub(super) async fn handle_claim(&mut self, claim: Claim) {
+        if let Some(member) = self.election.member() {
+            member.hear(&claim);
+        }
+
+        let mut state = self.state.lock().await;
+        let Claim { address, mac, .. } = claim;
+        if let Some(group) = state.cluster.as_ref().and_then(|cluster| cluster.group.as_ref()) {
+            group.report_claim(address, mac);
+
+            // The election settles conflicts between agents.
+            if group.is_agent(mac) {
+                debug!(%address, %mac, protocol = claim.by, "an agent announced the VIP");
+                return;
+            }
+        }
+
+        if is_conflict(&state, &claim) {
+            handle_conflict(&mut state, claim);
+        }
+    }
+}
+
+fn is_conflict(state: &State, claim: &Claim) -> bool {
+    let Claim { address, mac, by: protocol, .. } = *claim;
+
+    let vip = state.desired.dataplane.vips.get(&address);
+    let has_owner = vip.is_some_and(|vip| vip.grant.is_some() || vip.owner.is_some());
+    let is_virtual_mac = state.config.vips.macvlan(&address).is_some_and(|link| link.mac == mac.0);
+    if !has_owner || is_virtual_mac {
+        debug!(%address, %mac, protocol, "ignoring VIP announcement");
+        return false;
+    }
+
+    // A new owner's announcement may arrive before the election reports the failover.
+    if state.config.election.fails_over()
+        && let Some(peer) = state.member_at(mac)
+    {
+        debug!(%address, %peer, protocol, "peer announced the VIP");
+        return false;
+    }
+
+    // A VRRP master need not be a peer, so a backup cannot recognise its MAC address.
+    let is_vrrp_backup = state.config.election.vrrp().is_some()
+        && state.drivers.dataplane.fence().remaining(&address).is_none();
+    !is_vrrp_backup
+}
+
+fn handle_conflict(state: &mut State, claim: Claim) {
+    let Claim { address, mac, .. } = claim;
+    warn!(
+        %address, %mac, interface = claim.interface,
+        "address conflict: another host claims the VIP by {}", claim.by
+    );
+    if let Some(cluster) = &state.cluster {
+        cluster.reporter.conflict(&claim);
+    }
+
+    let is_owner =
+        state.desired.dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
+    let must_not_defend = !is_owner || state.member_at(mac).is_some();
+    if state.conflicts.note(claim, must_not_defend, Instant::now()) {
+        info!(%address, %mac, "defending the VIP with an announcement (RFC 5227 §2.4)");
+        state.drivers.defend(address);
+    }
+}

@@ -1,0 +1,75 @@
+//! Takes the host from the last plan to a new one.
+
+use crate::agent::peers;
+use crate::agent::state::{Agent, Phase, State};
+use crate::agent::status::is_large_change;
+use crate::drivers::{Outcome, Transition};
+use crate::plan::{self, Desired, PreviousPlan};
+use crate::view::View;
+
+impl Agent {
+    pub(super) async fn apply(
+        &mut self,
+        state: &mut State,
+        view: &View,
+        desired: &Desired,
+        outcome: &mut Outcome,
+    ) {
+        state.connections.set_inputs(self.planner.probe_inputs());
+        if is_large_change(&state.desired.dataplane, &desired.dataplane) {
+            self.snapshot.save(state);
+        }
+
+        let transition = Transition {
+            config: &state.config,
+            view,
+            from: &state.desired,
+            to: desired,
+            fence: &state.drivers.dataplane.fence(),
+            has_peers: state.drivers.peers.is_some(),
+            is_retry: !state.failures.is_empty(),
+            is_audit: self.needs_audit(state, view),
+            has_programs: state.has_programs(),
+            awaits_ipv6: self.awaits_ipv6(state),
+        };
+        self.is_audit_due = false;
+
+        state.drivers.build(&transition, outcome).await;
+        self.record_heartbeat();
+
+        // The switch installs the fence, on which eligibility depends.
+        state.drivers.switch(&transition, outcome);
+        self.set_priority(state, view);
+        self.set_eligibility(state, view);
+
+        state.drivers.retire(&transition, outcome).await;
+        self.update_peer_probes(state, view, desired);
+    }
+
+    /// Whether plans omit IPv6 because its programs are still loading.
+    pub(in crate::agent) fn awaits_ipv6(&self, state: &State) -> bool {
+        state.lacks_ipv6() && self.ipv6_upgrade.refused.is_none()
+    }
+
+    fn needs_audit(&self, state: &State, view: &View) -> bool {
+        let is_cheap = view.config.services.is_empty();
+        let last = PreviousPlan { view: &state.view, desired: &state.desired };
+
+        self.is_audit_due
+            || is_cheap
+            || self.phase != Phase::Serving
+            || !state.failures.is_empty()
+            || plan::has_foreign_addresses(&last, view)
+    }
+
+    fn update_peer_probes(&self, state: &State, view: &View, desired: &Desired) {
+        if state.cluster.is_some() {
+            peers::monitor(view, &self.sources);
+        }
+        self.sources.probe(&view.config, plan::targets(view, &desired.dataplane));
+
+        if let Some(peers) = &state.drivers.peers {
+            peers.set_pace(&self.sources.pace());
+        }
+    }
+}

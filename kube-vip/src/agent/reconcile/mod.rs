@@ -1,0 +1,38 @@
+//! One reconciliation. Each step has a file of its own.
+
+mod apply;
+mod elect;
+mod observe;
+mod plan;
+mod report;
+
+use std::sync::Arc;
+
+pub(super) use self::plan::Planner;
+use super::state::Agent;
+use crate::drivers::Outcome;
+
+impl Agent {
+    /// Runs one reconciliation. Returns `false` if it must be retried.
+    pub(super) async fn reconcile(&mut self) -> bool {
+        let state = &mut *Arc::clone(&self.state).lock_owned().await;
+        let mut outcome = Outcome::default();
+
+        let observed = self.observe(state, &mut outcome);
+        let elected = self.elect(state);
+
+        let is_loading = observed.is_loading;
+        let view = self.build_view(state, observed, elected);
+        self.share_health(state, &view);
+
+        let desired = self.planner.plan(&view, &state.view, &state.connections.verdicts());
+        self.apply(state, &view, &desired, &mut outcome).await;
+        self.report(state, view, desired, outcome);
+
+        let has_succeeded = state.failures.is_empty();
+        if has_succeeded && !is_loading {
+            self.report_started(state).await;
+        }
+        has_succeeded
+    }
+}

@@ -1,0 +1,176 @@
+//! Reads the sources, and builds the planner's view.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::elect::Elected;
+use crate::agent::handover::Handover;
+use crate::agent::state::{Agent, Phase, State};
+use crate::drivers::Outcome;
+use crate::plan;
+use crate::sources::neighbours::Hops;
+use crate::view::{IpForwarding, Probe, View};
+
+pub(super) struct Observed {
+    hops: Hops,
+    /// `None` with eBPF, which does not need the kernel to forward.
+    forwarding: Option<IpForwarding>,
+    /// The programs with IPv6 are not loaded yet.
+    pub(super) is_loading: bool,
+}
+
+impl Agent {
+    pub(super) fn observe(&mut self, state: &mut State, outcome: &mut Outcome) -> Observed {
+        if !self.planner.has_planned() {
+            self.snapshot.save(state);
+        }
+        self.add_members(state);
+
+        let needs_ipv6 = state.config.limits.ipv6;
+        let is_loading = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
+        outcome.failures.extend(self.ipv6_upgrade.refused.clone());
+
+        // Only an attempt shows whether the kernel may forward.
+        self.set_arp_sysctls(state, &mut outcome.failures);
+        let forwarding = self.enable_forwarding(state);
+
+        // One copy, or the plan could lose a next hop whose silence is not timed.
+        self.sources.mark_seen();
+        let hops = self.sources.hops.borrow().clone();
+        self.peers.find_silent_hosts(state, &self.sources, &hops);
+
+        Observed { hops, forwarding, is_loading }
+    }
+
+    fn set_arp_sysctls(&mut self, state: &State, failures: &mut Vec<String>) {
+        let config = &state.config;
+        let uplinks: Vec<_> = config.interfaces().collect();
+
+        let mut macvlan_parents = BTreeSet::new();
+        for vip in config.vips.records().filter(|vip| vip.macvlan.is_some()) {
+            macvlan_parents.extend(config.interface_for(vip));
+        }
+        failures.extend(self.sysctls.set_arp_announce(&uplinks, !macvlan_parents.is_empty()));
+
+        if config.vips.records().any(|vip| !vip.is_routed()) {
+            self.sources.look_for_arp_flux(&uplinks);
+        }
+        let answering = self.sources.arp_flux.borrow_and_update().clone();
+        failures.extend(self.sysctls.set_arp_ignore(&answering));
+
+        if config.features.rules.iter().any(|(vip, rule)| vip.is_ipv4() && rule.is_confined) {
+            failures.extend(self.sysctls.confine_arp(&self.sources.links.borrow()));
+        }
+        if state.drivers.dataplane.has_rules() {
+            failures.extend(self.sysctls.set_arp_ignore(macvlan_parents));
+        }
+    }
+
+    fn enable_forwarding(&mut self, state: &State) -> Option<IpForwarding> {
+        if !state.drivers.dataplane.has_rules() {
+            return None;
+        }
+
+        let uplinks: Vec<_> = state.config.interfaces().collect();
+        Some(self.sysctls.enable_forwarding(plan::forwarded(&state.config), &uplinks))
+    }
+
+    pub(super) fn build_view(
+        &mut self,
+        state: &State,
+        observed: Observed,
+        elected: Elected,
+    ) -> View {
+        let mut view = self.read_sources(state);
+        view.hops = observed.hops;
+        view.forwards = observed.forwarding;
+        view.standings = elected.roles;
+        view.unready = elected.unready;
+        view.secret = elected.seed;
+        view.leads = elected.leads;
+        self.peers.mark_dead_hosts(&mut view);
+
+        let is_serving = self.phase == Phase::Serving;
+        for feature in &state.drivers.features {
+            feature.observe(&mut view, &|lease| is_serving && self.election.holds(lease));
+        }
+
+        self.peers.add_to(&mut view, &mut self.sources);
+        self.keep_inherited_addresses(state, &mut view);
+
+        view.converged = self.update_convergence(state, &view, observed.is_loading);
+        view.cut_off =
+            self.convergence.update_isolation(plan::has_lost_all_peers(&view), Instant::now());
+        self.peers.judge_unheard(&mut view, state, &self.sources);
+        view
+    }
+
+    fn read_sources(&mut self, state: &State) -> View {
+        let config = if state.lacks_ipv6() {
+            Arc::new(state.config.of_ipv4())
+        } else {
+            Arc::clone(&state.config)
+        };
+        let ports = self.configs.next_ports.take().unwrap_or_else(|| state.view.ports.clone());
+        let mut view = View::beginning(config, ports, self.sources.links.borrow().clone());
+
+        view.probes = match self.phase {
+            // Do not rebuild tables for peer changes during shutdown.
+            Phase::Leaving => state.view.probes.clone(),
+            Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
+        };
+        view.health.clone_from(&self.sources.health.borrow());
+        view.has_service_proxy = *self.sources.has_service_proxy.borrow();
+        view.fenced = state.is_fenced();
+        view.drained = should_withdraw_routes(state);
+
+        if let Some(cluster) = &state.cluster {
+            view.set_redirects_pods(cluster.options.redirects_pods);
+            view.set_proxy_ports(&self.sources.firewall.borrow().proxy_ports);
+        }
+        view
+    }
+
+    fn keep_inherited_addresses(&mut self, state: &State, view: &mut View) {
+        let now = Instant::now();
+        self.inheritance.add_granted(&state.view, now);
+
+        // The first plan attaches the programs, and with them the fence.
+        let will_be_fenced = view.fenced || (!self.planner.has_planned() && state.has_programs());
+        if self.phase == Phase::Leaving || !will_be_fenced {
+            self.inheritance.end();
+        }
+        self.inheritance.update(view, now);
+    }
+
+    /// Returns whether routed VIPs may be announced.
+    fn update_convergence(&mut self, state: &State, view: &View, is_loading: bool) -> bool {
+        let Some(routing) = &view.config.routing else { return false };
+
+        // Without programs no connection is forwarded to a peer.
+        let needs_peers = view.forwards.is_none();
+        let awaits_peers = needs_peers && (routing.awaits_hosts || has_unprobed_peer(state, view));
+
+        let is_complete = self.planner.has_planned()
+            && !is_loading
+            && !awaits_peers
+            && plan::is_server_up(view).is_some()
+            && view.inherited_addresses().is_empty();
+        self.convergence.evaluate(is_complete, state.has_routes(), Instant::now())
+    }
+}
+
+fn has_unprobed_peer(state: &State, view: &View) -> bool {
+    let peers = plan::targets(view, &state.desired.dataplane).peers;
+    peers.keys().any(|address| matches!(view.probes.get(address), None | Some(Probe::Pending)))
+}
+
+fn should_withdraw_routes(state: &State) -> bool {
+    let Some(routing) = &state.config.routing else { return false };
+
+    routing.drained
+        || state.is_drained
+        || Handover::should_withdraw_routes(&state.config, &state.connections.verdicts())
+}

@@ -1,0 +1,69 @@
+//! The plan, as a function of the view and of the verdicts on connections. No I/O.
+//!
+//! The view gives a baseline, which says what to probe. The verdicts then take failing backends and paths out of it.
+
+use std::sync::Arc;
+
+use crate::config::{LoadBalancer, TransportAddr};
+use crate::connections::{Inputs, Verdicts};
+use crate::plan::{self, Desired, PreviousPlan};
+use crate::view::View;
+
+pub(in crate::agent) struct Planner {
+    /// The last baseline, whose unchanged parts the next one reuses.
+    baseline: Option<Desired>,
+    probe_inputs: Arc<Inputs>,
+}
+
+impl Planner {
+    pub(in crate::agent) fn new(probe_inputs: Arc<Inputs>) -> Self {
+        Self { baseline: None, probe_inputs }
+    }
+
+    pub(in crate::agent) fn has_planned(&self) -> bool {
+        self.baseline.is_some()
+    }
+
+    pub(in crate::agent) fn probe_inputs(&self) -> Arc<Inputs> {
+        Arc::clone(&self.probe_inputs)
+    }
+
+    pub(super) fn plan(&mut self, view: &View, last_view: &View, verdicts: &Verdicts) -> Desired {
+        let last = self.baseline.as_ref().map(|desired| PreviousPlan { view: last_view, desired });
+        let baseline = plan::replan(view, last);
+        self.probe_inputs = Arc::new(self.probe_inputs.updated(view, &baseline.dataplane));
+
+        let mut desired = baseline.clone();
+        desired.dataplane.frontends = verdicts.apply(&self.probe_inputs);
+
+        self.baseline = Some(baseline);
+        desired
+    }
+
+    /// Puts changed endpoints into the last view and plan. Returns `false`, and changes nothing, if that takes a full
+    /// plan.
+    pub(in crate::agent) fn update_endpoints(
+        &mut self,
+        changed: &[(TransportAddr, Arc<LoadBalancer>)],
+        verdicts: &Verdicts,
+        view: &mut View,
+        desired: &mut Desired,
+    ) -> bool {
+        let Some(baseline) = &mut self.baseline else { return false };
+
+        for (port, new) in changed {
+            let mut old_and_new = view.ports.get(port).into_iter().chain([new]);
+            if !old_and_new.all(|balancer| plan::have_next_hops(view, &balancer.backends)) {
+                return false;
+            }
+        }
+        if !plan::follow(view, baseline, changed) {
+            return false;
+        }
+
+        view.ports.extend(changed.iter().cloned());
+        self.probe_inputs = Arc::new(self.probe_inputs.updated(view, &baseline.dataplane));
+        desired.dataplane.frontends = verdicts.apply(&self.probe_inputs);
+        true
+    }
+}

@@ -1,0 +1,143 @@
+//! Tells the API server, the peers, the log and the status about a reconciliation.
+
+use std::net::SocketAddr;
+
+use kube_vip_base::Change;
+use tokio::time::Instant;
+use tracing::{error, info, warn};
+
+use crate::agent::conflict_detection::ConflictDetector;
+use crate::agent::state::{Agent, Phase, State};
+use crate::drivers::Outcome;
+use crate::plan::{self, Desired, HeldAddress};
+use crate::view::{View, VipRole};
+
+impl Agent {
+    pub(super) fn report(
+        &mut self,
+        state: &mut State,
+        view: View,
+        desired: Desired,
+        mut outcome: Outcome,
+    ) {
+        self.report_to_cluster(state, &view, &desired, &mut outcome);
+        self.sources.save_verdicts();
+
+        for failure in &outcome.failures {
+            if !state.failures.contains(failure) {
+                error!("{failure}");
+            }
+        }
+        log_all_down(&state.desired, &desired);
+
+        let is_starting = !state.has_started
+            || state.view.standings.is_empty()
+            || state.view.has_service_proxy != view.has_service_proxy;
+        self.record(state, view, desired, outcome);
+        self.confirm_endpoints(state);
+
+        // A restarted owner already has connections, so its failover delay cannot wait for the next tick.
+        if is_starting {
+            self.set_move_costs(state);
+        }
+    }
+
+    pub(super) async fn report_started(&mut self, state: &mut State) {
+        if !state.has_started {
+            state.has_started = true;
+            info!(instance = state.config.instance, "ready");
+            self.sources.notifier.hello().await;
+        }
+    }
+
+    fn report_to_cluster(
+        &self,
+        state: &mut State,
+        view: &View,
+        desired: &Desired,
+        outcome: &mut Outcome,
+    ) {
+        let awaits_ipv6 = self.awaits_ipv6(state);
+        let path_event = state.path_events.due_event(view, Instant::now());
+        let Some(cluster) = &mut state.cluster else { return };
+
+        for event in outcome.events.drain(..) {
+            cluster.reporter.event(event);
+        }
+
+        // Dual-stack Services must not be published with one address.
+        if !awaits_ipv6 {
+            cluster.reporter.apply(view, desired, self.phase == Phase::Leaving);
+        }
+
+        if let Some(event) = path_event {
+            cluster.reporter.event(event);
+        }
+    }
+
+    /// Stores the result for the status and for the next plan.
+    fn record(&mut self, state: &mut State, view: View, desired: Desired, outcome: Outcome) {
+        let conflict = self.conflict_detector.as_ref().and_then(ConflictDetector::notice);
+        state.election_notice = conflict.or_else(|| self.election.summary().notice);
+        state.foreign_addresses = outcome.foreign.iter().map(describe_foreign).collect();
+        state.bind_errors = self.http.apply(&state.config);
+        state.firewall_warnings = self.sources.check_firewall(&view, &desired);
+
+        state.peer_macs.update(&view.hops, &desired.dataplane.senders);
+        state.owners.note(&desired.dataplane.vips);
+
+        state.failures = outcome.failures;
+        state.view = view;
+        state.desired = desired;
+    }
+
+    /// Sends this host's health check results to its peers.
+    pub(super) fn share_health(&mut self, state: &State, view: &View) {
+        if let Some(member) = self.election.member() {
+            member.report_health(&plan::check_results(&self.configs.active, &view.health));
+            return;
+        }
+
+        // Without a quorum, only the results of an owner count.
+        let Some(peers) = &state.drivers.peers else { return };
+        if !view.standings.values().any(|role| matches!(role, VipRole::Owner { .. })) {
+            peers.report_excluded(None);
+            return;
+        }
+
+        let mut excluded = plan::unready(&view.config, &view.health);
+        if !self.sources.pace().is_small() {
+            excluded.extend(self.peers.hints());
+        }
+        peers.report_excluded(Some(excluded));
+    }
+
+    /// Notes an applied plan, and tells the peers which endpoints the data plane would serve without this agent.
+    pub(in crate::agent) fn confirm_endpoints(&mut self, state: &State) {
+        self.local_connections.record(&state.desired.dataplane);
+        let digest = self.peers.record_endpoints(state);
+
+        let is_applied = state.failures.is_empty() && !state.lacks_ipv6();
+        self.sources.detector.digests.set_own(if is_applied { digest } else { None });
+    }
+}
+
+fn describe_foreign(HeldAddress { address, interface }: &HeldAddress) -> String {
+    format!("{address} was on {interface} before kube-vip started and will not be removed on exit")
+}
+
+/// Logs when all backends of a frontend go down, and when any recovers.
+fn log_all_down(before: &Desired, now: &Desired) {
+    let changes = before.dataplane.frontends.changes(&now.dataplane.frontends);
+    for Change { key: (vip, port, _), old, new } in changes {
+        let Some(frontend) = new else { continue };
+        let was_down = old.is_some_and(|old| old.all_down);
+        let address = SocketAddr::new(*vip, *port);
+
+        if frontend.all_down && !was_down {
+            warn!(frontend = %frontend.name, %address, "all backends are unhealthy; failing open");
+        } else if !frontend.all_down && was_down {
+            info!(frontend = %frontend.name, %address, "backends are healthy again");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Opens the data plane with its fence closed.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::agent::conflict_detection::ConflictDetector;
+use crate::agent::preload::{Preload, likely_hook};
+use crate::agent::rollback::Rollback;
+use crate::config::Config;
+use crate::drivers::addresses::Addresses;
+use crate::drivers::dataplane::ebpf::attach::egress_attach_error;
+use crate::drivers::dataplane::ebpf::hidden_pins;
+use crate::drivers::dataplane::{ClockWriter, Driver, Sysctls};
+use crate::plan::HeldAddress;
+use crate::sources::links::Links;
+
+/// Interface indexes by name.
+type Uplinks = BTreeMap<String, u32>;
+
+/// A host that answers for no elected VIP yet.
+pub(super) struct FencedHost {
+    pub(super) sysctls: Sysctls,
+    pub(super) conflict_detector: Option<ConflictDetector>,
+    pub(super) clock_writer: ClockWriter,
+    pub(super) dataplane: Rollback,
+    pub(super) addresses: Addresses,
+    /// The eBPF data plane is that of a previous agent.
+    pub(super) is_inherited: bool,
+}
+
+impl FencedHost {
+    pub(super) async fn open(
+        config: &Config,
+        links: &Links,
+        dir: &Path,
+        preload: &mut Preload,
+        has_lease: bool,
+    ) -> anyhow::Result<Self> {
+        let preloaded = preload.programs().await;
+        let mut addresses = Addresses::new(&config.instance);
+        remove_unfenced(&mut addresses, config).await;
+
+        let uplinks = uplinks(config, links);
+        let driver = if let Some(reason) = ebpf_obstacle(config, &uplinks).await {
+            drop(preloaded);
+            Driver::without_ebpf(&config.instance, reason)
+        } else {
+            let hook = likely_hook(config.xdp_mode, config.interfaces(), links);
+            Driver::open_for(hook, &config.instance, &config.limits, preloaded)
+        };
+        let mut dataplane = Rollback::new(driver, &config.vips, links);
+
+        // Until the clock is set, the eBPF programs report to peers that no agent is running.
+        let mut clock_writer = dataplane.clock_writer();
+        clock_writer.set()?;
+
+        // A previous agent has already run conflict detection for inherited VIPs. A Lease records which ones.
+        let is_inherited = dataplane.unavailable.is_none() && !dataplane.started_empty();
+        let detects_conflicts = has_lease || !is_inherited;
+        let conflict_detector = detects_conflicts.then(|| ConflictDetector::start(config, links));
+
+        if config.election.fails_over() {
+            dataplane.expire_rules();
+        }
+        dataplane.silence(uplinks, config.vips.elected())?;
+
+        let mut sysctls = Sysctls::new(dir, &config.instance);
+        if !dataplane.has_rules() {
+            // An earlier agent without programs may have switched forwarding on.
+            sysctls.close();
+        }
+
+        Ok(Self { sysctls, conflict_detector, clock_writer, dataplane, addresses, is_inherited })
+    }
+
+    /// Lets long changes count as progress of the main loop.
+    pub(super) fn report_progress_to(&mut self, heartbeat: watch::Sender<Instant>) {
+        self.addresses.set_progress(heartbeat.clone());
+        self.dataplane.set_progress(move || {
+            heartbeat.send_replace(Instant::now());
+        });
+    }
+}
+
+fn uplinks(config: &Config, links: &Links) -> Uplinks {
+    config.interfaces().filter_map(|name| Some((name.clone(), links.get(name)?.index))).collect()
+}
+
+/// Why the eBPF programs cannot be used, even if they load.
+async fn ebpf_obstacle(config: &Config, uplinks: &Uplinks) -> Option<String> {
+    if let Some(reason) = hidden_pins::find(&config.instance, uplinks.values().copied()).await {
+        return Some(reason.to_owned());
+    }
+    uplinks.iter().find_map(|(name, index)| egress_attach_error(name, *index))
+}
+
+/// Removes the addresses of a killed agent that the new fence will not cover, while its own fence still does.
+async fn remove_unfenced(addresses: &mut Addresses, config: &Config) {
+    if config.is_only_routed() || !config.election.fails_over() {
+        return;
+    }
+
+    for error in addresses.retain(|held| will_be_fenced(config, held)).await.errors {
+        warn!("{error}");
+    }
+}
+
+fn will_be_fenced(config: &Config, HeldAddress { interface, address }: &HeldAddress) -> bool {
+    let has_own_device = config.vips.macvlan(address).is_some() || config.tunnel(address).is_some();
+    let is_on_uplink = config.interfaces().any(|name| name == interface.as_str());
+    config.vips.contains(address) && (has_own_device || is_on_uplink)
+}

@@ -1,0 +1,128 @@
+//! Starts the election, and the replication of flows between its candidates.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use kube_vip_kubernetes::annotation::SERVICES_PEER;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use crate::agent::kubernetes::Cluster;
+use crate::agent::sources::Sources;
+use crate::config::{self, Config};
+use crate::drivers::dataplane::Driver;
+use crate::drivers::peers::{Discovery, Identity, Peers};
+use crate::election::Election;
+use crate::election::fixed::Fixed;
+use crate::election::kubernetes::group::GroupTasks;
+use crate::election::kubernetes::{Candidacy, Candidates, ElectionStore};
+use crate::election::quorum::Member;
+use crate::election::vrrp::Groups;
+
+pub(super) struct ElectionSetup<'a> {
+    pub(super) config: &'a Config,
+    pub(super) candidacy: Option<Candidacy>,
+    pub(super) discovery: Option<Discovery>,
+    pub(super) cluster: Option<&'a mut Cluster>,
+    pub(super) dataplane: &'a mut Driver,
+    pub(super) sources: &'a mut Sources,
+    pub(super) heartbeat: watch::Receiver<Instant>,
+    pub(super) contested: mpsc::Sender<Vec<IpAddr>>,
+}
+
+impl ElectionSetup<'_> {
+    pub(super) async fn start(mut self) -> anyhow::Result<(Box<dyn Election>, Option<Arc<Peers>>)> {
+        let group = self.start_group()?;
+        let identity = group.as_ref().map(|group| Identity {
+            claim_key: group.handle.public_key(),
+            mesh_keys: group.mesh_keys.clone(),
+        });
+        let mut election = self.start_election(group).await?;
+
+        let peers = if self.config.election.secret().is_some()
+            && let Some(groups) = election.vrrp()
+        {
+            groups.replicate(self.config, self.dataplane.travels()).await?
+        } else if let Some(member) = election.member() {
+            self.replicate_in_quorum(member)
+        } else {
+            self.discover_peers(identity)
+        };
+
+        if let Some(peers) = &peers {
+            self.sources.owner_readiness = peers.owner_readiness();
+        }
+        Ok((election, peers.map(Arc::new)))
+    }
+
+    fn start_group(&mut self) -> anyhow::Result<Option<GroupTasks>> {
+        let Some(cluster) = &mut self.cluster else { return Ok(None) };
+        let Some(Candidacy { by: ElectionStore::Lease { settings, .. }, .. }) = &self.candidacy
+        else {
+            return Ok(None);
+        };
+
+        cluster.start_group(self.config, settings, self.sources, self.contested.clone())
+    }
+
+    async fn start_election(
+        &mut self,
+        group: Option<GroupTasks>,
+    ) -> anyhow::Result<Box<dyn Election>> {
+        let config = self.config;
+        let fence = self.dataplane.fence();
+        let heartbeat = self.heartbeat.clone();
+        let on_link_down =
+            self.cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
+
+        Ok(match &config.election {
+            config::Election::File => Box::new(Fixed::start(config, fence, heartbeat)),
+            config::Election::Quorum(quorum) => {
+                Box::new(Member::start(config, quorum, fence, on_link_down, heartbeat).await?)
+            }
+            config::Election::Vrrp(_) => Box::new(Groups::start(config, fence, heartbeat)?),
+            config::Election::Lease { .. } => {
+                let candidacy = self.take_candidacy()?;
+                let links = self.sources.links.clone();
+                Box::new(Candidates::in_group(
+                    config,
+                    candidacy,
+                    fence,
+                    on_link_down,
+                    links,
+                    heartbeat,
+                    group,
+                )?)
+            }
+        })
+    }
+
+    fn take_candidacy(&mut self) -> anyhow::Result<Candidacy> {
+        let mut candidacy =
+            self.candidacy.take().context("no Lease is configured for leader election")?;
+
+        if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
+            settings.fenced = self.dataplane.unavailable.is_none()
+                || self.dataplane.strength(&self.config.interface).keeps_deadlines();
+        }
+        Ok(candidacy)
+    }
+
+    fn replicate_in_quorum(&mut self, member: &mut Member) -> Option<Peers> {
+        let peers = Peers::start(member.post(), self.dataplane.travels()?);
+        member.set_receiver(peers.receiver());
+        Some(peers)
+    }
+
+    fn discover_peers(&mut self, identity: Option<Identity>) -> Option<Peers> {
+        let replication_maps = self.dataplane.travels();
+        let discovery = self.discovery.take()?;
+
+        // To place Service Leases, agents must know which of them are alive, even with nothing to replicate.
+        if replication_maps.is_none() && discovery.key != SERVICES_PEER {
+            return None;
+        }
+        Some(Peers::discover_with_key(discovery, replication_maps, identity))
+    }
+}

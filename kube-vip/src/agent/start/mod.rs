@@ -1,0 +1,253 @@
+//! Startup: preflight checks and locks, then data plane, sources, election, drivers and tasks.
+
+mod checks;
+mod dataplane;
+mod election;
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use kube_vip_kubernetes::client::Access;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::time::Instant;
+use tracing::warn;
+
+pub(crate) use self::checks::check_file;
+use self::dataplane::FencedHost;
+use self::election::ElectionSetup;
+use super::backlog::Collector;
+use super::clock;
+use super::configuration::Configs;
+use super::convergence::Convergence;
+use super::drivers::{self, Drivers};
+use super::handover::Handover;
+use super::inheritance::Inheritance;
+use super::kubernetes::{Cluster, saved};
+use super::local_connections::LocalConnections;
+use super::main_loop::Events;
+use super::peers::{self, PeerVerdicts};
+use super::preload::Preload;
+use super::reconcile::Planner;
+use super::rollback::RunDir;
+use super::signals::Signals;
+use super::sources::Sources;
+use super::state::{Agent, Phase, State};
+use super::status::SavedSnapshot;
+use super::tasks::EVENT_QUEUE_LEN;
+use crate::config::Config;
+use crate::connections::Monitor;
+use crate::drivers::conntrack::Conntrack;
+use crate::drivers::dataplane::Ipv6Upgrade;
+use crate::drivers::peers::{Discovery, Peers};
+use crate::drivers::proxy::Proxies;
+use crate::election::kubernetes::{Candidacy, ElectionStore};
+use crate::election::{LoopIteration, STALL_TIMEOUT};
+use crate::features::{self, Startup};
+use crate::linux::{capabilities, descriptors, run_dir};
+use crate::plan::Pace;
+use crate::sources::{Source, links};
+use crate::status::api::ConnectionEvents;
+use crate::status::{AgentSocket, HttpServer, VipLocks};
+use crate::view::View;
+
+/// Queue length for queries from the HTTP endpoints.
+const QUERY_QUEUE_LEN: usize = 16;
+
+/// With more Service ports than this, building the tables is slow, so it is done once, before any VIP is acquired.
+const PREBUILD_THRESHOLD: usize = 50;
+
+/// Startup parameters of an agent.
+pub(crate) struct Setup {
+    pub(crate) source: Source,
+    /// Keep the data plane on SIGTERM, regardless of the configuration.
+    pub(crate) keep_on_exit: bool,
+    /// Parameters for Lease or etcd election.
+    pub(crate) candidacy: Option<Candidacy>,
+    /// Peer discovery, with Lease election.
+    pub(crate) discovery: Option<Discovery>,
+    pub(crate) cluster: Option<Cluster>,
+    pub(crate) api: Option<Access>,
+}
+
+/// Runs an agent until shutdown. A startup error leaves the host unchanged.
+pub(super) async fn run(
+    setup: Setup,
+    preload: &mut Preload,
+    signals: &mut Signals,
+) -> anyhow::Result<()> {
+    let Setup { source, keep_on_exit, candidacy, discovery, mut cluster, api } = setup;
+    let Source { name, config, ports, changes } = source;
+    let collector = Collector::start(config.clone(), ports.clone(), changes);
+
+    // Check the host.
+    capabilities::check()?;
+    preload.resize(&config.limits);
+    descriptors::raise_limit();
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
+    let dir = RunDir::new(run_dir());
+    let locks = VipLocks::acquire(&dir, &config.instance, [])?;
+    let mut configs = Configs::new(config, &links, locks);
+    let config = Arc::clone(&configs.active);
+    checks::check(&config, &links)?;
+
+    // Claim the instance and its VIPs.
+    let _lock = preload.lock(&dir, &config.instance)?;
+    configs.locks.change(config.vips.addresses().copied())?;
+    let socket = AgentSocket::bind(&dir, &config.instance).await?;
+    let dump = signal(SignalKind::user_defined1())?;
+    for warning in config.warnings() {
+        warn!("{warning}");
+    }
+
+    let has_lease = matches!(candidacy, Some(Candidacy { by: ElectionStore::Lease { .. }, .. }));
+    let mut host = FencedHost::open(&config, &links, &dir, preload, has_lease).await?;
+    let heartbeat = watch::Sender::new(Instant::now());
+    host.report_progress_to(heartbeat.clone());
+    host.addresses.end_with(signals.received());
+
+    let view = View::beginning(Arc::clone(&config), ports, links);
+    let mut sources = start_sources(&view, cluster.as_ref(), host.is_inherited).await?;
+
+    // The backlog is not validated yet, and a changed instance name will be refused.
+    let (backlog, mut changes) = collector.finish().await?;
+    let features = features::start(Startup {
+        config: &Config { instance: config.instance.clone(), ..backlog.config.clone() },
+        changes: &mut changes,
+        cluster: cluster.as_ref().map(Cluster::access),
+        wake: &sources.features,
+    })?;
+
+    let (contested_sender, contested) = mpsc::channel(EVENT_QUEUE_LEN);
+    let election_setup = ElectionSetup {
+        config: &config,
+        candidacy,
+        discovery,
+        cluster: cluster.as_mut(),
+        dataplane: &mut host.dataplane,
+        sources: &mut sources,
+        heartbeat: heartbeat.subscribe(),
+        contested: contested_sender,
+    };
+    let (election, peers) = election_setup.start().await?;
+    let sessions = host.dataplane.sessions().unwrap_or_default();
+    let announcers = drivers::announcers(&config, &host.dataplane, heartbeat.subscribe())?;
+
+    // Nothing fails from here on.
+    let drivers = Drivers {
+        addresses: host.addresses,
+        conntrack: Conntrack::default(),
+        proxies: Proxies::default(),
+        dataplane: host.dataplane.commit(),
+        announcers,
+        features,
+        peers,
+    };
+    sources.start_checks(&config).await;
+
+    let saved_state = api.as_ref().map(|api| api.saved().clone()).unwrap_or_default();
+    saved_state.start_saving();
+    let instance = config.instance.clone();
+    drop(config);
+
+    let (connections, monitoring) = Monitor::new(
+        &view,
+        sources.links.clone(),
+        drivers.dataplane.handshakes(),
+        drivers.peers.as_deref().map(Peers::bulletin),
+    );
+    let needs_prebuild = view.ports.len() > PREBUILD_THRESHOLD;
+    let state = State::new(&name, view, sources.probes.clone(), connections, drivers, cluster, api);
+    let drain_changed = Arc::clone(&state.drain_changed);
+
+    let (query_sender, queries) = mpsc::channel(QUERY_QUEUE_LEN);
+    let mut agent = Agent {
+        phase: Phase::Serving,
+        last_iteration: LoopIteration::since(Instant::now()),
+        configs,
+        sources,
+        peers: PeerVerdicts::default(),
+        convergence: Convergence::default(),
+        inheritance: Inheritance::new(&state.view, Instant::now()),
+        election,
+        conflict_detector: host.conflict_detector,
+        local_connections: LocalConnections::default(),
+        handover: Handover::default(),
+        planner: Planner::new(state.connections.inputs()),
+        sysctls: host.sysctls,
+        sessions,
+        ipv6_upgrade: Ipv6Upgrade::default(),
+        is_audit_due: true,
+        snapshot: SavedSnapshot::default(),
+        connection_events: ConnectionEvents::default(),
+        http: HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT),
+        heartbeat,
+        state: Arc::new(Mutex::new(state)),
+    };
+
+    let (claim_sender, claims) = mpsc::channel(EVENT_QUEUE_LEN);
+    let mut tasks = agent.spawn_tasks(claim_sender).await;
+    tasks.set.spawn(agent.serve_requests(socket, queries, dump));
+    tasks.set.spawn(monitoring);
+
+    // The clock outlives the other tasks, because peers forward to this host until it has left.
+    let clock_stalled = Arc::new(Notify::new());
+    tokio::spawn(clock::advance(
+        host.clock_writer,
+        agent.heartbeat.subscribe(),
+        Arc::clone(&clock_stalled),
+    ));
+
+    for update in backlog.into_updates() {
+        agent.apply_change(update).await;
+    }
+    if needs_prebuild {
+        agent.prebuild_tables().await;
+    }
+
+    let mut events = Events { changes, claims, contested, clock_stalled, drain_changed };
+    let mode = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
+
+    tasks.set.shutdown().await;
+    agent.shut_down(mode).await;
+    saved::close(&saved_state, &instance, mode).await;
+    Ok(())
+}
+
+async fn start_sources(
+    view: &View,
+    cluster: Option<&Cluster>,
+    is_inherited: bool,
+) -> anyhow::Result<Sources> {
+    let mut sources = Sources::start(&view.config, &view.ports).await?;
+
+    // A service proxy learns a Service's address from its status.
+    if let Some(cluster) = cluster
+        && cluster.manager.services.as_ref().is_some_and(|services| services.writes)
+    {
+        sources.look_for_service_proxy(cluster.server.clone());
+    }
+
+    // The first plan must not return to a node that the previous agent knew to be dead.
+    if is_inherited {
+        if cluster.is_some() && Pace::of(view).is_small() {
+            peers::monitor(view, &sources);
+        }
+        sources.start_probes(view).await;
+    }
+    Ok(sources)
+}
+
+impl Agent {
+    /// Builds the tables before any VIP is acquired; otherwise the kernel would answer for the VIP and refuse
+    /// clients. An inherited data plane already has tables.
+    async fn prebuild_tables(&mut self) {
+        self.sources.await_next_hops(&self.configs.active).await;
+
+        if self.state.lock().await.drivers.dataplane.started_empty() {
+            self.phase = Phase::Preparing;
+            self.reconcile().await;
+            self.phase = Phase::Serving;
+        }
+    }
+}

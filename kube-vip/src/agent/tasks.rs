@@ -1,0 +1,90 @@
+//! The tasks that run beside the main loop.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio::signal::unix::Signal;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinSet;
+
+use super::drivers::Drivers;
+use super::state::Agent;
+use super::{affinity, diagnose, nat_next_hops, requests};
+use crate::drivers::dataplane::Driver;
+use crate::linux::memory;
+use crate::sources::ebpf_events;
+use crate::status::history::conflicts::Claim;
+use crate::status::{AgentSocket, HttpQuery};
+
+/// Queue length for eBPF events.
+pub(super) const EVENT_QUEUE_LEN: usize = 64;
+
+/// Background tasks, stopped before the handover at shutdown.
+pub(super) struct Tasks {
+    pub(super) set: JoinSet<()>,
+    claims: mpsc::Sender<Claim>,
+    /// Clients of NAT flows whose packets arrive from a new MAC address.
+    moved: mpsc::Sender<IpAddr>,
+    /// Signalled when a backend's refusal was withheld.
+    refused: Arc<Notify>,
+}
+
+impl Tasks {
+    /// Reads the events of newly loaded programs.
+    pub(super) fn spawn_event_listener(&mut self, dataplane: &mut Driver) {
+        if let Some(buffer) = dataplane.events() {
+            self.set.spawn(ebpf_events::dispatch(
+                buffer,
+                self.claims.clone(),
+                self.moved.clone(),
+                Arc::clone(&self.refused),
+            ));
+        }
+    }
+}
+
+impl Agent {
+    /// Spawns the tasks that follow the data plane. They send foreign claims to VIPs to `claims`.
+    pub(super) async fn spawn_tasks(&self, claims: mpsc::Sender<Claim>) -> Tasks {
+        let mut state = self.state.lock().await;
+        let (moved, moved_clients) = mpsc::channel(EVENT_QUEUE_LEN);
+        let refused = state.connections.refusal_signal();
+        let mut tasks = Tasks { set: JoinSet::new(), claims, moved, refused };
+
+        let Drivers { dataplane, peers, .. } = &mut state.drivers;
+        tasks.spawn_event_listener(dataplane);
+        if let Some(records) = dataplane.records() {
+            let links = self.sources.links.clone();
+            tasks.set.spawn(nat_next_hops::verify_moved_clients(records, links, moved_clients));
+        }
+
+        let peers = peers.as_ref().map(Arc::downgrade);
+        tasks.set.spawn(affinity::replicate_sessions(self.sessions.clone(), peers));
+        tasks.set.spawn(memory::release_startup_pages());
+        tasks
+    }
+
+    /// The task that answers the control socket, the HTTP endpoints and the `dump` signal.
+    pub(super) fn serve_requests(
+        &mut self,
+        socket: AgentSocket,
+        queries: mpsc::Receiver<HttpQuery>,
+        dump: Signal,
+    ) -> impl Future<Output = ()> + use<> {
+        let reader = self.snapshot.reader(&self.state);
+        let heartbeat = self.heartbeat.subscribe();
+        let orders = self.election.member().map(|member| member.orders());
+
+        async move {
+            tokio::join!(
+                socket.serve_with_doctor(
+                    |request| requests::reply(&reader, &heartbeat, orders.as_ref(), request),
+                    |name| diagnose::steps(reader.clone(), name),
+                    |scope| diagnose::conditions(reader.clone(), scope),
+                ),
+                requests::serve_queries(&reader, queries),
+                requests::dump(&reader, dump),
+            );
+        }
+    }
+}
