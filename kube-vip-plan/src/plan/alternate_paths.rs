@@ -10,7 +10,7 @@ use kube_vip_common::table::Slot;
 
 use super::nodes::{link, primary_address};
 use super::{AlternatePath, HopKind, NextHop, Node, paths};
-use crate::config::{Config, Forwarding};
+use crate::config::{Config, Forwarding, Peer};
 use crate::view::{Link, PathState, View};
 
 type AlternatePaths = BTreeMap<String, AlternatePath>;
@@ -22,9 +22,9 @@ const MAX_ALTERNATE_PATHS: usize = 128;
 pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let mut alternate_paths = tunnels(view, nodes);
     let links = links(view, nodes);
-    if alternate_paths.len() + links.len()
-        <= MAX_ALTERNATE_PATHS.min((Slot::MAX_NODES as usize - 1).saturating_sub(nodes.len()))
-    {
+
+    let free_entries = (Slot::MAX_NODES as usize - 1).saturating_sub(nodes.len());
+    if alternate_paths.len() + links.len() <= MAX_ALTERNATE_PATHS.min(free_entries) {
         alternate_paths.extend(links);
     }
     alternate_paths
@@ -40,20 +40,32 @@ fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     if !asks_for_tunnels(&view.config) {
         return AlternatePaths::new();
     }
-    let peers = view.config.probed_peers();
-    let tunnels = peers.filter_map(|peer| {
-        let node = nodes.get(&peer.id)?;
-        let hop = |v4| {
-            let link = node.hop(v4).filter(|hop| hop.through == HopKind::Link)?;
-            primary_address(&view.config.local_peer, v4).and(primary_address(peer, v4))?;
-            Some(NextHop { through: HopKind::Tunnel, ..link.clone() })
+
+    let mut tunnels = Vec::new();
+    for peer in view.config.probed_peers() {
+        let Some(node) = nodes.get(&peer.id) else { continue };
+
+        let path = AlternatePath {
+            peer: peer.id.clone(),
+            hop4: tunnel_hop(view, peer, node, true),
+            hop6: tunnel_hop(view, peer, node, false),
         };
-        let (hop4, hop6) = (hop(true), hop(false));
-        let peer = peer.id.clone();
-        let any = hop4.is_some() || hop6.is_some();
-        any.then(|| (AlternatePath::tunnel(&peer), AlternatePath { peer, hop4, hop6 }))
-    });
-    tunnels.collect()
+        if path.hop4.is_some() || path.hop6.is_some() {
+            tunnels.push((AlternatePath::tunnel(&peer.id), path));
+        }
+    }
+    AlternatePaths::from_iter(tunnels)
+}
+
+fn tunnel_hop(view: &View, peer: &Peer, node: &Node, v4: bool) -> Option<NextHop> {
+    let hop = node.hop(v4)?;
+    let has_endpoints = primary_address(&view.config.local_peer, v4).is_some()
+        && primary_address(peer, v4).is_some();
+    if hop.through != HopKind::Link || !has_endpoints {
+        return None;
+    }
+
+    Some(NextHop { through: HopKind::Tunnel, ..*hop })
 }
 
 /// Paths over each VIP's own link. Arriving on the link that the reply leaves by satisfies strict reverse path
@@ -63,10 +75,8 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     if config.link_addresses.is_empty() {
         return AlternatePaths::new();
     }
-    let interfaces = config.vips.records().filter_map(|vip| config.interface_for(vip));
-    let interfaces: BTreeSet<&String> = interfaces.collect();
-    let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?)));
-    let interfaces: Vec<(&String, &Link)> = interfaces.collect();
+
+    let interfaces = vip_interfaces(view);
     let mut alternate_paths = AlternatePaths::new();
     for peer in config.probed_peers() {
         let is_blocked = [true, false]
@@ -94,6 +104,14 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
         }
     }
     alternate_paths
+}
+
+fn vip_interfaces(view: &View) -> Vec<(&String, &Link)> {
+    let config = &view.config;
+    let names: BTreeSet<&String> =
+        config.vips.records().filter_map(|vip| config.interface_for(vip)).collect();
+
+    names.into_iter().filter_map(|name| view.links.get_key_value(name)).collect()
 }
 
 fn has_subnet_of(interface: &Link, addresses: &[IpAddr]) -> bool {

@@ -55,23 +55,25 @@ pub(super) fn replan(
         let before = on_link(last.view, &last.desired.dataplane.vips, vip);
         replace_in_set(&mut link, &before, on_link(view, vips, vip));
     }
+
     let routing = routes::plan(view, vips, Some(last));
     Announcements { link, link_interval: view.config.announce_interval, routing }
 }
 
 fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
-    let is_on_link = view.config.vips.get(vip).is_some_and(|it| it.announce == Announce::Link);
+    let is_on_link =
+        view.config.vips.get(vip).is_some_and(|record| record.announce == Announce::Link);
     if !is_on_link || !vips::is_owned(vips, vip) || !view.config.gratuitous_arp {
         return Vec::new();
     }
 
-    let mut all = Vec::new();
+    let mut announcements = Vec::new();
     for link in vips::other_links(view, vip).map(|(_, link)| link).chain(vips::link(view, vip)) {
         // Wait for carrier, or the initial burst would be lost.
         if link.up && link.carrier {
-            let mac = view.config.vips.macvlan(vip).map_or(link.mac, |it| Mac(it.mac));
-            all.push(Announcement { interface: link.index, mac, address: *vip });
+            let mac = view.config.vips.macvlan(vip).map_or(link.mac, |macvlan| Mac(macvlan.mac));
+            announcements.push(Announcement { interface: link.index, mac, address: *vip });
         }
     }
-    all
+    announcements
 }

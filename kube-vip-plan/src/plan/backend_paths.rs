@@ -32,7 +32,7 @@ pub(super) struct Topology<'a> {
     pub(super) view: &'a View,
     pub(super) seed: u64,
     pub(super) nodes: &'a BTreeMap<String, Node>,
-    pub(super) detours: &'a BTreeMap<String, AlternatePath>,
+    pub(super) alternate_paths: &'a BTreeMap<String, AlternatePath>,
     pub(super) vips: &'a Vips,
     /// The addresses of all hosts.
     pub(super) hosts: HashSet<IpAddr>,
@@ -43,7 +43,7 @@ pub(super) struct Topology<'a> {
     /// For IPv6 and IPv4, computed lazily.
     is_cut_off: [OnceCell<bool>; 2],
     /// Cache of the paths to each node's Pods.
-    ways: RefCell<BTreeMap<PathKey<'a>, Arc<NodePaths>>>,
+    path_cache: RefCell<BTreeMap<PathKey<'a>, Arc<NodePaths>>>,
 }
 
 impl<'a> Topology<'a> {
@@ -54,29 +54,29 @@ impl<'a> Topology<'a> {
         vips: &'a Vips,
     ) -> Self {
         let hosts = view.config.peers().flat_map(|peer| &peer.addresses).copied().collect();
-        let (by_mac, paths) = (OnceCell::new(), RefCell::default());
+
         Self {
             view,
             seed: seed::of(view),
             nodes,
-            detours: alternate_paths,
+            alternate_paths,
             vips,
             hosts,
             side_networks: side_networks::of(view),
-            by_mac,
+            by_mac: OnceCell::new(),
             is_cut_off: Default::default(),
-            ways: paths,
+            path_cache: RefCell::default(),
         }
     }
 
     /// Whether several other hosts have an address of this family, and none answers there.
     pub(super) fn is_cut_off(&self, v4: bool) -> bool {
         *self.is_cut_off[usize::from(v4)].get_or_init(|| {
-            let addresses =
-                self.view.config.probed_peers().filter_map(|it| nodes::primary_address(it, v4));
-            let mut hops = addresses.map(|address| self.view.hops.get(&address));
-            hops.clone().nth(1).is_some()
-                && hops.all(|hop| matches!(hop, Some(Hop::Unresolved { .. })))
+            let peers = self.view.config.probed_peers();
+            let mut addresses = peers.filter_map(|peer| nodes::primary_address(peer, v4));
+
+            let has_several = addresses.clone().nth(1).is_some();
+            has_several && addresses.all(|address| self.view.is_unresolved(&address))
         })
     }
 
@@ -90,138 +90,211 @@ impl<'a> Topology<'a> {
     /// In a small cluster, all ports share the paths to all nodes. In a large one, any node's change would then
     /// replace every frontend, and each port that changes alone would keep a copy.
     pub(super) fn node_paths(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<NodePaths> {
-        let (v4, preserves_client_ip) = (vip.is_ipv4(), nat::preserves_client_ip(balancer));
         let config = &self.view.config;
-        let path = |peer: &Peer| match peers::unusable(self.view, self.seed, peer, v4) {
-            _ if peer.id == config.local_peer.id => ForwardingPath::Here,
-            None => self.to_peer(peer, vip),
-            Some(why) if preserves_client_ip => ForwardingPath::None(why),
-            Some(why) => {
-                nat::path_to_pods(self.view, peer, v4).unwrap_or(ForwardingPath::None(why))
-            }
-        };
-        let entry = |peer: &Peer| (peer.id.clone(), path(peer));
         if config.remote_peers.len() > MAX_SHARED_PATHS {
-            let nodes = balancer.backends.iter().filter_map(|it| it.node.as_deref());
-            let peer = |node| {
-                let is_local = node == config.local_peer.id;
-                if is_local { Some(&config.local_peer) } else { config.remote_peer(node) }
-            };
-            return Arc::new(nodes.filter_map(peer).map(entry).collect());
+            let nodes = balancer.backends.iter().filter_map(|backend| backend.node.as_deref());
+            let hosts = nodes.filter_map(|node| self.find_host(node));
+            return self.paths_to_nodes(hosts, balancer, vip);
         }
-        let key = (v4, config.interface_of(&vip), preserves_client_ip);
-        let mut known = self.ways.borrow_mut();
-        Arc::clone(
-            known.entry(key).or_insert_with(|| Arc::new(config.peers().map(entry).collect())),
-        )
+
+        let key = (vip.is_ipv4(), config.interface_of(&vip), nat::preserves_client_ip(balancer));
+        let mut cache = self.path_cache.borrow_mut();
+        let paths =
+            cache.entry(key).or_insert_with(|| self.paths_to_nodes(config.peers(), balancer, vip));
+        Arc::clone(paths)
+    }
+
+    fn find_host(&self, id: &str) -> Option<&'a Peer> {
+        let config = &self.view.config;
+        if id == config.local_peer.id {
+            return Some(&config.local_peer);
+        }
+        config.remote_peer(id)
+    }
+
+    fn paths_to_nodes(
+        &self,
+        hosts: impl Iterator<Item = &'a Peer>,
+        balancer: &LoadBalancer,
+        vip: IpAddr,
+    ) -> Arc<NodePaths> {
+        let paths = hosts.map(|host| (host.id.clone(), self.path_to_node(host, balancer, vip)));
+        Arc::new(paths.collect())
+    }
+
+    fn path_to_node(&self, host: &Peer, balancer: &LoadBalancer, vip: IpAddr) -> ForwardingPath {
+        if host.id == self.view.config.local_peer.id {
+            return ForwardingPath::Here;
+        }
+
+        let Some(reason) = peers::unusable(self.view, self.seed, host, vip.is_ipv4()) else {
+            return self.to_peer(host, vip);
+        };
+
+        if nat::preserves_client_ip(balancer) {
+            return ForwardingPath::None(reason);
+        }
+        nat::path_to_pods(self.view, host, vip.is_ipv4()).unwrap_or(ForwardingPath::None(reason))
     }
 
     /// Determines a backend's host and forwarding path.
-    pub(super) fn of(
+    pub(super) fn locate(
         &self,
         balancer: &LoadBalancer,
         backend: &config::Backend,
         vip: IpAddr,
     ) -> Backend {
-        let Self { view, nodes, detours: alternate_paths, .. } = *self;
-        let config = &view.config;
-        let address = backend.address;
-        let at =
-            |node: Option<&str>, path| Backend::new(node.map(Symbol::from), backend.weight, path);
-        let local = &config.local_peer;
-        let own = || {
-            view.links.values().any(|link| link.addresses.iter().any(|net| net.addr() == address))
-        };
-        if local.addresses.contains(&address) || own() && !self.is_virtual(&address) {
-            let path = if own() {
-                ForwardingPath::Here
-            } else {
-                ForwardingPath::None(format!("{address} is no longer assigned to this host"))
-            };
-            return at(Some(&local.id), path);
+        let local_id = &self.view.config.local_peer.id;
+        if let Some(path) = self.path_to_own_address(backend.address) {
+            return Backend::new(Some(local_id.into()), backend.weight, path);
         }
-        let method = balancer.forwarding;
-        let excluded = |why: &str| {
-            ForwardingPath::None(format!("forwardingMethod is {}: {why}", method.word()))
-        };
-        let node = backend.node.as_deref();
-        let host = node.or_else(|| self.host_of(address));
-        if host == Some(&local.id) {
+
+        let host = backend.node.as_deref().or_else(|| self.host_of(backend.address));
+        if host == Some(local_id) {
             // A local Pod, which the kernel routes to.
-            return at(host, ForwardingPath::Here);
+            return Backend::new(Some(local_id.into()), backend.weight, ForwardingPath::Here);
         }
-        let named = host.filter(|_| !self.hosts.contains(&address));
-        let runs_on = |peer: &&Peer| Some(&*peer.id) == host || peer.addresses.contains(&address);
-        let peer = match named {
-            Some(host) => config.remote_peer(host),
-            None => config.remote_peers.iter().find(runs_on),
-        };
-        let path = match (method, peer) {
-            _ if config.wireguard.is_some() => wireguard::forwarding_path(view, balancer),
-            _ if method != Forwarding::Local && view.forwards.is_some() => {
-                let forwards = view.forwards.clone().unwrap_or_default();
-                nat::by_nftables(view, &forwards, address)
-            }
-            (Forwarding::Local, _) => excluded("only backends on this host are used"),
+
+        let peer = self.find_peer(host, backend.address);
+        let path = self.remote_path(balancer, backend, peer, vip);
+        Backend::new(peer.map(|peer| Symbol::from(&peer.id)), backend.weight, path)
+    }
+
+    /// Returns `None` if the address is not this host's.
+    fn path_to_own_address(&self, address: IpAddr) -> Option<ForwardingPath> {
+        let is_configured = self.view.config.local_peer.addresses.contains(&address);
+        let is_assigned = self.view.is_assigned(address);
+
+        if is_assigned && (is_configured || !self.is_virtual(&address)) {
+            Some(ForwardingPath::Here)
+        } else if is_configured {
+            Some(ForwardingPath::None(format!("{address} is no longer assigned to this host")))
+        } else {
+            None
+        }
+    }
+
+    /// The peer with this id or this address.
+    fn find_peer(&self, id: Option<&str>, address: IpAddr) -> Option<&'a Peer> {
+        let config = &self.view.config;
+        if let Some(id) = id
+            && !self.hosts.contains(&address)
+        {
+            return config.remote_peer(id);
+        }
+
+        config
+            .remote_peers
+            .iter()
+            .find(|peer| Some(peer.id.as_str()) == id || peer.addresses.contains(&address))
+    }
+
+    /// The path to a backend that is not on this host.
+    fn remote_path(
+        &self,
+        balancer: &LoadBalancer,
+        backend: &config::Backend,
+        peer: Option<&Peer>,
+        vip: IpAddr,
+    ) -> ForwardingPath {
+        let view = self.view;
+        let method = balancer.forwarding;
+
+        if view.config.wireguard.is_some() {
+            return wireguard::forwarding_path(view, balancer);
+        }
+        if let Some(forwards) = &view.forwards
+            && method != Forwarding::Local
+        {
+            return nat::by_nftables(view, forwards, backend.address);
+        }
+
+        match (method, peer) {
+            (Forwarding::Local, _) => excluded_by(method, "only backends on this host are used"),
             (Forwarding::Masquerade, _) | (Forwarding::Auto, None) => {
-                nat::forwarding_path(view, balancer, address, node)
+                nat::forwarding_path(view, balancer, backend.address, backend.node.as_deref())
             }
             (Forwarding::Tunnel | Forwarding::DirectRoute, None) => {
-                excluded("the backend is not on a peer")
+                excluded_by(method, "the backend is not on a peer")
             }
-            (_, Some(peer)) => {
-                let v4 = address.is_ipv4();
-                let hop = nodes.get(&peer.id).and_then(|node| node.hop(v4));
-                let through = hop.map(|hop| hop.through);
-                let obstacle = peers::unusable_for(view, self.seed, balancer, peer, v4)
-                    .or_else(|| peers::missing_frontend_error(view, balancer, peer, vip));
-                match (through, obstacle) {
-                    (Some(HopKind::Tunnel), _) if method == Forwarding::DirectRoute => {
-                        excluded("the peer can only be reached through a tunnel")
-                    }
-                    (Some(HopKind::Link), None) if method == Forwarding::Tunnel => {
-                        let tunnel = alternate_paths.get(&AlternatePath::tunnel(&peer.id));
-                        match tunnel.and_then(|tunnel| tunnel.hop(v4)) {
-                            Some(_) => ForwardingPath::Tunnel,
-                            None => excluded("this host or the peer has no address of the family"),
-                        }
-                    }
-                    (_, None) => self.to_peer(peer, vip),
-                    // Fall back to NAT, as for a host without an agent.
-                    (_, Some(why)) if method == Forwarding::Auto => {
-                        match nat::forwarding_path(view, balancer, address, node) {
-                            ForwardingPath::None(_) => ForwardingPath::None(why),
-                            path => path,
-                        }
-                    }
-                    (_, Some(why)) => ForwardingPath::None(why),
-                }
-            }
-            (Forwarding::Bypass, None) => excluded("packets are left to the kernel"),
-        };
-        at(peer.map(|peer| peer.id.as_str()), path)
+            (Forwarding::Bypass, None) => excluded_by(method, "packets are left to the kernel"),
+            (_, Some(peer)) => self.path_via_peer(balancer, backend, peer, vip),
+        }
+    }
+
+    fn path_via_peer(
+        &self,
+        balancer: &LoadBalancer,
+        backend: &config::Backend,
+        peer: &Peer,
+        vip: IpAddr,
+    ) -> ForwardingPath {
+        let method = balancer.forwarding;
+        let v4 = backend.address.is_ipv4();
+        let hop = self.nodes.get(&peer.id).and_then(|node| node.hop(v4));
+        let hop_kind = hop.map(|hop| hop.through);
+
+        if method == Forwarding::DirectRoute && hop_kind == Some(HopKind::Tunnel) {
+            return excluded_by(method, "the peer can only be reached through a tunnel");
+        }
+
+        let obstacle = peers::unusable_for(self.view, self.seed, balancer, peer, v4)
+            .or_else(|| peers::missing_frontend_error(self.view, balancer, peer, vip));
+        if let Some(reason) = obstacle {
+            return self.nat_fallback(balancer, backend).unwrap_or(ForwardingPath::None(reason));
+        }
+
+        if method == Forwarding::Tunnel && hop_kind == Some(HopKind::Link) {
+            let tunnel = self.alternate_paths.get(&AlternatePath::tunnel(&peer.id));
+            return match tunnel.and_then(|tunnel| tunnel.hop(v4)) {
+                Some(_) => ForwardingPath::Tunnel,
+                None => excluded_by(method, "this host or the peer has no address of the family"),
+            };
+        }
+
+        self.to_peer(peer, vip)
+    }
+
+    /// Reaches a backend on an unusable peer like one on a host without an agent.
+    fn nat_fallback(
+        &self,
+        balancer: &LoadBalancer,
+        backend: &config::Backend,
+    ) -> Option<ForwardingPath> {
+        if balancer.forwarding != Forwarding::Auto {
+            return None;
+        }
+
+        match nat::forwarding_path(self.view, balancer, backend.address, backend.node.as_deref()) {
+            ForwardingPath::None(_) => None,
+            path => Some(path),
+        }
     }
 
     /// Infers a backend's host from the Pod CIDRs, or else from the next hop to its address.
     fn host_of(&self, address: IpAddr) -> Option<&str> {
-        let (view, config) = (self.view, &self.view.config);
-        let has_pod = |peer: &&Peer| peer.pods.iter().any(|range| range.contains(&address));
-        if let Some(peer) = config.peers().find(has_pod) {
-            return Some(&peer.id);
+        let view = self.view;
+        let config = &view.config;
+        for peer in config.peers() {
+            if peer.pods.iter().any(|range| range.contains(&address)) {
+                return Some(&peer.id);
+            }
         }
+
         match view.hops.get(&address)? {
             Hop::Neighbour { mac, interface } if uplinks::is_uplink_index(view, *interface) => {
                 self.by_mac.get_or_init(|| nodes::senders(view)).get(mac).map(String::as_str)
             }
             Hop::Neighbour { interface, .. } | Hop::Unresolved { interface } => {
                 let mut links = view.links.values().filter(|link| link.index == *interface);
-                let is_of_pods = links.any(|link| POD_LINK_KINDS.contains(&link.kind.as_str()));
-                let is_here = is_of_pods && !uplinks::is_uplink_index(view, *interface);
+                let is_pod_link = links.any(|link| POD_LINK_KINDS.contains(&link.kind.as_str()));
+                let is_here = is_pod_link && !uplinks::is_uplink_index(view, *interface);
                 is_here.then_some(&*config.local_peer.id)
             }
             Hop::Routed { gateway, .. } => {
-                let mut peers = config.remote_peers.iter();
-                Some(&*peers.find(|peer| peer.addresses.contains(gateway))?.id)
+                let router =
+                    config.remote_peers.iter().find(|peer| peer.addresses.contains(gateway))?;
+                Some(&router.id)
             }
             Hop::Here | Hop::Unreachable => None,
         }
@@ -246,12 +319,18 @@ impl<'a> Topology<'a> {
 
     /// The name of the alternate path to a peer over the VIP's link, if there is one.
     fn over_link(&self, vip: IpAddr, peer: &Peer) -> Option<String> {
-        if self.detours.is_empty() {
+        if self.alternate_paths.is_empty() {
             return None;
         }
+
         let interface = self.view.config.interface_of(&vip)?;
         let name = AlternatePath::over(interface, &peer.id);
-        let hop = self.detours.get(&name)?.hop(vip.is_ipv4())?;
-        (hop.interface == self.view.links.get(interface)?.index).then_some(name)
+        let hop = self.alternate_paths.get(&name)?.hop(vip.is_ipv4())?;
+        let link = self.view.links.get(interface)?;
+        (hop.interface == link.index).then_some(name)
     }
+}
+
+fn excluded_by(method: Forwarding, reason: &str) -> ForwardingPath {
+    ForwardingPath::None(format!("forwardingMethod is {}: {reason}", method.word()))
 }

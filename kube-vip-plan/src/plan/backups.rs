@@ -12,11 +12,15 @@ pub(super) fn on_standby(
     if options.backends.is_empty() {
         return Vec::new();
     }
-    let tier = |backend| {
-        options.backup_rank(&backend).map(|rank| if options.uses_all_backups { 0 } else { rank })
-    };
-    let mut available = Vec::from_iter(available);
-    let first = available.iter().copied().map(tier).min().flatten();
-    available.retain(|backend| tier(*backend) > first);
-    available
+
+    let mut backends = Vec::from_iter(available);
+    let active_tier = backends.iter().map(|backend| tier(options, backend)).min().flatten();
+    backends.retain(|backend| tier(options, backend) > active_tier);
+    backends
+}
+
+/// Lower tiers are used first. Regular backends have `None`, the lowest.
+fn tier(options: &BalancerOptions, backend: &SocketAddr) -> Option<usize> {
+    let rank = options.backup_rank(backend)?;
+    Some(if options.uses_all_backups { 0 } else { rank })
 }

@@ -8,8 +8,9 @@ use ipnet::IpNet;
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::services::Name;
 
+use super::vips::ports_at;
 use super::{HeldAddress, PreviousPlan, features, ownership, reporter, routes};
-use crate::config::{Protocol, Service, TransportAddr};
+use crate::config::{Config, Service, TransportAddr};
 use crate::view::{Link, View};
 
 /// Above this many changes, a full plan is faster.
@@ -29,32 +30,16 @@ impl<'a> Changes<'a> {
         if !has_same_global_inputs(last.view, view) {
             return None;
         }
-        let (old, new) = (&last.view.config, &view.config);
-        let roles = last.view.standings.changes(&view.standings).map(|it| it.key);
-        let mut addresses: BTreeSet<IpAddr> =
-            collect_bounded(roles.chain(old.vips.differences(&new.vips)).copied())?
-                .into_iter()
-                .collect();
-        addresses.extend(old.features.reaches().changes(&new.features.reaches()).map(|it| *it.key));
-        let changed = collect_bounded(old.services.changes(&new.services))?;
-        let mut services: BTreeMap<_, _> = changed.iter().map(|it| (it.key, it.new)).collect();
-        for feature in features::ALL {
-            let names = feature.changed_services(last.view, view)?;
-            services.extend(names.into_iter().map(|name| (name, new.services.get(name))));
-        }
-        // Services whose VIP was added or removed are already in `changed`.
-        let stays = |address: &&IpAddr| old.vips.contains(address) == new.vips.contains(address);
-        let sought: Vec<&IpAddr> = addresses.iter().filter(stays).collect();
-        if !sought.is_empty() {
-            let there = new.services.values();
-            let there = there.filter(|it| it.vips.iter().any(|vip| sought.contains(&vip)));
-            services.extend(there.map(|service| (&service.name, Some(service))));
-        }
+
+        let mut addresses = changed_vips(last.view, view)?;
+        let services = changed_services(last.view, view, &addresses)?;
+
         // Added last, because Service statuses do not depend on address assignment.
         for (before, now) in last.view.links.values().zip(view.links.values()) {
-            let [gone, come] = differences(&before.addresses, &now.addresses)?;
-            addresses.extend(gone.iter().chain(&come).map(IpNet::addr));
+            let diff = AddressDiff::between(&before.addresses, &now.addresses)?;
+            addresses.extend(diff.removed.iter().chain(&diff.added).map(IpNet::addr));
         }
+
         Some(Self { addresses, services })
     }
 
@@ -64,41 +49,103 @@ impl<'a> Changes<'a> {
         last: &PreviousPlan<'_>,
         view: &View,
     ) -> Option<BTreeSet<TransportAddr>> {
-        let (old, new) = (&last.view.ports, &view.ports);
-        let mut ports = BTreeSet::from_iter(collect_bounded(old.changes(new).map(|it| *it.key))?);
-        let known = &last.desired.dataplane.frontends;
+        let changed = last.view.ports.changes(&view.ports).map(|change| *change.key);
+        let mut ports = BTreeSet::from_iter(collect_bounded(changed)?);
+
+        let old_frontends = &last.desired.dataplane.frontends;
         for address in &self.addresses {
-            let first = (*address, 0, Protocol::Tcp);
-            let known = known.starting_at(&first).map(|(transport_addr, _)| *transport_addr);
-            ports.extend(known.take_while(|transport_addr| transport_addr.0 == *address));
-            let now = new.starting_at(&first).map(|(transport_addr, _)| *transport_addr);
-            ports.extend(now.take_while(|transport_addr| transport_addr.0 == *address));
+            ports.extend(ports_at(old_frontends, *address).map(|(port, _)| *port));
+            ports.extend(ports_at(&view.ports, *address).map(|(port, _)| *port));
         }
         Some(ports)
     }
 }
 
+/// The VIPs whose owner or configuration changed; `None` if there are too many.
+fn changed_vips(old: &View, new: &View) -> Option<BTreeSet<IpAddr>> {
+    let with_new_role = old.standings.changes(&new.standings).map(|change| change.key);
+    let reconfigured = old.config.vips.differences(&new.config.vips);
+    let mut vips = collect_bounded(with_new_role.chain(reconfigured).copied())?;
+
+    let old_reaches = old.config.features.reaches();
+    let new_reaches = new.config.features.reaches();
+    vips.extend(old_reaches.changes(&new_reaches).map(|change| *change.key));
+
+    Some(BTreeSet::from_iter(vips))
+}
+
+/// The Services that changed or use one of `vips`; `None` if a full plan is needed.
+fn changed_services<'a>(
+    old: &'a View,
+    new: &'a View,
+    vips: &BTreeSet<IpAddr>,
+) -> Option<BTreeMap<&'a Name, Option<&'a Arc<Service>>>> {
+    let services = &new.config.services;
+    let changes = collect_bounded(old.config.services.changes(services))?;
+    let mut changed: BTreeMap<_, _> =
+        changes.iter().map(|change| (change.key, change.new)).collect();
+
+    for feature in features::ALL {
+        for name in feature.changed_services(old, new)? {
+            changed.insert(name, services.get(name));
+        }
+    }
+
+    // Services whose VIP was added or removed are already in `changed`.
+    let mut kept_vips = Vec::from_iter(vips);
+    kept_vips.retain(|vip| old.config.vips.contains(vip) == new.config.vips.contains(vip));
+    if kept_vips.is_empty() {
+        return Some(changed);
+    }
+
+    for service in services.values() {
+        if service.vips.iter().any(|vip| kept_vips.contains(&vip)) {
+            changed.insert(&service.name, Some(service));
+        }
+    }
+    Some(changed)
+}
+
 /// Whether the address driver must relist: another process may have changed the host's addresses, or a changed VIP is
 /// on an interface where the last plan did not put it.
 pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
-    let (old, new) = (&last.view.config.vips, &view.config.vips);
-    let Some(changed) = collect_bounded(old.differences(new).copied()) else { return true };
-    let is_foreign = |((name, before), now): ((&String, &Link), &Link)| {
-        let is_held = |net: &IpNet| {
-            let held = HeldAddress { interface: name.into(), address: net.addr() };
-            is_host_prefix(net) && last.desired.addresses.contains(&held)
-        };
-        let Some([gone, come]) = differences(&before.addresses, &now.addresses) else {
+    let changed_vips = last.view.config.vips.differences(&view.config.vips);
+    let Some(changed_vips) = collect_bounded(changed_vips) else { return true };
+    if !has_same_links(last.view, view) {
+        return true;
+    }
+
+    for ((name, before), now) in last.view.links.iter().zip(view.links.values()) {
+        if has_unplanned_change(last, name, before, now) {
             return true;
-        };
-        let is_found =
-            |vip: &IpAddr| now.addresses.iter().any(|it| it.addr() == *vip && !is_held(it));
-        gone.iter().any(|it| !come.contains(it) && (!is_host_prefix(it) || is_held(it)))
-            || come.iter().any(|it| !gone.contains(it) && !is_held(it))
-            || changed.iter().any(is_found)
-    };
-    !has_same_links(last.view, view)
-        || last.view.links.iter().zip(view.links.values()).any(is_foreign)
+        }
+
+        for vip in &changed_vips {
+            let mut assigned = now.addresses.iter().filter(|net| net.addr() == **vip);
+            if assigned.any(|net| !is_planned(last, name, net)) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Whether an interface's addresses changed in a way that the last plan does not explain.
+fn has_unplanned_change(last: &PreviousPlan<'_>, name: &str, before: &Link, now: &Link) -> bool {
+    let Some(diff) = AddressDiff::between(&before.addresses, &now.addresses) else { return true };
+
+    let mut removed = diff.removed.iter().filter(|net| !diff.added.contains(net));
+    if removed.any(|net| !is_host_prefix(net) || is_planned(last, name, net)) {
+        return true;
+    }
+
+    let mut added = diff.added.iter().filter(|net| !diff.removed.contains(net));
+    added.any(|net| !is_planned(last, name, net))
+}
+
+fn is_planned(last: &PreviousPlan<'_>, interface: &str, net: &IpNet) -> bool {
+    let held = HeldAddress { interface: interface.into(), address: net.addr() };
+    is_host_prefix(net) && last.desired.addresses.contains(&held)
 }
 
 /// Replaces `old` with `new` in a set.
@@ -106,6 +153,7 @@ pub(super) fn replace_in_set<T: Ord + Clone>(set: &mut CowSet<T>, old: &[T], new
     if old == new {
         return;
     }
+
     for item in old {
         set.remove(item);
     }
@@ -120,50 +168,69 @@ fn is_host_prefix(net: &IpNet) -> bool {
 
 /// Whether the inputs that affect all addresses and Services are unchanged.
 fn has_same_global_inputs(old: &View, new: &View) -> bool {
-    let of_config = |view: &View| {
-        let config = &view.config;
-        (config.interface.clone(), config.gratuitous_arp, config.local_peer.clone())
-    };
-    let is_on_hosts = |view: &View| view.config.load_balancers.iter().any(|it| !it.bind_to_vip);
-    let others = |view: &View| -> Vec<(String, bool)> {
-        let others = view.config.probed_peers();
-        others.map(|peer| (peer.id.clone(), reporter::has_live_agent(view, peer))).collect()
-    };
-    (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
+    old.leads == new.leads
+        && old.fenced == new.fenced
         && old.forwards == new.forwards
         && old.inherited_addresses() == new.inherited_addresses()
         && ownership::omits_addresses(old) == ownership::omits_addresses(new)
         && routes::is_server_up(old) == routes::is_server_up(new)
-        // IPv6 Service addresses are not VIPs while the programs lack IPv6 support.
-        && old.config.limits.ipv6 == new.config.limits.ipv6
-        && of_config(old) == of_config(new)
-        && old.config.load_balancers == new.config.load_balancers
-        && !is_on_hosts(new)
-        && others(old) == others(new)
+        && has_same_global_settings(&old.config, &new.config)
+        && new.config.load_balancers.iter().all(|balancer| balancer.bind_to_vip)
+        && agent_liveness(old).eq(agent_liveness(new))
         && has_same_links(old, new)
+}
+
+fn has_same_global_settings(old: &Config, new: &Config) -> bool {
+    old.election == new.election
+        // IPv6 Service addresses are not VIPs while the programs lack IPv6 support.
+        && old.limits.ipv6 == new.limits.ipv6
+        && old.interface == new.interface
+        && old.gratuitous_arp == new.gratuitous_arp
+        && old.local_peer == new.local_peer
+        && old.load_balancers == new.load_balancers
+}
+
+/// Each peer's id, and whether its agent runs.
+fn agent_liveness(view: &View) -> impl Iterator<Item = (&String, bool)> {
+    view.config.probed_peers().map(|peer| (&peer.id, reporter::has_live_agent(view, peer)))
 }
 
 /// Whether the interfaces are unchanged, ignoring their addresses.
 fn has_same_links(old: &View, new: &View) -> bool {
-    fn state<'a>((name, it): (&'a String, &Link)) -> impl PartialEq + use<'a> {
-        (name, it.index, it.mac, it.up, it.carrier, it.group)
+    fn state<'a>((name, link): (&'a String, &Link)) -> impl PartialEq + use<'a> {
+        (name, link.index, link.mac, link.up, link.carrier, link.group)
     }
+
     old.links.iter().map(state).eq(new.links.iter().map(state))
 }
 
 /// Collects the items; `None` if they exceed the limit for incremental planning.
-fn collect_bounded<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
-    Some(all.take(MAX_CHANGES + 1).collect::<Vec<_>>()).filter(|all| all.len() <= MAX_CHANGES)
+fn collect_bounded<T>(items: impl Iterator<Item = T>) -> Option<Vec<T>> {
+    let items: Vec<T> = items.take(MAX_CHANGES + 1).collect();
+    (items.len() <= MAX_CHANGES).then_some(items)
 }
 
-/// An interface's removed and added addresses; a reordered address is in both. `None` if there are too many.
-fn differences(mut old: &[IpNet], mut new: &[IpNet]) -> Option<[Vec<IpNet>; 2]> {
-    while let ([old_rest @ .., one], [new_rest @ .., two]) = (old, new)
-        && one == two
-    {
-        (old, new) = (old_rest, new_rest);
+/// The changes to an interface's addresses. A reordered address is in both lists.
+struct AddressDiff {
+    removed: Vec<IpNet>,
+    added: Vec<IpNet>,
+}
+
+impl AddressDiff {
+    /// Returns `None` if there are too many changes.
+    fn between(mut old: &[IpNet], mut new: &[IpNet]) -> Option<Self> {
+        // Skip the common suffix.
+        while !old.is_empty() && old.last() == new.last() {
+            old = &old[..old.len() - 1];
+            new = &new[..new.len() - 1];
+        }
+
+        // Match the lists in order. What remains of the new one has been added.
+        let mut unmatched = new.iter().copied().peekable();
+        let removed = old.iter().copied().filter(|net| unmatched.next_if_eq(net).is_none());
+        let removed = collect_bounded(removed)?;
+        let added = collect_bounded(unmatched)?;
+
+        Some(Self { removed, added })
     }
-    let mut new = new.iter().copied().peekable();
-    let gone = collect_bounded(old.iter().copied().filter(|it| new.next_if_eq(it).is_none()))?;
-    Some([gone, collect_bounded(new)?])
 }

@@ -13,6 +13,7 @@ pub fn checks(config: &Config) -> BTreeSet<Check> {
     let proxied = config.http_balancers.iter().flat_map(|balancer| {
         balancer.backends.iter().filter_map(|backend| of_proxied(balancer, backend))
     });
+
     balanced(config).chain(proxied).chain(local_server(config)).collect()
 }
 
@@ -26,24 +27,27 @@ pub fn check_results(
     config: &Config,
     health: &BTreeMap<Check, Health>,
 ) -> BTreeMap<String, CheckResult> {
-    let mut sights = BTreeMap::new();
+    let mut results = BTreeMap::new();
     for check in balanced(config) {
         let result = match health.get(&check) {
             Some(Health { sure: true, up: true, .. }) => CheckResult::Up,
             Some(health) if !health.up && !health.is_pending() => CheckResult::Down,
             Some(_) | None => CheckResult::Unsure,
         };
+
         // Checks that differ only in timers or CA share a key; merge their results.
-        let known = sights.entry(check.question()).or_insert(result);
+        let known = results.entry(check.question()).or_insert(result);
         *known = result.max(*known);
     }
-    sights
+    results
 }
 
 /// The backends that fail local checks, by [`Check::question`].
 pub fn unready(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeSet<String> {
-    let is_down = |check: &Check| health.get(check).is_some_and(|health| !health.up);
-    balanced(config).filter(is_down).map(|check| check.question()).collect()
+    balanced(config)
+        .filter(|check| health.get(check).is_some_and(|health| !health.up))
+        .map(|check| check.question())
+        .collect()
 }
 
 fn balanced(config: &Config) -> impl Iterator<Item = Check> {
@@ -66,10 +70,14 @@ pub(super) fn of(config: &Config, balancer: &LoadBalancer, backend: &Backend) ->
 
 /// Whether a port is not balanced for now: see [`AllDown::Local`].
 pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>) -> bool {
-    let is_unreachable = |it: &Backend| {
-        let backend = SocketAddr::new(it.address, it.port);
-        let check = balancer.health_check.as_deref().cloned().map(|how| Check { backend, how });
-        check.and_then(|it| health.get(&it)).is_some_and(Health::is_unreachable)
-    };
-    balancer.all_down == AllDown::Local && balancer.backends.iter().all(is_unreachable)
+    if balancer.all_down != AllDown::Local {
+        return false;
+    }
+
+    balancer.backends.iter().all(|backend| {
+        let Some(how) = balancer.health_check.as_deref() else { return false };
+        let backend = SocketAddr::new(backend.address, backend.port);
+        let check = Check { backend, how: how.clone() };
+        health.get(&check).is_some_and(Health::is_unreachable)
+    })
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::backend_paths::Topology;
 use super::changes::Changes;
-use super::ownership::Ownership;
+use super::vips::Vips;
 use super::{
     BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, features,
     frontends, mss, nodes, ownership, proxies, reply_devices, routes, seed, silent_hosts, uplinks,
 };
-use crate::config::{ChangedPorts, Config, Election, ServicePorts, TransportAddr};
+use crate::config::{ChangedPorts, Config, Election, ServicePorts};
 use crate::view::View;
 
 /// The most addresses whose lifetimes can be refreshed cheaply every few seconds.
@@ -22,89 +22,114 @@ pub fn plan(view: &View) -> Desired {
 
 /// Like [`plan`], but reuses the unchanged parts of the last plan.
 pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
-    let config = &view.config;
-    let with_last_hops = silent_hosts::with_last_hops(view);
-    let nodes = nodes::plan(&with_last_hops);
-    let alternate_paths = alternate_paths::plan(&with_last_hops, &nodes);
     let changes = last.as_ref().and_then(|last| Changes::since(last, view));
     let ownership = match (&last, &changes) {
         (Some(last), Some(changes)) => ownership::replan(view, last, changes),
         _ => ownership::plan(view),
     };
-    let Ownership { addresses, announcements, vips, statuses, news: event_services } = ownership;
     let networks = match &last {
         Some(last) => last.desired.networks.updated(&last.view.ports, &view.ports),
         None => BackendNetworks::default().updated(&ServicePorts::new(), &view.ports),
     };
-    let digest = seed::of(view);
-    let (frontends, hops) = frontends::plan(
-        &Topology::new(view, &nodes, &alternate_paths, &vips),
-        last,
-        changes.as_ref(),
-    );
-    let without_listener = frontends::without_listener(config, &frontends, &vips);
-    // During a graceful restart, routers keep sending traffic, so addresses must not expire.
-    let awaited = config.awaits_restart();
-    let addresses_expire =
-        config.election.fails_over() && addresses.len() <= MAX_EXPIRING_ADDRESSES && !awaited;
-    // Routes in a table outlive a killed agent, so something else must serve them.
-    let routes_expire =
-        config.routing.as_ref().is_some_and(|it| it.table.is_none() || view.has_service_proxy);
+
     let mut desired = Desired {
-        addresses,
-        announcements,
-        proxies: proxies::plan(view, &vips),
-        statuses,
-        news: event_services,
+        proxies: proxies::plan(view, &ownership.vips),
+        dataplane: plan_dataplane(
+            view,
+            ownership.vips,
+            ownership.addresses.len(),
+            last,
+            changes.as_ref(),
+        ),
+        addresses: ownership.addresses,
+        announcements: ownership.announcements,
+        statuses: ownership.statuses,
+        news: ownership.event_services,
         networks,
-        dataplane: DataPlane {
-            uplinks: uplinks::plan(view),
-            reply_devices: reply_devices::plan(view),
-            senders: nodes::senders(&with_last_hops),
-            service_proxy_ports: frontends::service_proxy_ports(view, &vips),
-            vips,
-            unlisted_owners: config.election.is_by_lease() || config.election.vrrp().is_some(),
-            hops,
-            hop_sources: super::nat::sources(view),
-            nat_ports: config.nat_ports.unwrap_or_default(),
-            frontends,
-            clients: Clients {
-                whose: config.local_clients,
-                leaves_udp: view.has_service_proxy,
-                cgroup: config.cgroup_root.clone(),
-                ports: without_listener,
-            },
-            logging: config.log_data_plane,
-            udp_idle: config.udp_idle,
-            abandoned_after: config.abandoned_after,
-            addresses_expire,
-            routes_expire,
-            cut_off: view.cut_off,
-            mss: mss::of(view, &nodes, &alternate_paths),
-            stopped: frontends::stopped(view, &alternate_paths),
-            nodes,
-            detours: alternate_paths,
-            drain_timeout: config.drain_timeout,
-            probe_port: if config.remote_peers.is_empty() { 0 } else { config.local_peer.port },
-            digest,
-            replicates: replicates(config, !view.ports.is_empty()),
-            ..DataPlane::default()
-        },
         ..Desired::default()
     };
-    features::ALL.iter().for_each(|feature| feature.plan(view, &mut desired));
+
+    for feature in features::ALL {
+        feature.plan(view, &mut desired);
+    }
     desired
+}
+
+fn plan_dataplane(
+    view: &View,
+    vips: Vips,
+    address_count: usize,
+    last: Option<PreviousPlan<'_>>,
+    changes: Option<&Changes<'_>>,
+) -> DataPlane {
+    let config = &view.config;
+    let with_last_hops = silent_hosts::with_last_hops(view);
+    let nodes = nodes::plan(&with_last_hops);
+    let alternate_paths = alternate_paths::plan(&with_last_hops, &nodes);
+
+    let topology = Topology::new(view, &nodes, &alternate_paths, &vips);
+    let (frontends, hops) = frontends::plan(&topology, last, changes);
+
+    let clients = Clients {
+        whose: config.local_clients,
+        leaves_udp: view.has_service_proxy,
+        cgroup: config.cgroup_root.clone(),
+        ports: frontends::without_listener(config, &frontends, &vips),
+    };
+
+    DataPlane {
+        uplinks: uplinks::plan(view),
+        reply_devices: reply_devices::plan(view),
+        senders: nodes::senders(&with_last_hops),
+        service_proxy_ports: frontends::service_proxy_ports(view, &vips),
+        vips,
+        unlisted_owners: config.election.is_by_lease() || config.election.vrrp().is_some(),
+        hops,
+        hop_sources: super::nat::sources(view),
+        nat_ports: config.nat_ports.unwrap_or_default(),
+        frontends,
+        clients,
+        logging: config.log_data_plane,
+        udp_idle: config.udp_idle,
+        abandoned_after: config.abandoned_after,
+        addresses_expire: addresses_expire(config, address_count),
+        routes_expire: routes_expire(view),
+        cut_off: view.cut_off,
+        mss: mss::of(view, &nodes, &alternate_paths),
+        stopped: frontends::stopped(view, &alternate_paths),
+        nodes,
+        detours: alternate_paths,
+        drain_timeout: config.drain_timeout,
+        probe_port: if config.remote_peers.is_empty() { 0 } else { config.local_peer.port },
+        digest: seed::of(view),
+        replicates: replicates(config, !view.ports.is_empty()),
+        ..DataPlane::default()
+    }
+}
+
+fn addresses_expire(config: &Config, count: usize) -> bool {
+    // During a graceful restart, routers keep sending traffic, so addresses must not expire.
+    config.election.fails_over() && count <= MAX_EXPIRING_ADDRESSES && !config.awaits_restart()
+}
+
+fn routes_expire(view: &View) -> bool {
+    let Some(routing) = &view.config.routing else { return false };
+
+    // Routes in a table outlive a killed agent, so something else must serve them.
+    routing.table.is_none() || view.has_service_proxy
 }
 
 /// Fast path for endpoint changes: updates only the `changed` ports. Returns false, leaving `desired` untouched, if
 /// other parts of the plan would be affected.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    if features::ALL.iter().any(|feature| feature.lists_backends(view))
-        || routes::may_change(view, changed)
-        || !follow_frontends(view, desired, changed)
-    {
+    let affects_features = features::ALL.iter().any(|feature| feature.lists_backends(view));
+    if affects_features || routes::may_change(view, changed) {
         return false;
     }
+    if !follow_frontends(view, desired, changed) {
+        return false;
+    }
+
     for (port, new) in changed {
         desired.networks.replace_balancer(view.ports.get(port), Some(new));
     }
@@ -116,21 +141,28 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
     if frontends::by_nftables(view) {
         let offline = frontends::OfflineNodes::of(view);
         return changed.iter().all(|(port, balancer)| {
-            !dataplane.frontends.contains_key(port) && !offline.affect(balancer, port.0)
+            let (vip, ..) = *port;
+            !dataplane.frontends.contains_key(port) && !offline.affect(balancer, vip)
         });
     }
+
     let topology = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
     let mut frontends = Vec::with_capacity(changed.len());
-    let is_here = |address: &TransportAddr| dataplane.vips.contains_key(&address.0);
-    for (address, balancer) in changed.iter().filter(|(address, _)| is_here(address)) {
-        let Some(known) = dataplane.frontends.get(address) else { return false };
-        let new = Arc::new(frontends::of_service(&topology, balancer, address.0));
+    for (port, balancer) in changed {
+        let (vip, ..) = *port;
+        if !dataplane.vips.contains_key(&vip) {
+            continue;
+        }
+
+        let Some(old) = dataplane.frontends.get(port) else { return false };
+        let new = frontends::of_service(&topology, balancer, vip);
         // NAT next hops are computed across all ports.
-        if known.has_hops() || new.has_hops() {
+        if old.has_hops() || new.has_hops() {
             return false;
         }
-        frontends.push((*address, new));
+        frontends.push((*port, Arc::new(new)));
     }
+
     desired.dataplane.frontends.extend(frontends);
     true
 }
@@ -142,7 +174,7 @@ fn replicates(config: &Config, has_ports: bool) -> bool {
         Election::Quorum(_) => !config.single_node,
         Election::Lease { .. } => has_ports || !config.load_balancers.is_empty(),
         Election::Vrrp(vrrp) => {
-            vrrp.secret.is_some() || vrrp.discovered && !config.load_balancers.is_empty()
+            vrrp.secret.is_some() || (vrrp.discovered && !config.load_balancers.is_empty())
         }
         Election::File => false,
     }

@@ -16,7 +16,7 @@ use kube_vip_kubernetes::services::Name;
 
 use super::{Announcements, BackendNetworks, Status};
 use crate::config::{
-    self, HttpBackend, LoadBalancer, LocalClients, Service, TransportAddr, Trust, XdpMode,
+    HttpBackend, LoadBalancer, LocalClients, Service, TransportAddr, Trust, XdpMode,
 };
 use crate::view::{Blocks, Health, Mac};
 
@@ -374,14 +374,19 @@ impl Frontend {
         let Some(Pods { balancer, v4, ways: paths }) = &self.pods else {
             return Cow::Borrowed(&self.backends);
         };
-        let of = |it: &config::Backend| {
-            let way = paths.get(it.node.as_deref()?)?.clone();
-            let weight = if self.delegated.is_some() { 0 } else { it.weight };
-            let backend = Backend::new(it.node, weight, way);
-            Some((SocketAddr::new(it.address, it.port), backend))
-        };
-        let backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == *v4);
-        Cow::Owned(backends.filter_map(of).chain(self.backends.clone()).collect())
+
+        let mut backends = Vec::new();
+        for pod in balancer.backends.iter().filter(|pod| pod.address.is_ipv4() == *v4) {
+            let Some(node) = pod.node.as_deref() else { continue };
+            let Some(path) = paths.get(node) else { continue };
+
+            let address = SocketAddr::new(pod.address, pod.port);
+            let weight = if self.delegated.is_some() { 0 } else { pod.weight };
+            backends.push((address, Backend::new(pod.node, weight, path.clone())));
+        }
+
+        backends.extend(self.backends.clone());
+        Cow::Owned(BTreeMap::from_iter(backends))
     }
 
     /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
@@ -416,12 +421,14 @@ impl Backend {
     /// only the VIP's owner reaches, the owner's own check also counts. So does any host's for a new backend,
     /// on which the cluster may not have voted yet.
     pub(super) fn is_down(&self, owned: bool) -> bool {
-        let seen = self.health.as_ref().is_some_and(|health| !health.up);
+        let fails_locally = self.health.as_ref().is_some_and(|health| !health.up);
         let is_new = self.health.as_ref().is_some_and(|health| !health.sure);
+        let is_own_nat = owned && matches!(self.way, ForwardingPath::Nat(_));
+
         match self.agreed {
-            _ if seen && is_new => true,
-            Some(up) => !up || seen && owned && matches!(self.way, ForwardingPath::Nat(_)),
-            None => seen,
+            Some(true) => fails_locally && (is_new || is_own_nat),
+            Some(false) => true,
+            None => fails_locally,
         }
     }
 

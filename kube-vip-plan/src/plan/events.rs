@@ -1,7 +1,6 @@
 //! Selects the Services for which this host emits events: those it owns, and unowned ones for which it is the
 //! reporter.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::CowMap;
@@ -14,14 +13,15 @@ use crate::view::View;
 
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Arc<Service>> {
     let services = view.config.services.values();
-    let event_services = services.filter(|it| emits_events(view, vips, it));
-    event_services.map(|it| (it.name.clone(), Arc::clone(it))).collect()
+    let event_services = services.filter(|service| emits_events(view, vips, service));
+    event_services.map(|service| (service.name.clone(), Arc::clone(service))).collect()
 }
 
 pub(super) fn emits_events(view: &View, vips: &Vips, service: &Service) -> bool {
-    let is_here = |vip: &IpAddr| view.config.interface_of(vip).is_some();
-    let is_unowned = || !service.vips.iter().any(is_here) && !service.troubles.is_empty();
-    service.vips.iter().any(|vip| is_owned(vips, vip))
-        || is_anycast_reporter(view, service)
-        || is_unowned() && is_reporter(view, service)
+    if service.vips.iter().any(|vip| is_owned(vips, vip)) || is_anycast_reporter(view, service) {
+        return true;
+    }
+
+    let has_interface = service.vips.iter().any(|vip| view.config.interface_of(vip).is_some());
+    !has_interface && !service.troubles.is_empty() && is_reporter(view, service)
 }

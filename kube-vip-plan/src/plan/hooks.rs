@@ -47,38 +47,72 @@ pub fn choose_hooks<'a>(
     links: &Links,
 ) -> BTreeMap<String, Uplink> {
     let uplinks: Vec<_> = names.into_iter().filter_map(|name| links.get_key_value(name)).collect();
-    let upper =
-        |link| uplinks.iter().find(|(_, it)| is_above(it, link, links)).map(|(name, _)| name);
-    let obstacle = |link| match (mode, upper(link)) {
-        (XdpMode::Tc | XdpMode::None, _) => None,
-        // net/core/dev.c, `dev_xdp_attach`.
-        (_, Some(upper)) => {
-            Some(format!("uplink {upper} is stacked on it, and XDP cannot serve both").into())
+
+    let mut obstacles = BTreeMap::new();
+    for &(name, link) in &uplinks {
+        let upper = upper_uplink(link, &uplinks, links);
+        if let Some(obstacle) = uplink_obstacle(mode, link, upper, links) {
+            obstacles.insert(name, obstacle);
         }
-        _ if link.lacks_ethernet => Some("XDP needs an Ethernet header".to_owned().into()),
-        (XdpMode::Auto, None) => xdp_manager(links).or_else(|| device_obstacle(link, links)),
-        _ => None,
-    };
-    let obstacles: BTreeMap<_, Obstacle> =
-        uplinks.iter().filter_map(|(name, link)| Some((*name, obstacle(link)?))).collect();
-    let plan = |&(name, link): &(&String, _)| {
-        let own = obstacles.get(name).map(|it| it.reason.clone());
-        let reason = own.or_else(|| obstacles.keys().next().map(|other| shares_tc_with(other)));
+    }
+    let may_keep_native = obstacles.values().all(|obstacle| obstacle.keeps_native);
+
+    let mut planned = BTreeMap::new();
+    for &(name, link) in &uplinks {
+        let reason = match obstacles.get(name) {
+            Some(obstacle) => Some(obstacle.reason.clone()),
+            None => obstacles.keys().next().map(|other| shares_tc_with(other)),
+        };
+
         let uplink = Uplink {
-            has_upper_uplink: upper(link).is_some(),
+            has_upper_uplink: upper_uplink(link, &uplinks, links).is_some(),
             index: link.index,
             mac: link.mac,
             xdp: if reason.is_some() { XdpMode::Tc } else { mode },
-            keeps_native: reason.is_some() && obstacles.values().all(|it| it.keeps_native),
+            keeps_native: reason.is_some() && may_keep_native,
             reason,
             ports: bond_ports(link, links).map(|port| port.index).collect(),
             lacks_ethernet: link.lacks_ethernet,
             macvlan_vips: Vec::new(),
             virtual_macs: BTreeMap::new(),
         };
-        (name.clone(), uplink)
-    };
-    uplinks.iter().map(plan).collect()
+        planned.insert(name.clone(), uplink);
+    }
+    planned
+}
+
+/// The name of an uplink that is stacked on `link`.
+fn upper_uplink<'a>(
+    link: &Link,
+    uplinks: &[(&'a String, &Link)],
+    links: &Links,
+) -> Option<&'a str> {
+    let (name, _) = uplinks.iter().find(|(_, uplink)| is_above(uplink, link, links))?;
+    Some(name)
+}
+
+fn uplink_obstacle(
+    mode: XdpMode,
+    link: &Link,
+    upper: Option<&str>,
+    links: &Links,
+) -> Option<Obstacle> {
+    if matches!(mode, XdpMode::Tc | XdpMode::None) {
+        return None;
+    }
+
+    // net/core/dev.c, `dev_xdp_attach`.
+    if let Some(upper) = upper {
+        return Some(format!("uplink {upper} is stacked on it, and XDP cannot serve both").into());
+    }
+    if link.lacks_ethernet {
+        return Some("XDP needs an Ethernet header".to_owned().into());
+    }
+
+    if mode != XdpMode::Auto {
+        return None;
+    }
+    xdp_manager(links).or_else(|| device_obstacle(link, links))
 }
 
 /// The reason of an uplink that uses TC because another one does. Most drivers drop frames that native XDP redirects
@@ -88,9 +122,14 @@ pub fn shares_tc_with(other: &str) -> String {
 }
 
 fn xdp_manager(links: &Links) -> Option<Obstacle> {
-    let exists = |prefix: &&str| links.keys().any(|name| name.starts_with(prefix));
-    let (product, _) = XDP_MANAGERS.iter().find(|(_, prefixes)| prefixes.iter().any(exists))?;
-    Some(format!("{product} manages the XDP hook on this host").into())
+    for (product, prefixes) in XDP_MANAGERS {
+        for prefix in prefixes {
+            if links.keys().any(|name| name.starts_with(prefix)) {
+                return Some(format!("{product} manages the XDP hook on this host").into());
+            }
+        }
+    }
+    None
 }
 
 fn device_obstacle(link: &Link, links: &Links) -> Option<Obstacle> {
@@ -115,6 +154,7 @@ fn driver_obstacle(driver: &str) -> Option<Obstacle> {
     if let Some((_, harm)) = HARMFUL_DRIVERS.iter().find(|(name, _)| *name == driver) {
         return Some(format!("driver {driver} {harm}").into());
     }
+
     let driver =
         if driver.is_empty() { "its driver".to_owned() } else { format!("driver {driver}") };
     let reason =
@@ -127,13 +167,19 @@ fn bond_ports<'a>(link: &'a Link, links: &'a Links) -> impl Iterator<Item = &'a 
 }
 
 pub(super) fn is_above(upper: &Link, lower: &Link, links: &Links) -> bool {
-    // The parent of a veth is its other end.
-    let parent = |link: &&Link| {
-        links.values().find(|it| link.kind != "veth" && link.parent == Some(it.index))
-    };
-    std::iter::successors(parent(&upper), parent)
+    std::iter::successors(lower_link(upper, links), |link| lower_link(link, links))
         .take(MAX_NESTING)
-        .any(|it| it.index == lower.index)
+        .any(|link| link.index == lower.index)
+}
+
+fn lower_link<'a>(link: &Link, links: &'a Links) -> Option<&'a Link> {
+    // The parent of a veth is its other end.
+    if link.kind == "veth" {
+        return None;
+    }
+
+    let index = link.parent?;
+    links.values().find(|parent| parent.index == index)
 }
 
 #[cfg(test)]

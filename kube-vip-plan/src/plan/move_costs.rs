@@ -55,6 +55,7 @@ pub fn move_costs(
             costs.entry(vip.lease()).or_insert_with(|| MoveCost::ProxiedPort(Arc::clone(name)));
         }
     }
+
     costs.into_iter().map(|(lease, cost)| (lease.cloned(), cost)).collect()
 }
 
@@ -71,15 +72,20 @@ fn proxied_ports<'a>(
         return view.ports.iter().map(|((address, ..), port)| (address, &port.name)).collect();
     }
 
-    let delegated = dataplane
-        .frontends
-        .iter()
-        .filter(|(port, frontend)| frontend.delegated.is_some() || local.contains(port));
-    let mut ports: Vec<_> = delegated.map(|(port, frontend)| (&port.0, &frontend.name)).collect();
+    let mut ports = Vec::new();
+    for (port, frontend) in dataplane.frontends.iter() {
+        if frontend.delegated.is_some() || local.contains(port) {
+            let (address, ..) = port;
+            ports.push((address, &frontend.name));
+        }
+    }
 
-    // These may have no frontend.
+    // Ports that are never balanced may have no frontend.
     for port in &dataplane.service_proxy_ports {
-        ports.extend(view.ports.get(port).map(|balancer| (&port.0, &balancer.name)));
+        if let Some(balancer) = view.ports.get(port) {
+            let (address, ..) = port;
+            ports.push((address, &balancer.name));
+        }
     }
     ports
 }

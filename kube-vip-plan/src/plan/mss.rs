@@ -18,21 +18,33 @@ pub(super) fn of(
     nodes: &BTreeMap<String, Node>,
     alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> Mss {
-    let configured = plan(view.config.mss_clamp, nodes, alternate_paths);
-    // Tunnels to routed peers are expected, and left to `mssClamp`.
-    let tunnelling = view.config.probed_peers().filter(|peer| {
-        paths::needs_tunnel(&view.probes, peer)
-            && peer.addresses.iter().any(|address| link(view, *address).is_some())
-    });
-    let limit = |v4, header, configured| {
-        let hops = tunnelling.clone().filter_map(|peer| nodes.get(&peer.id)?.hop(v4));
-        hops.map(|hop| fits(hop.mtu, 2 * header + TCP))
-            .chain([configured])
-            .filter(|mss| *mss != 0)
-            .min()
-            .unwrap_or(0)
-    };
-    Mss { v4: limit(true, HEADER4, configured.v4), v6: limit(false, HEADER6, configured.v6) }
+    let mut mss = plan(view.config.mss_clamp, nodes, alternate_paths);
+
+    for peer in view.config.probed_peers() {
+        // Tunnels to routed peers are expected, and left to `mssClamp`.
+        let has_fallback_tunnel = paths::needs_tunnel(&view.probes, peer)
+            && peer.addresses.iter().any(|address| link(view, *address).is_some());
+        if !has_fallback_tunnel {
+            continue;
+        }
+
+        let Some(node) = nodes.get(&peer.id) else { continue };
+        if let Some(hop) = &node.hop4 {
+            mss.v4 = lower_limit(mss.v4, tunnel_mss(hop.mtu, HEADER4));
+        }
+        if let Some(hop) = &node.hop6 {
+            mss.v6 = lower_limit(mss.v6, tunnel_mss(hop.mtu, HEADER6));
+        }
+    }
+    mss
+}
+
+/// The lower of two limits, where 0 is unlimited.
+fn lower_limit(left: u16, right: u16) -> u16 {
+    match (left, right) {
+        (0, limit) | (limit, 0) => limit,
+        _ => left.min(right),
+    }
 }
 
 fn plan(
@@ -40,30 +52,38 @@ fn plan(
     nodes: &BTreeMap<String, Node>,
     alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> Mss {
-    let narrowest = |v4| narrowest(nodes, alternate_paths, v4);
     match clamp {
         MssClamp::Off => Mss::default(),
-        MssClamp::To(most) => Mss { v4: most, v6: most.saturating_sub((HEADER6 - HEADER4) as u16) },
-        // The smallest tunnel MTU, less the outer IP, inner IP and TCP headers.
-        MssClamp::Auto => Mss {
-            v4: narrowest(true).map_or(0, |mtu| fits(mtu, 2 * HEADER4 + TCP)),
-            v6: narrowest(false).map_or(0, |mtu| fits(mtu, 2 * HEADER6 + TCP)),
-        },
+        MssClamp::To(limit) => {
+            Mss { v4: limit, v6: limit.saturating_sub((HEADER6 - HEADER4) as u16) }
+        }
+        MssClamp::Auto => {
+            let mtu4 = smallest_tunnel_mtu(nodes, alternate_paths, true);
+            let mtu6 = smallest_tunnel_mtu(nodes, alternate_paths, false);
+            Mss {
+                v4: mtu4.map_or(0, |mtu| tunnel_mss(mtu, HEADER4)),
+                v6: mtu6.map_or(0, |mtu| tunnel_mss(mtu, HEADER6)),
+            }
+        }
     }
 }
 
-fn fits(mtu: u32, headers: u32) -> u16 {
+/// A tunnel's MTU, less the outer IP, inner IP and TCP headers.
+fn tunnel_mss(mtu: u32, ip_header: u32) -> u16 {
+    let headers = 2 * ip_header + TCP;
     u16::try_from(mtu.saturating_sub(headers)).unwrap_or(u16::MAX)
 }
 
-fn narrowest(
+fn smallest_tunnel_mtu(
     nodes: &BTreeMap<String, Node>,
     alternate_paths: &BTreeMap<String, AlternatePath>,
     v4: bool,
 ) -> Option<u32> {
-    let hops = nodes.values().filter(|node| !node.local).filter_map(|node| node.hop(v4));
-    let hops = hops.chain(alternate_paths.values().filter_map(|alternate| alternate.hop(v4)));
-    hops.filter(|hop| hop.through == HopKind::Tunnel).map(|hop| hop.mtu).min()
+    let default_hops = nodes.values().filter(|node| !node.local).filter_map(|node| node.hop(v4));
+    let alternate_hops = alternate_paths.values().filter_map(|path| path.hop(v4));
+
+    let tunnels = default_hops.chain(alternate_hops).filter(|hop| hop.through == HopKind::Tunnel);
+    tunnels.map(|hop| hop.mtu).min()
 }
 
 #[cfg(test)]

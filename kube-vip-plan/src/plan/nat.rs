@@ -36,18 +36,21 @@ pub(super) fn forwarding_path(
              externalTrafficPolicy: Local preserves"
         ));
     }
+
     if is_from_node(balancer) && view.config.nat_ports.is_none() {
         return ForwardingPath::None(format!(
             "{address} is not on a peer and needs NAT, but no source ports are configured; \
              set natPorts, or bindToVip: true"
         ));
     }
+
     if is_from_node(balancer)
-        && !view.config.local_peer.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4())
+        && primary_address(&view.config.local_peer, address.is_ipv4()).is_none()
         && hop(view, address).is_ok_and(|hop| source(view, &hop, address).is_none())
     {
         return ForwardingPath::None(format!("localPeer has no address to reach {address} from"));
     }
+
     match hop_to(view, address, node) {
         // Replies would arrive on an interface with no program to reverse the NAT.
         Ok(hop) if !uplinks::is_uplink_index(view, hop.interface) => {
@@ -61,8 +64,10 @@ pub(super) fn forwarding_path(
 /// See [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
 pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
-    let balancers = view.config.load_balancers.iter().filter(|it| is_from_node(it));
-    for address in balancers.flat_map(|it| &*it.backends).map(|it| it.address) {
+    let balancers = view.config.load_balancers.iter().filter(|balancer| is_from_node(balancer));
+
+    for backend in balancers.flat_map(|balancer| balancer.backends.iter()) {
+        let address = backend.address;
         if let Ok(hop) = hop(view, address)
             && let Some(source) = source(view, &hop, address)
         {
@@ -74,20 +79,28 @@ pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
 
 /// The outgoing interface's address, unless `localPeer`'s is as close to the next hop.
 fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
-    let (config, usual) =
-        (&view.config, primary_address(&view.config.local_peer, backend.is_ipv4()));
+    let config = &view.config;
+    if config.routing.is_some() {
+        return None;
+    }
+
     let next = match view.hops.get(&backend)? {
         Hop::Routed { gateway, .. } => *gateway,
         _ => backend,
     };
-    let link =
-        view.links.values().find(|link| link.index == hop.interface && config.routing.is_none())?;
-    let fits = |it: IpAddr| {
-        it.is_ipv4() == backend.is_ipv4() && !is_link_local(it) && !config.vips.contains(&it)
-    };
-    let own = link.addresses.iter().filter(|it| fits(it.addr()));
-    let best = own.min_by_key(|it| (!it.contains(&next), Some(it.addr()) != usual))?.addr();
-    (Some(best) != usual).then_some(best)
+    let link = view.link_by_index(hop.interface)?;
+    let candidates = link.addresses.iter().filter(|net| {
+        let own = net.addr();
+        own.is_ipv4() == backend.is_ipv4() && !is_link_local(own) && !config.vips.contains(&own)
+    });
+
+    // Prefer the next hop's subnet, and then the primary address.
+    let primary = primary_address(&config.local_peer, backend.is_ipv4());
+    let best = candidates.min_by_key(|net| (!net.contains(&next), Some(net.addr()) != primary))?;
+    if Some(best.addr()) == primary {
+        return None;
+    }
+    Some(best.addr())
 }
 
 /// The NAT path to a host's Pods, if any.
@@ -98,7 +111,11 @@ pub(super) fn path_to_pods(view: &View, peer: &Peer, v4: bool) -> Option<Forward
 /// The NAT path for the nftables data plane, which masquerades from any port of the host's address.
 pub(super) fn by_nftables(view: &View, forwards: &IpForwarding, address: IpAddr) -> ForwardingPath {
     let obstacle = if address.is_ipv4() { &forwards.v4 } else { &forwards.v6 };
-    match obstacle.clone().map_or_else(|| hop(view, address), Err) {
+    if let Some(reason) = obstacle {
+        return ForwardingPath::None(reason.clone());
+    }
+
+    match hop(view, address) {
         Ok(hop) => ForwardingPath::Nat(name(&hop)),
         Err(reason) => ForwardingPath::None(reason),
     }
@@ -106,13 +123,21 @@ pub(super) fn by_nftables(view: &View, forwards: &IpForwarding, address: IpAddr)
 
 /// Whether nftables would forward to remote backends, as `[IPv4, IPv6]`.
 pub fn forwarded(config: &Config) -> [bool; 2] {
-    let paths = [Forwarding::Local, Forwarding::Bypass];
-    let balancers = config.load_balancers.iter();
-    let balancers = balancers.filter(|it| !paths.contains(&it.forwarding));
-    let backends = balancers.flat_map(|balancer| balancer.backends.iter()).map(|it| it.address);
-    let elsewhere = backends.filter(|address| !config.local_peer.addresses.contains(address));
-    let elsewhere: Vec<_> = elsewhere.collect();
-    [true, false].map(|v4| elsewhere.iter().any(|address| address.is_ipv4() == v4))
+    let mut has_v4 = false;
+    let mut has_v6 = false;
+    for balancer in &config.load_balancers {
+        if matches!(balancer.forwarding, Forwarding::Local | Forwarding::Bypass) {
+            continue;
+        }
+
+        for backend in balancer.backends.iter() {
+            if !config.local_peer.addresses.contains(&backend.address) {
+                has_v4 |= backend.address.is_ipv4();
+                has_v6 |= backend.address.is_ipv6();
+            }
+        }
+    }
+    [has_v4, has_v6]
 }
 
 /// The next hop to a backend.
@@ -129,6 +154,7 @@ fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
     let Some(next) = primary_address(peer, v4) else {
         return Err(format!("{} has no address of this family", peer.id));
     };
+
     match view.hops.get(&next) {
         Some(Hop::Routed { gateway, .. }) => Err(format!(
             "{} is behind router {gateway}, which may have no route to its Pods",
@@ -141,9 +167,8 @@ fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
 fn hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
     match view.hops.get(&address) {
         Some(Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) => {
-            let (mac, interface) = (*mac, *interface);
-            let full = mtu(view, interface);
-            Ok(NextHop { mac, interface, through: HopKind::Nat, mtu: full, full })
+            let full = mtu(view, *interface);
+            Ok(NextHop { mac: *mac, interface: *interface, through: HopKind::Nat, mtu: full, full })
         }
         Some(Hop::Routed { gateway, mac: None, .. }) => {
             Err(format!("no ARP/NDP reply from router {gateway}, the next hop to {address}"))
@@ -165,12 +190,26 @@ fn name(hop: &NextHop) -> String {
 /// The NAT next hops in use, plus those to nodes without a usable agent, where Pods may start at any time. `digest`
 /// is this host's.
 pub(super) fn hops(frontends: &Frontends, view: &View, digest: u64) -> BTreeMap<String, NextHop> {
-    let backends = frontends.values().flat_map(|frontend| &frontend.backends);
-    let nat = backends.filter(|(_, backend)| matches!(backend.way, ForwardingPath::Nat(_)));
-    let taken = nat.filter_map(|(address, it)| hop_to(view, address.ip(), it.node.as_deref()).ok());
-    let hosts = nodes::watched_peers(view).filter(|_| !view.ports.is_empty());
-    let families = hosts.flat_map(|peer| [(peer, true), (peer, false)]);
-    let without = families.filter(|(peer, v4)| unusable(view, digest, peer, *v4).is_some());
-    let of_pods = without.filter_map(|(peer, v4)| hop_to_pods(view, peer, v4).ok());
-    taken.chain(of_pods).map(|hop| (name(&hop), hop)).collect()
+    let mut hops = Vec::new();
+    for (address, backend) in frontends.values().flat_map(|frontend| &frontend.backends) {
+        if matches!(backend.way, ForwardingPath::Nat(_))
+            && let Ok(hop) = hop_to(view, address.ip(), backend.node.as_deref())
+        {
+            hops.push(hop);
+        }
+    }
+
+    if !view.ports.is_empty() {
+        for peer in nodes::watched_peers(view) {
+            for v4 in [true, false] {
+                if unusable(view, digest, peer, v4).is_some()
+                    && let Ok(hop) = hop_to_pods(view, peer, v4)
+                {
+                    hops.push(hop);
+                }
+            }
+        }
+    }
+
+    hops.into_iter().map(|hop| (name(&hop), hop)).collect()
 }

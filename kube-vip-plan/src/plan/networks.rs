@@ -17,7 +17,9 @@ impl BackendNetworks {
     /// Returns the index updated from the ports `before` to `now`.
     pub(super) fn updated(&self, before: &ServicePorts, now: &ServicePorts) -> Self {
         let mut networks = self.clone();
-        before.changes(now).for_each(|change| networks.replace_balancer(change.old, change.new));
+        for change in before.changes(now) {
+            networks.replace_balancer(change.old, change.new);
+        }
         networks
     }
 
@@ -27,13 +29,21 @@ impl BackendNetworks {
         old: Option<&Arc<LoadBalancer>>,
         new: Option<&Arc<LoadBalancer>>,
     ) {
-        let counts = &mut self.0;
-        for (network, count) in new.into_iter().flat_map(|it| subnet_counts(it)) {
-            counts.insert(network, counts.get(&network).map_or(count, |it| it + count));
+        let Self(counts) = self;
+
+        if let Some(new) = new {
+            for (network, added) in subnet_counts(new) {
+                let count = counts.get(&network).copied().unwrap_or(0);
+                counts.insert(network, count + added);
+            }
         }
-        for (network, count) in old.into_iter().flat_map(|it| subnet_counts(it)) {
-            let left = counts.get(&network).map(|it| it.saturating_sub(count));
-            counts.set(&network, left.filter(|it| *it > 0));
+
+        if let Some(old) = old {
+            for (network, removed) in subnet_counts(old) {
+                let count = counts.get(&network).copied().unwrap_or(0);
+                let remaining = count.saturating_sub(removed);
+                counts.set(&network, (remaining > 0).then_some(remaining));
+            }
         }
     }
 
@@ -51,5 +61,6 @@ fn subnet_counts(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)
 }
 
 fn network(address: IpAddr) -> IpNet {
-    IpNet::new_assert(address, if address.is_ipv4() { 16 } else { 64 }).trunc()
+    let prefix_len = if address.is_ipv4() { 16 } else { 64 };
+    IpNet::new_assert(address, prefix_len).trunc()
 }

@@ -13,6 +13,14 @@ use crate::view::{Hop, Mac, PathState, Probe, View};
 const MIN_MTU: u32 = 1280;
 
 pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
+    let mut nodes = vec![(view.config.local_peer.id.clone(), local_node(view))];
+    for peer in view.config.probed_peers() {
+        nodes.push((peer.id.clone(), remote_node(view, peer)));
+    }
+    BTreeMap::from_iter(nodes)
+}
+
+fn local_node(view: &View) -> Node {
     let uplink = view.links.get(&view.config.interface).map(|link| NextHop {
         mac: link.mac,
         interface: link.index,
@@ -20,30 +28,38 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
         mtu: link.mtu,
         full: link.mtu,
     });
-    let local = Node {
+
+    Node {
         local: true,
         hop4: uplink.clone(),
         hop6: uplink,
         addresses: local_addresses(view),
         pods: view.config.local_peer.pods.clone(),
         linked: true,
-    };
-    let remote = view.config.probed_peers().map(|peer| {
-        // An on-link peer's MAC address serves both IP families.
-        let link = peer.addresses.iter().find_map(|address| link(view, *address));
-        let hop = |v4| match &link {
-            Some(link) => {
-                Some(fallback_tunnel(view, peer, link, v4).unwrap_or_else(|| link.clone()))
-            }
-            None => tunnel(view, peer, v4),
-        };
-        let (hop4, hop6) = (hop(true), hop(false));
-        let tunnels = asks_for_tunnels(&view.config) || paths::needs_tunnel(&view.probes, peer);
-        let linked = link.is_some_and(|hop| !tunnels && has_own_address_on_link(view, &hop));
-        let (addresses, pods) = (peer.addresses.clone(), peer.pods.clone());
-        (peer.id.clone(), Node { local: false, hop4, hop6, addresses, pods, linked })
-    });
-    std::iter::once((view.config.local_peer.id.clone(), local)).chain(remote).collect()
+    }
+}
+
+fn remote_node(view: &View, peer: &Peer) -> Node {
+    // An on-link peer's MAC address serves both IP families.
+    let link = peer.addresses.iter().find_map(|address| link(view, *address));
+    let uses_tunnel = asks_for_tunnels(&view.config) || paths::needs_tunnel(&view.probes, peer);
+
+    Node {
+        local: false,
+        hop4: next_hop(view, peer, link.as_ref(), true),
+        hop6: next_hop(view, peer, link.as_ref(), false),
+        addresses: peer.addresses.clone(),
+        pods: peer.pods.clone(),
+        linked: !uses_tunnel && link.is_some_and(|hop| has_own_address_on_link(view, &hop)),
+    }
+}
+
+/// Chooses between a tunnel and `link`, the direct next hop of an on-link peer.
+fn next_hop(view: &View, peer: &Peer, link: Option<&NextHop>, v4: bool) -> Option<NextHop> {
+    match link {
+        Some(link) => fallback_tunnel(view, peer, link, v4).or_else(|| Some(link.clone())),
+        None => tunnel(view, peer, v4),
+    }
 }
 
 /// The configured addresses, and then those on further uplinks, at which the programs answer heartbeats too.
@@ -54,8 +70,7 @@ fn local_addresses(view: &View) -> Vec<IpAddr> {
         return addresses;
     }
 
-    let uplinks = config.interfaces().filter_map(|name| view.links.get(name));
-    for subnet in uplinks.flat_map(|link| &link.addresses) {
+    for subnet in view.uplinks().flat_map(|link| &link.addresses) {
         let address = subnet.addr();
         let is_further = !addresses.contains(&address) && !config.vips.contains(&address);
         if is_further
@@ -79,56 +94,67 @@ fn has_own_address_on_link(view: &View, hop: &NextHop) -> bool {
 /// Host ids by source MAC address. A host may send from a different interface than it receives on.
 pub(super) fn senders(view: &View) -> BTreeMap<Mac, String> {
     let config = &view.config;
-    let own = config.interfaces().filter_map(|name| view.links.get(name));
-    let own = own.map(|link| (link.mac, config.local_peer.id.clone()));
-    let known = |address: &IpAddr| match view.hops.get(address) {
-        Some(Hop::Neighbour { mac, .. }) => Some(*mac),
-        _ => None,
-    };
-    let of_peer = |peer: &Peer| {
-        let further = config.link_addresses.get(&peer.id).into_iter().flatten();
-        let macs: Vec<_> = peer.addresses.iter().chain(further).filter_map(known).collect();
-        macs.into_iter().map(|mac| (mac, peer.id.clone())).collect::<Vec<_>>()
-    };
-    own.chain(config.probed_peers().flat_map(of_peer)).collect()
+    let mut senders = Vec::new();
+    for link in view.uplinks() {
+        senders.push((link.mac, config.local_peer.id.clone()));
+    }
+
+    for peer in config.probed_peers() {
+        for address in peer.addresses.iter().chain(link_addresses(config, peer)) {
+            if let Some(Hop::Neighbour { mac, .. }) = view.hops.get(address) {
+                senders.push((*mac, peer.id.clone()));
+            }
+        }
+    }
+    BTreeMap::from_iter(senders)
+}
+
+/// The addresses that a peer has published for its further links.
+pub(super) fn link_addresses<'a>(config: &'a Config, peer: &Peer) -> &'a [IpAddr] {
+    config.link_addresses.get(&peer.id).map_or(&[], Vec::as_slice)
 }
 
 /// The direct next hop to an address, if it is a resolved neighbour on an uplink.
 pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
-    match view.hops.get(&address) {
-        Some(Hop::Neighbour { mac, interface }) if uplinks::is_uplink_index(view, *interface) => {
-            let full = mtu(view, *interface);
-            let (mac, interface) = (*mac, *interface);
-            Some(NextHop { mac, interface, through: HopKind::Link, mtu: full, full })
-        }
-        _ => None,
+    let Hop::Neighbour { mac, interface } = *view.hops.get(&address)? else { return None };
+    if !uplinks::is_uplink_index(view, interface) {
+        return None;
     }
+
+    let full = mtu(view, interface);
+    Some(NextHop { mac, interface, through: HopKind::Link, mtu: full, full })
 }
 
 fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
     // The tunnel endpoints are both hosts' first addresses of the family.
     primary_address(&view.config.local_peer, v4)?;
     let end = primary_address(peer, v4)?;
-    match view.hops.get(&end) {
-        Some(Hop::Routed { mac: Some(mac), interface, mtu: learnt, .. })
-            if uplinks::is_uplink_index(view, *interface) =>
-        {
-            let learnt = learnt.map_or(u32::MAX, |mtu| mtu.max(MIN_MTU));
-            let full = learnt.min(mtu(view, *interface));
-            let mtu = tunnel_mtu(view, end, full);
-            let (mac, interface) = (*mac, *interface);
-            Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full })
-        }
-        _ => None,
+
+    let Hop::Routed { mac: Some(mac), interface, mtu: route_mtu, .. } = *view.hops.get(&end)?
+    else {
+        return None;
+    };
+    if !uplinks::is_uplink_index(view, interface) {
+        return None;
     }
+
+    let route_mtu = route_mtu.map_or(u32::MAX, |mtu| mtu.max(MIN_MTU));
+    let full = route_mtu.min(mtu(view, interface));
+    let mtu = tunnel_mtu(view, end, full);
+    Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full })
 }
 
 /// A tunnel over the link, where the network drops frames with a client's source address.
 fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
-    let end = primary_address(&view.config.local_peer, v4).and(primary_address(peer, v4))?;
-    let is_blocked = paths::of(&view.probes, peer, v4).direct == PathState::Blocked;
+    // Both hosts need an address of the family.
+    primary_address(&view.config.local_peer, v4)?;
+    let end = primary_address(peer, v4)?;
+    if paths::of(&view.probes, peer, v4).direct != PathState::Blocked {
+        return None;
+    }
+
     let mtu = tunnel_mtu(view, end, link.full);
-    is_blocked.then_some(NextHop { through: HopKind::Tunnel, mtu, ..*link })
+    Some(NextHop { through: HopKind::Tunnel, mtu, ..*link })
 }
 
 fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {
@@ -139,8 +165,7 @@ fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {
 }
 
 pub(super) fn mtu(view: &View, interface: u32) -> u32 {
-    let link = view.links.values().find(|link| link.index == interface);
-    link.map_or(MIN_MTU, |link| link.mtu)
+    view.link_by_index(interface).map_or(MIN_MTU, |link| link.mtu)
 }
 
 /// A host's primary address in an IP family.
@@ -153,6 +178,7 @@ pub(super) fn no_next_hop_reason(view: &View, peer: &Peer, v4: bool) -> String {
     let Some(address) = primary_address(peer, v4) else {
         return format!("{} has no address of this family", peer.id);
     };
+
     match view.hops.get(&address) {
         Some(Hop::Neighbour { interface, .. } | Hop::Routed { interface, .. })
             if !uplinks::is_uplink_index(view, *interface) =>
@@ -180,6 +206,7 @@ pub(super) fn non_uplink_error(view: &View, address: IpAddr, interface: u32) -> 
         Election::Lease { .. } => "set vip_interface to it",
         _ => "add it to `uplinks`",
     };
+
     format!("{address} is reached through {name}, which is not an uplink: {remedy}")
 }
 
@@ -191,23 +218,30 @@ pub(super) fn unresolved_error(address: IpAddr) -> String {
 /// known host.
 pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
     let of_services = ports.values().map(Arc::as_ref);
-    let backends =
-        config.load_balancers.iter().chain(of_services).flat_map(|it| it.backends.iter());
+    let balancers = config.load_balancers.iter().chain(of_services);
     let hosts: HashSet<&str> = config.peers().map(|peer| peer.id.as_str()).collect();
-    let (mut with_backends, mut addresses) = (HashSet::new(), BTreeSet::new());
-    for backend in backends {
-        match backend.node.as_deref().and_then(|node| hosts.get(node)) {
-            Some(host) => drop(with_backends.insert(*host)),
-            None if config.local_peer.addresses.contains(&backend.address) => {}
-            None => drop(addresses.insert(backend.address)),
+
+    let mut with_backends = HashSet::new();
+    let mut addresses = BTreeSet::new();
+    for backend in balancers.flat_map(|balancer| balancer.backends.iter()) {
+        if let Some(node) = backend.node.as_deref()
+            && hosts.contains(node)
+        {
+            with_backends.insert(node);
+        } else if !config.local_peer.addresses.contains(&backend.address) {
+            addresses.insert(backend.address);
         }
     }
+
     // No Service may take the default router's MAC address. Nothing is sent to this address (RFC 5737).
-    addresses.extend((!config.network.dhcp.is_empty()).then_some(IpAddr::from([203, 0, 113, 1])));
+    if !config.network.dhcp.is_empty() {
+        addresses.insert(IpAddr::from([203, 0, 113, 1]));
+    }
+
     for peer in &config.remote_peers {
         if config.may_have_agent(&peer.id) || with_backends.contains(peer.id.as_str()) {
             addresses.extend(&peer.addresses);
-            addresses.extend(config.link_addresses.get(&peer.id).into_iter().flatten());
+            addresses.extend(link_addresses(config, peer));
         }
     }
     addresses

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{DataPlane, ForwardingPath, Frontend, nat};
-use crate::config::TransportAddr;
+use crate::config::{Peer, TransportAddr};
 use crate::view::{Probe, View};
 
 /// Hosts are named by all their paths in [`DataPlane::nodes`] and [`DataPlane::detours`].
@@ -22,9 +22,7 @@ impl OpenFlows {
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         let mut flows = Self::default();
         for peer in view.config.probed_peers() {
-            let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
-            let is_outdated = view.outdated_ports().contains_key(&peer.id);
-            if probes.any(|probe| matches!(probe, Probe::Answered(reply) if is_outdated || !reply.has_agent())) {
+            if is_unattended(view, peer) {
                 flows.unattended.extend(paths_to(dataplane, &peer.id));
             }
         }
@@ -39,15 +37,23 @@ impl OpenFlows {
 
         for change in previous.frontends.changes(&dataplane.frontends) {
             let Some((old, new)) = change.old.zip(change.new) else { continue };
-            if old.delegated.is_some()
-                && new.delegated.is_none()
-                && proxy_drops(view, change.key, old)
-            {
+            let has_returned = old.delegated.is_some() && new.delegated.is_none();
+            if has_returned && proxy_drops(view, change.key, old) {
                 flows.dropped_by_proxy.insert(*change.key);
             }
         }
         flows
     }
+}
+
+/// Whether a peer's programs answer without an agent.
+fn is_unattended(view: &View, peer: &Peer) -> bool {
+    let is_outdated = view.outdated_ports().contains_key(&peer.id);
+
+    peer.addresses.iter().any(|address| match view.probes.get(address) {
+        Some(Probe::Answered(reply)) => is_outdated || !reply.has_agent(),
+        _ => false,
+    })
 }
 
 /// With policy Local, the proxy serves outside clients only on a node with a Pod.

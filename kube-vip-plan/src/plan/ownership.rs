@@ -12,7 +12,7 @@ use super::vips::Vips;
 use super::{
     Announcements, HeldAddress, PreviousPlan, Status, announcements, events, routes, statuses, vips,
 };
-use crate::config::{Forwarding, Protocol, Service, ServicePorts, Vip};
+use crate::config::{Forwarding, Service, ServicePorts};
 use crate::view::View;
 
 /// The ownership-dependent parts of the plan.
@@ -21,17 +21,18 @@ pub(super) struct Ownership {
     pub(super) announcements: Announcements,
     pub(super) vips: Vips,
     pub(super) statuses: CowMap<Name, Status>,
-    pub(super) news: CowMap<Name, Arc<Service>>,
+    pub(super) event_services: CowMap<Name, Arc<Service>>,
 }
 
 pub(super) fn plan(view: &View) -> Ownership {
     let vips = vips::plan(view);
-    let all = view.config.vips.addresses();
+    let addresses = view.config.vips.addresses().flat_map(|vip| held_addresses(view, &vips, vip));
+
     Ownership {
-        addresses: all.flat_map(|vip| held_addresses(view, &vips, vip)).collect(),
+        addresses: addresses.collect(),
         announcements: announcements::plan(view, &vips),
         statuses: statuses::plan(view, &vips),
-        news: events::plan(view, &vips),
+        event_services: events::plan(view, &vips),
         vips,
     }
 }
@@ -40,50 +41,60 @@ pub(super) fn plan(view: &View) -> Ownership {
 pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>) -> Ownership {
     let PreviousPlan { view: old, desired } = *last;
     let before = &desired.dataplane.vips;
+
     let mut vips = before.clone();
     for vip in &changes.addresses {
         vips.set(vip, vips::of(view, vip));
     }
     let announcements = announcements::replan(view, &vips, last, &changes.addresses);
+
     let mut addresses = desired.addresses.clone();
-    let with_changed_ports = old.ports.changes(&view.ports).map(|change| &change.key.0);
-    for vip in changes.addresses.iter().chain(with_changed_ports) {
-        replace_in_set(
-            &mut addresses,
-            &held_addresses(old, before, vip),
-            held_addresses(view, &vips, vip),
-        );
+    let changed_ports = old.ports.changes(&view.ports).map(|change| change.key);
+    for vip in changes.addresses.iter().chain(changed_ports.map(|(vip, ..)| vip)) {
+        let held_before = held_addresses(old, before, vip);
+        replace_in_set(&mut addresses, &held_before, held_addresses(view, &vips, vip));
     }
-    let (mut statuses, mut event_services) = (desired.statuses.clone(), desired.news.clone());
+
+    let mut statuses = desired.statuses.clone();
+    let mut event_services = desired.news.clone();
     for (name, service) in &changes.services {
-        statuses.set(name, service.and_then(|it| statuses::of(view, &vips, it)));
-        event_services
-            .set(name, service.filter(|it| events::emits_events(view, &vips, it)).cloned());
+        let status = service.and_then(|service| statuses::of(view, &vips, service));
+        statuses.set(name, status);
+
+        let reported = service.filter(|service| events::emits_events(view, &vips, service));
+        event_services.set(name, reported.cloned());
     }
-    Ownership { addresses, announcements, vips, statuses, news: event_services }
+
+    Ownership { addresses, announcements, vips, statuses, event_services }
 }
 
 fn held_addresses(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<HeldAddress> {
     let Some(first) = held_address(view, vips, vip) else { return Vec::new() };
 
-    let mut all = vec![first];
+    let mut addresses = vec![first];
     for (name, _) in vips::other_links(view, vip) {
-        all.push(HeldAddress { interface: name.into(), address: *vip });
+        addresses.push(HeldAddress { interface: name.into(), address: *vip });
     }
-    all
+    addresses
 }
 
 /// The first interface assignment of a VIP, if this host should have it.
 fn held_address(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let planned = vips.get(vip)?;
     let owns = planned.grant.is_some();
-    let interface = match planned.routed {
-        true => routes::device(view, vip, view.config.vips.get(vip)?, owns)?,
-        false if is_unassigned(view, vip) => return None,
-        false => view.config.interface_of(vip).filter(|_| planned.held || owns)?,
+
+    let interface = if planned.routed {
+        routes::device(view, vip, view.config.vips.get(vip)?, owns)?
+    } else if (planned.held || owns) && !is_unassigned(view, vip) {
+        view.config.interface_of(vip)?
+    } else {
+        return None;
     };
-    let interface = view.config.vips.macvlan(vip).map_or(interface, |it| &it.name);
-    view.links.get(interface)?;
+
+    let interface = view.config.vips.macvlan(vip).map_or(interface, |macvlan| &macvlan.name);
+    if !view.links.contains_key(interface) {
+        return None;
+    }
     Some(HeldAddress { interface: interface.into(), address: *vip })
 }
 
@@ -96,17 +107,20 @@ pub(super) fn omits_addresses(view: &View) -> bool {
 
 /// Whether the eBPF programs serve a VIP without its address.
 pub fn is_unassigned(view: &View, vip: &IpAddr) -> bool {
-    let config = &view.config;
+    if !omits_addresses(view) {
+        return false;
+    }
+    let Some(record) = view.config.vips.get(vip) else { return false };
+
     // Conntrack is flushed when the address is added.
-    let is_plain = |it: &Vip| {
-        it.of_service && !it.is_routed() && !it.egress && !it.flushed && it.macvlan.is_none()
-    };
-    let ports =
-        || view.ports.starting_at(&(*vip, 0, Protocol::Tcp)).take_while(|(port, _)| port.0 == *vip);
-    omits_addresses(view)
-        && config.vips.get(vip).is_some_and(is_plain)
-        && ports().next().is_some()
-        && ports().all(|(_, port)| port.forwarding != Forwarding::Bypass)
+    let needs_address =
+        record.is_routed() || record.egress || record.flushed || record.macvlan.is_some();
+    if !record.of_service || needs_address {
+        return false;
+    }
+
+    let mut ports = vips::ports_at(&view.ports, *vip).peekable();
+    ports.peek().is_some() && ports.all(|(_, balancer)| balancer.forwarding != Forwarding::Bypass)
 }
 
 /// The assigned addresses that have no Service port.

@@ -38,13 +38,17 @@ impl Pace {
         if peers <= PER_INTERVAL {
             return Self::default();
         }
-        let owners = view.standings.values().filter_map(|role| match role {
-            VipRole::Follower { owner } => owner.as_deref(),
-            VipRole::Owner { .. } => None,
-        });
-        let owners: HashSet<&str> = owners.collect();
-        let owners = owners.into_iter().filter_map(|owner| view.config.remote_peer(owner));
-        Self::new(peers, is_entry(view), owners.flat_map(|it| &it.addresses).copied().collect())
+
+        let mut owner_ids = HashSet::new();
+        for role in view.standings.values() {
+            if let VipRole::Follower { owner: Some(owner) } = role {
+                owner_ids.insert(owner.as_str());
+            }
+        }
+
+        let owners = owner_ids.into_iter().filter_map(|id| view.config.remote_peer(id));
+        let addresses = owners.flat_map(|owner| &owner.addresses).copied().collect();
+        Self::new(peers, is_entry(view), addresses)
     }
 
     /// Whether all peers are checked at the usual intervals, on all hosts.
@@ -93,7 +97,7 @@ impl Pace {
 /// Whether clients on other hosts send to this one.
 pub fn is_entry(view: &View) -> bool {
     view.config.routing.is_some()
-        || view.standings.values().any(|it| matches!(it, VipRole::Owner { .. }))
+        || view.standings.values().any(|role| matches!(role, VipRole::Owner { .. }))
 }
 
 #[cfg(test)]

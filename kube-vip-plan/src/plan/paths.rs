@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
-use super::nodes::{link, primary_address};
+use super::nodes::{link, link_addresses, primary_address};
 use super::{DataPlane, ForwardingPath, NextHop, nat, vips};
 use crate::config::{Forwarding, LoadBalancer, Peer, Protocol};
 use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, Probes, View};
@@ -33,7 +34,9 @@ pub(super) fn needs_tunnel(probes: &Probes, peer: &Peer) -> bool {
 
 /// Why the network rules out both direct forwarding and a tunnel.
 pub(super) fn blocked_reason(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
-    let (paths, id) = (of(probes, peer, v4), &peer.id);
+    let paths = of(probes, peer, v4);
+    let id = &peer.id;
+
     if paths.report.is_some_and(|report| report.replies_blocked) {
         Some(format!(
             "the network drops packets that {id} sends from a VIP; allow the VIPs as source \
@@ -59,10 +62,13 @@ pub(super) fn blocked_reason(probes: &Probes, peer: &Peer, v4: bool) -> Option<S
 pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     // A family in which the peer is not probed has no path of its own to report.
     probe(probes, peer, v4)?;
-    let (paths, id) = (of(probes, peer, v4), &peer.id);
+
+    let paths = of(probes, peer, v4);
+    let id = &peer.id;
     if let Some(cause) = blocked_reason(probes, peer, v4) {
         return Some(format!("not forwarding to {id}, using NAT or the service proxy: {cause}"));
     }
+
     match (paths.direct, paths.other_links) {
         (PathState::Blocked, _) => Some(format!(
             "forwarding to {id} through a tunnel: the network drops packets with a client's source \
@@ -79,19 +85,26 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
 /// The paths to probe, by peer address. Ownership plays no part, so a host knows its paths before it takes over.
 pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, PathTarget> {
     let config = &view.config;
-    let balances = config.load_balancers.iter().any(uses_peers)
-        || view.ports.values().any(|it| uses_peers(it));
-    let mut targets = BTreeMap::new();
+    let of_services = view.ports.values().map(Arc::as_ref);
+    let balances = config.load_balancers.iter().chain(of_services).any(uses_peers);
     if !balances || view.forwards.is_some() || config.wireguard.is_some() {
-        return targets;
+        return BTreeMap::new();
     }
+
+    let mut targets = BTreeMap::new();
     for v4 in [true, false] {
         let Some(source) = primary_address(&config.local_peer, v4) else { continue };
         let vips = [configured_vips(view, desired, v4), service_vips(view, v4)];
-        targets.extend(config.probed_peers().filter_map(|peer| {
-            Some((primary_address(peer, v4)?, target(view, desired, peer, source, &vips)?))
-        }));
+
+        for peer in config.probed_peers() {
+            if let Some(address) = primary_address(peer, v4)
+                && let Some(target) = target(view, desired, peer, source, &vips)
+            {
+                targets.insert(address, target);
+            }
+        }
     }
+
     targets
 }
 
@@ -100,29 +113,60 @@ fn target(
     desired: &DataPlane,
     peer: &Peer,
     source: IpAddr,
-    vips: &[BTreeSet<IpAddr>; 2],
+    [configured_vips, service_vips]: &[BTreeSet<IpAddr>; 2],
 ) -> Option<PathTarget> {
-    let addressed = |hop: &NextHop| {
-        let uplink = desired.uplinks.values().find(|it| it.index == hop.interface)?;
-        Some(ProbeHop { interface: hop.interface, source: uplink.mac, destination: hop.mac })
-    };
-    let hop = addressed(desired.nodes.get(&peer.id)?.hop(source.is_ipv4())?)?;
+    let node = desired.nodes.get(&peer.id)?;
+    let hop = probe_hop(desired, node.hop(source.is_ipv4())?)?;
     let on_link = peer.addresses.iter().any(|address| link(view, *address).is_some());
-    let others = view.config.link_addresses.get(&peer.id).into_iter().flatten();
-    let mut other_links: Vec<_> = others.filter_map(|it| addressed(&link(view, *it)?)).collect();
-    other_links.retain(|it| it.interface != hop.interface);
-    other_links.dedup();
-    let with_hop = |vip: &IpAddr| {
-        // A router's reverse path check (RFC 3704) would drop the probe whenever the route is withdrawn.
-        if desired.vips.get(vip)?.routed {
-            return on_link.then_some((*vip, hop));
+
+    let mut other_links = Vec::new();
+    for address in link_addresses(&view.config, peer) {
+        if let Some(next_hop) = link(view, *address)
+            && next_hop.interface != hop.interface
+        {
+            other_links.extend(probe_hop(desired, &next_hop));
         }
-        let interface = vips::link(view, vip)?.index;
-        let hop = other_links.iter().chain([&hop]).find(|it| it.interface == interface)?;
-        Some((*vip, *hop))
+    }
+    other_links.dedup();
+
+    let mut target = PathTarget {
+        source,
+        hop,
+        on_link,
+        other_links,
+        vips: Vec::new(),
+        service_vips: Vec::new(),
     };
-    let [vips, service_vips] = vips.each_ref().map(|it| it.iter().filter_map(with_hop).collect());
-    Some(PathTarget { source, hop, on_link, other_links, vips, service_vips })
+    for vip in configured_vips {
+        target.vips.extend(vip_probe(view, desired, &target, vip));
+    }
+    for vip in service_vips {
+        target.service_vips.extend(vip_probe(view, desired, &target, vip));
+    }
+    Some(target)
+}
+
+fn probe_hop(desired: &DataPlane, hop: &NextHop) -> Option<ProbeHop> {
+    let uplink = desired.uplinks.values().find(|uplink| uplink.index == hop.interface)?;
+    Some(ProbeHop { interface: hop.interface, source: uplink.mac, destination: hop.mac })
+}
+
+/// The source address and next hop of a probe from a VIP, if one can be sent.
+fn vip_probe(
+    view: &View,
+    desired: &DataPlane,
+    target: &PathTarget,
+    vip: &IpAddr,
+) -> Option<(IpAddr, ProbeHop)> {
+    // A router's reverse path check (RFC 3704) would drop the probe whenever the route is withdrawn.
+    if desired.vips.get(vip)?.routed {
+        return target.on_link.then_some((*vip, target.hop));
+    }
+
+    let interface = vips::link(view, vip)?.index;
+    let mut hops = target.other_links.iter().chain([&target.hop]);
+    let hop = hops.find(|hop| hop.interface == interface)?;
+    Some((*vip, *hop))
 }
 
 fn uses_peers(balancer: &LoadBalancer) -> bool {
@@ -132,32 +176,50 @@ fn uses_peers(balancer: &LoadBalancer) -> bool {
 /// Only VIPs that a local backend replies from: some fabrics learn an address's location from any packet.
 fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAddr> {
     let config = &view.config;
-    let balancers = config.load_balancers.iter().filter(|it| it.bind_to_vip && uses_peers(it));
-    let ports =
-        balancers.flat_map(|it| it.on(&config.vips).map(|vip| (*vip, it.port, it.protocol)));
-    let local = ports.filter(|port| {
-        let frontend = desired.frontends.get(port);
-        frontend.is_some_and(|it| {
-            it.backends.values().any(|backend| backend.way == ForwardingPath::Here)
-        })
+    let balancers = config
+        .load_balancers
+        .iter()
+        .filter(|balancer| balancer.bind_to_vip && uses_peers(balancer));
+
+    let vips = balancers.flat_map(|balancer| {
+        balancer.on(&config.vips).filter(|vip| has_local_backend(desired, balancer, **vip))
     });
-    sample(local.map(|port| port.0), v4)
+    sample(vips.copied(), v4)
+}
+
+fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) -> bool {
+    let port = (vip, balancer.port, balancer.protocol);
+    let Some(frontend) = desired.frontends.get(&port) else { return false };
+
+    frontend.backends.values().any(|backend| backend.way == ForwardingPath::Here)
 }
 
 /// Samples Service VIPs to probe. Policy Cluster needs no local Pod, since one may start at any time.
 fn service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let here = Some(view.config.local_peer.id.as_str());
     let ports = view.ports.starting_at(&(lowest, 0, Protocol::Tcp)).take(MAX_PORTS);
-    let local = ports.filter(|((vip, ..), it)| {
-        let has_egress = || view.config.vips.get(vip).is_some_and(|it| it.egress);
-        let has_pod = || it.backends.iter().any(|backend| backend.node.as_deref() == here);
-        uses_peers(it) && (!nat::preserves_client_ip(it) || has_pod() || has_egress())
-    });
-    sample(local.map(|(port, _)| port.0), v4)
+
+    let vips = ports
+        .filter(|((vip, ..), balancer)| uses_peers(balancer) && may_send_from(view, balancer, vip))
+        .map(|((vip, ..), _)| *vip);
+    sample(vips, v4)
 }
 
+/// Whether Pods on this node may send packets from a Service's VIP.
+fn may_send_from(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> bool {
+    !nat::preserves_client_ip(balancer)
+        || balancer.backends.iter().any(|pod| view.is_local_pod(pod))
+        || view.config.vips.get(vip).is_some_and(|record| record.egress)
+}
+
+/// The first [`MAX_VIPS`] distinct addresses of an IP family.
 fn sample(vips: impl Iterator<Item = IpAddr>, v4: bool) -> BTreeSet<IpAddr> {
-    let mut seen = BTreeSet::new();
-    vips.filter(|vip| vip.is_ipv4() == v4 && seen.insert(*vip)).take(MAX_VIPS).collect()
+    let mut sample = BTreeSet::new();
+    for vip in vips.filter(|vip| vip.is_ipv4() == v4) {
+        sample.insert(vip);
+        if sample.len() == MAX_VIPS {
+            break;
+        }
+    }
+    sample
 }

@@ -9,7 +9,7 @@ use kube_vip_common::hash::HASH_VERSION;
 use super::nodes::primary_address;
 use super::{DataPlane, HopKind, Node, nat, paths};
 use crate::config::{Affinity, Config, LoadBalancer, Peer};
-use crate::view::{Hop, Probe, Probes, Served, Target, Targets, View};
+use crate::view::{Probe, Probes, Served, Target, Targets, View};
 
 /// Why a host is not a usable peer for this IP family, if so. A host with probes still pending counts as usable.
 pub(super) fn unusable_reason(
@@ -21,6 +21,7 @@ pub(super) fn unusable_reason(
     // Use the other family's result if this family is not probed.
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
     let (address, probe) = addresses.find_map(|ip| Some((ip, probes.get(&ip)?)))?;
+
     let id = &peer.id;
     match probe {
         Probe::Pending => None,
@@ -48,12 +49,13 @@ pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Optio
     if view.config.may_have_agent(&peer.id) {
         return unusable_reason(digest, &view.probes, peer, v4);
     }
-    Some(match primary_address(peer, v4).map(|address| (address, view.hops.get(&address))) {
-        Some((address, Some(Hop::Unresolved { .. }))) => {
-            format!("{} does not answer at {address}", peer.id)
-        }
-        _ => format!("{} has no agent", peer.id),
-    })
+
+    if let Some(address) = primary_address(peer, v4)
+        && view.is_unresolved(&address)
+    {
+        return Some(format!("{} does not answer at {address}", peer.id));
+    }
+    Some(format!("{} has no agent", peer.id))
 }
 
 /// Whether a port keeps using a data plane without an agent, for as long as this host knows which changes that has
@@ -102,23 +104,26 @@ pub(super) fn missing_frontend_error(
     }
 
     // Peers do not report Service VIPs: there are too many, and all hosts learn them at once.
-    let is_configured = || view.config.load_balancers.iter().any(|it| std::ptr::eq(it, balancer));
-    if !balancer.bind_to_vip || !is_configured() {
+    let is_configured =
+        view.config.load_balancers.iter().any(|other| std::ptr::eq(other, balancer));
+    if !balancer.bind_to_vip || !is_configured {
         return None;
     }
-    let probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
-    let mut served = probes.filter_map(|probe| match probe {
+
+    let served = peer.addresses.iter().find_map(|address| match view.probes.get(address)? {
         Probe::Answered(answer) => answer.served,
         _ => None,
-    });
-    let served = served.next()?;
-    (!served.contains(vip)).then(|| format!("{} has no frontend for {vip} yet", peer.id))
+    })?;
+    if served.contains(vip) {
+        return None;
+    }
+    Some(format!("{} has no frontend for {vip} yet", peer.id))
 }
 
 /// The VIPs for which this host has configured (non-Service) frontends.
 fn served(config: &Config, desired: &DataPlane) -> Option<Served> {
-    let balancers = config.load_balancers.iter().filter(|it| it.bind_to_vip);
-    let vips = balancers.flat_map(|it| it.on(&config.vips)).copied();
+    let balancers = config.load_balancers.iter().filter(|balancer| balancer.bind_to_vip);
+    let vips = balancers.flat_map(|balancer| balancer.on(&config.vips)).copied();
     Served::new(vips.filter(|vip| desired.vips.contains_key(vip)))
 }
 
@@ -134,39 +139,46 @@ pub fn peer_obstacles<'a>(
     digest: u64,
     probes: &Probes,
 ) -> Vec<(&'a str, IpAddr, Option<String>)> {
-    let peers = config.probed_peers();
-    let all = peers.flat_map(|peer| versions(config).map(move |v4| (peer, v4)));
-    all.filter_map(|(peer, v4)| {
-        let address = primary_address(peer, v4)?;
-        Some((peer.id.as_str(), address, unusable_reason(digest, probes, peer, v4)))
-    })
-    .collect()
+    let mut obstacles = Vec::new();
+    for peer in config.probed_peers() {
+        for v4 in versions(config) {
+            let Some(address) = primary_address(peer, v4) else { continue };
+            let reason = unusable_reason(digest, probes, peer, v4);
+            obstacles.push((peer.id.as_str(), address, reason));
+        }
+    }
+    obstacles
 }
 
 /// The peers and paths to probe.
 pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     let local = &view.config.local_peer;
-    let remote = &view.config.remote_peers;
-    let own = versions(&view.config).filter_map(|v4| primary_address(local, v4));
+
     let mut peers = BTreeMap::new();
     for peer in view.config.probed_peers() {
         for v4 in versions(&view.config) {
             // Probing needs an address of the family on both hosts.
-            let (Some(address), Some(_)) = (primary_address(peer, v4), primary_address(local, v4))
-            else {
+            let Some(address) = primary_address(peer, v4) else { continue };
+            if primary_address(local, v4).is_none() {
                 continue;
-            };
-            let size = desired.nodes.get(&peer.id).and_then(|node| size(node, v4));
+            }
+
+            let size = desired.nodes.get(&peer.id).and_then(|node| probe_size(node, v4));
             peers.insert(address, Target { port: peer.port, size });
         }
     }
-    let from: Vec<IpAddr> = if remote.is_empty() { Vec::new() } else { own.collect() };
+
+    let mut from = Vec::new();
+    if !view.config.remote_peers.is_empty() {
+        from.extend(versions(&view.config).filter_map(|v4| primary_address(local, v4)));
+    }
+
     let paths = paths::targets(view, desired);
     Targets { from, port: local.port, peers, paths, served: served(&view.config, desired) }
 }
 
 /// The probe size for a tunnelled peer: the full MTU, to detect black holes.
-fn size(node: &Node, v4: bool) -> Option<u16> {
+fn probe_size(node: &Node, v4: bool) -> Option<u16> {
     let hop = node.hop(v4).filter(|hop| hop.through == HopKind::Tunnel)?;
     Some(hop.full.min(u16::MAX.into()) as u16)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::backend_paths::Topology;
 use super::frontends::side_networks;
 use super::{Desired, Frontend, peers};
-use crate::config::{LoadBalancer, TransportAddr};
+use crate::config::{Config, LoadBalancer, TransportAddr};
 use crate::view::View;
 
 /// The previous plan and the view that it was computed from.
@@ -19,58 +19,34 @@ pub struct PreviousPlan<'a> {
 impl<'a> PreviousPlan<'a> {
     /// Whether all inputs to backend paths are unchanged, apart from the Services.
     pub(super) fn has_same_paths(&self, topology: &Topology<'_>) -> bool {
-        let Topology { view, seed, nodes, detours: alternate_paths, .. } = *topology;
-        let (old, new, dataplane) = (&self.view.config, &view.config, &self.desired.dataplane);
-        let has_moved = |vip: &IpAddr| {
-            let records = old.vips.get(vip).zip(new.vips.get(vip));
-            records.is_some_and(|(old, new)| {
-                old.interface != new.interface || old.announce != new.announce
-            })
-        };
-        let has_other_entries = |vip: &IpAddr| old.is_also_anycast(vip) != new.is_also_anycast(vip);
-        let config = Arc::ptr_eq(old, new)
-            || (&old.local_peer, &old.remote_peers, old.single_node)
-                == (&new.local_peer, &new.remote_peers, new.single_node)
-                && (&old.interface, &old.uplinks) == (&new.interface, &new.uplinks)
-                && old.nat_ports == new.nat_ports
-                && old.link_addresses == new.link_addresses
-                && !old
-                    .features
-                    .rules
-                    .changes(&new.features.rules)
-                    .any(|it| has_other_entries(it.key))
-                && !old.vips.differences(&new.vips).any(has_moved);
-        let obstacles = |view: &View| -> Vec<Option<String>> {
-            let peers = view.config.probed_peers();
-            let families = peers.flat_map(|peer| [true, false].map(|v4| (peer, v4)));
-            families
-                .map(|(peer, v4)| peers::unusable_reason(seed, &view.probes, peer, v4))
-                .collect()
-        };
-        config
+        let Topology { view, seed, nodes, alternate_paths, .. } = *topology;
+        let dataplane = &self.desired.dataplane;
+
+        has_same_path_settings(&self.view.config, &view.config)
             && dataplane.digest == seed
-            && (&dataplane.nodes, &dataplane.detours) == (nodes, alternate_paths)
-            && self.view.hops == view.hops
-            && self.view.cut_off == view.cut_off
-            && self.view.silent_hosts() == view.silent_hosts()
-            && self.view.outdated_ports() == view.outdated_ports()
-            && self.view.proxy_ports() == view.proxy_ports()
-            && self.view.dead_links() == view.dead_links()
-            && links(self.view) == links(view)
+            && dataplane.nodes == *nodes
+            && dataplane.detours == *alternate_paths
+            && has_same_observations(self.view, view)
             && side_networks::of(self.view) == topology.side_networks
-            && assigned_local_addresses(self.view) == assigned_local_addresses(view)
-            && obstacles(self.view) == obstacles(view)
+            && peer_obstacles(self.view, seed) == peer_obstacles(view, seed)
     }
 
     /// Whether a backend's address has become, or stopped being, a VIP.
     pub(super) fn moves_backend(&self, topology: &Topology<'_>) -> bool {
-        let changes = self.desired.dataplane.vips.changes(topology.vips);
-        let moved = changes.filter(|it| it.old.is_none() || it.new.is_none());
-        // The old index suffices, because ports with changed backends are replanned anyway.
-        let moved = moved.map(|it| *it.key).filter(|it| self.desired.networks.may_have(*it));
-        let moved: Vec<IpAddr> = moved.collect();
-        let mut backends = topology.view.ports.values().flat_map(|it| it.backends.iter());
-        !moved.is_empty() && backends.any(|it| moved.binary_search(&it.address).is_ok())
+        let mut moved: Vec<IpAddr> = Vec::new();
+        for change in self.desired.dataplane.vips.changes(topology.vips) {
+            let is_added_or_removed = change.old.is_none() || change.new.is_none();
+            // The old index suffices, because ports with changed backends are replanned anyway.
+            if is_added_or_removed && self.desired.networks.may_have(*change.key) {
+                moved.push(*change.key);
+            }
+        }
+        if moved.is_empty() {
+            return false;
+        }
+
+        let mut backends = topology.view.ports.values().flat_map(|port| port.backends.iter());
+        backends.any(|backend| moved.binary_search(&backend.address).is_ok())
     }
 
     /// Whether a Service port is unchanged, by pointer comparison.
@@ -90,6 +66,61 @@ impl<'a> PreviousPlan<'a> {
     }
 }
 
+fn has_same_path_settings(old: &Arc<Config>, new: &Arc<Config>) -> bool {
+    if Arc::ptr_eq(old, new) {
+        return true;
+    }
+
+    old.local_peer == new.local_peer
+        && old.remote_peers == new.remote_peers
+        && old.single_node == new.single_node
+        && old.interface == new.interface
+        && old.uplinks == new.uplinks
+        && old.nat_ports == new.nat_ports
+        && old.link_addresses == new.link_addresses
+        && !has_moved_vip(old, new)
+}
+
+/// Whether a VIP has changed its interface, or the way in which it is announced.
+fn has_moved_vip(old: &Config, new: &Config) -> bool {
+    for change in old.features.rules.changes(&new.features.rules) {
+        if old.is_also_anycast(change.key) != new.is_also_anycast(change.key) {
+            return true;
+        }
+    }
+
+    for vip in old.vips.differences(&new.vips) {
+        let Some(before) = old.vips.get(vip) else { continue };
+        let Some(now) = new.vips.get(vip) else { continue };
+        if before.interface != now.interface || before.announce != now.announce {
+            return true;
+        }
+    }
+    false
+}
+
+fn has_same_observations(old: &View, new: &View) -> bool {
+    old.hops == new.hops
+        && old.cut_off == new.cut_off
+        && old.silent_hosts() == new.silent_hosts()
+        && old.outdated_ports() == new.outdated_ports()
+        && old.proxy_ports() == new.proxy_ports()
+        && old.dead_links() == new.dead_links()
+        && links(old) == links(new)
+        && assigned_local_addresses(old) == assigned_local_addresses(new)
+}
+
+/// For each peer and IP family, the reason if it is unusable.
+fn peer_obstacles(view: &View, seed: u64) -> Vec<Option<String>> {
+    let mut obstacles = Vec::new();
+    for peer in view.config.probed_peers() {
+        for v4 in [true, false] {
+            obstacles.push(peers::unusable_reason(seed, &view.probes, peer, v4));
+        }
+    }
+    obstacles
+}
+
 /// The interface properties that affect paths: name, index and MTU.
 fn links(view: &View) -> Vec<(&String, u32, u32)> {
     view.links.iter().map(|(name, link)| (name, link.index, link.mtu)).collect()
@@ -97,8 +128,5 @@ fn links(view: &View) -> Vec<(&String, u32, u32)> {
 
 /// Whether each configured local address is assigned to an interface.
 fn assigned_local_addresses(view: &View) -> Vec<bool> {
-    let is_here = |own: &IpAddr| {
-        view.links.values().any(|link| link.addresses.iter().any(|net| net.addr() == *own))
-    };
-    view.config.local_peer.addresses.iter().map(is_here).collect()
+    view.config.local_peer.addresses.iter().map(|address| view.is_assigned(*address)).collect()
 }

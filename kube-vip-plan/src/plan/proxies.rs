@@ -12,30 +12,18 @@ use crate::view::{Check, Health, View};
 pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     let config = &view.config;
     let mut proxies = BTreeMap::new();
+
     for balancer in &config.http_balancers {
-        let ports: Vec<(IpAddr, bool)> = match balancer.bind_to_vip {
-            true => {
-                config.vips.addresses().map(|vip| (*vip, listens_at(view, vips, vip))).collect()
-            }
-            false => vec![(Ipv6Addr::UNSPECIFIED.into(), true)],
-        };
-        let at = |(address, here)| {
-            (SocketAddr::new(address, balancer.port), Proxy { here, ..http(view, balancer) })
-        };
-        proxies.extend(ports.into_iter().map(at));
+        for (address, here) in http_listeners(view, vips, balancer) {
+            let proxy = Proxy { here, ..http(view, balancer) };
+            proxies.insert(SocketAddr::new(address, balancer.port), proxy);
+        }
     }
+
     for balancer in &config.load_balancers {
-        let options = config.options_of(&balancer.name);
-        let on_vips =
-            (options.is_proxied && balancer.bind_to_vip).then(|| balancer.on(&config.vips));
-        let on_vips = on_vips.into_iter().flatten().filter(|vip| !options.covers(**vip));
-        let on_host = options.listen.iter().map(|address| (*address, true));
-        for (address, here) in on_vips.map(|vip| (*vip, listens_at(view, vips, vip))).chain(on_host)
-        {
-            proxies.insert(
-                SocketAddr::new(address, balancer.port),
-                Proxy { here, ..tcp(view, balancer) },
-            );
+        for (address, here) in tcp_listeners(view, vips, balancer) {
+            let proxy = Proxy { here, ..tcp(view, balancer) };
+            proxies.insert(SocketAddr::new(address, balancer.port), proxy);
         }
     }
 
@@ -43,16 +31,45 @@ pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     proxies
 }
 
+/// An HTTP proxy's addresses, and whether this host listens at each.
+fn http_listeners(view: &View, vips: &Vips, balancer: &HttpBalancer) -> Vec<(IpAddr, bool)> {
+    if !balancer.bind_to_vip {
+        return vec![(Ipv6Addr::UNSPECIFIED.into(), true)];
+    }
+
+    view.config.vips.addresses().map(|vip| (*vip, listens_at(view, vips, vip))).collect()
+}
+
+/// A TCP proxy's addresses, and whether this host listens at each.
+fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<(IpAddr, bool)> {
+    let options = view.config.options_of(&balancer.name);
+
+    let mut listeners = Vec::new();
+    if options.is_proxied && balancer.bind_to_vip {
+        for vip in balancer.on(&view.config.vips) {
+            if !options.covers(*vip) {
+                listeners.push((*vip, listens_at(view, vips, vip)));
+            }
+        }
+    }
+
+    listeners.extend(options.listen.iter().map(|address| (*address, true)));
+    listeners
+}
+
 /// Closing a listener ends its connections, so it stays for as long as the address.
 fn listens_at(view: &View, vips: &Vips, vip: &IpAddr) -> bool {
     // The address may have expired while the agent was frozen.
     let is_assigned = vips.get(vip).is_some_and(|planned| planned.held);
-    is_owned(vips, vip) || is_assigned && view.inherited_addresses().contains(vip)
+    is_owned(vips, vip) || (is_assigned && view.inherited_addresses().contains(vip))
 }
 
 fn http(view: &View, balancer: &HttpBalancer) -> Proxy {
-    let backends =
-        balancer.backends.iter().map(|it| (it.clone(), checks::of_proxied(balancer, it)));
+    let backends = balancer
+        .backends
+        .iter()
+        .map(|backend| (backend.clone(), checks::of_proxied(balancer, backend)));
+
     Proxy {
         trust: balancer.trust.clone(),
         ..proxy(view, &balancer.name, balancer.all_down, backends)
@@ -60,22 +77,28 @@ fn http(view: &View, balancer: &HttpBalancer) -> Proxy {
 }
 
 fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
-    let backends = balancer.backends.iter().map(|it| {
-        let (address, weight) = (SocketAddr::new(it.address, it.port), it.weight);
-        let backend = HttpBackend {
-            address,
+    let backends = balancer.backends.iter().map(|backend| {
+        let target = HttpBackend {
+            address: SocketAddr::new(backend.address, backend.port),
             authority: String::new(),
             tls: false,
             prefix: String::new(),
-            weight,
+            weight: backend.weight,
         };
-        (backend, checks::of(&view.config, balancer, it))
+        (target, checks::of(&view.config, balancer, backend))
     });
     let mut proxy = proxy(view, &balancer.name, balancer.all_down, backends);
-    let available = proxy.upstreams.iter().filter(|it| it.share() > 0).map(|it| it.backend.address);
+
+    let available = proxy
+        .upstreams
+        .iter()
+        .filter(|upstream| upstream.share() > 0)
+        .map(|upstream| upstream.backend.address);
     let standby = backups::on_standby(view.config.options_of(&balancer.name), available);
-    for upstream in proxy.upstreams.iter_mut().filter(|it| standby.contains(&it.backend.address)) {
-        upstream.backend.weight = 0;
+    for upstream in &mut proxy.upstreams {
+        if standby.contains(&upstream.backend.address) {
+            upstream.backend.weight = 0;
+        }
     }
     proxy
 }
@@ -86,17 +109,24 @@ fn proxy(
     all_down: AllDown,
     backends: impl Iterator<Item = (HttpBackend, Option<Check>)>,
 ) -> Proxy {
-    let upstreams = backends.map(|(backend, check)| {
+    let mut upstreams = Vec::new();
+    for (backend, check) in backends {
         let health = check.and_then(|check| view.health.get(&check)).cloned();
-        Upstream { backend, excluded: health.as_ref().is_some_and(|health| !health.up), health }
-    });
-    let mut upstreams = Vec::from_iter(upstreams);
-    let has_failed =
-        |it: &Upstream| it.excluded && !it.health.as_ref().is_some_and(Health::is_pending);
-    let mut usable = upstreams.iter().filter(|it| it.backend.weight > 0).peekable();
-    let all_down = all_down == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
-    for upstream in &mut upstreams {
-        upstream.excluded &= !all_down;
+        let excluded = health.as_ref().is_some_and(|health| !health.up);
+        upstreams.push(Upstream { backend, excluded, health });
     }
+
+    let mut usable = upstreams.iter().filter(|upstream| upstream.backend.weight > 0).peekable();
+    let all_down = all_down == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
+    if all_down {
+        for upstream in &mut upstreams {
+            upstream.excluded = false;
+        }
+    }
+
     Proxy { name: name.to_owned(), here: false, trust: None, all_down, upstreams }
+}
+
+fn has_failed(upstream: &Upstream) -> bool {
+    upstream.excluded && !upstream.health.as_ref().is_some_and(Health::is_pending)
 }

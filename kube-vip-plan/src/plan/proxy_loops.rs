@@ -48,9 +48,8 @@ fn listener_at(view: &View, proxies: &Proxies, backend: SocketAddr) -> Option<So
         let Some(proxy) = proxies.get(&listener).filter(|proxy| proxy.here) else { continue };
 
         let is_dual_stack = listener.is_ipv6() && !view.config.options_of(&proxy.name).is_ipv6_only;
-        if (is_dual_stack || listener.is_ipv4() == backend.is_ipv4())
-            && is_local(view, backend.ip())
-        {
+        let accepts_family = is_dual_stack || listener.is_ipv4() == backend.is_ipv4();
+        if accepts_family && is_local(view, backend.ip()) {
             return Some(listener);
         }
     }
@@ -58,8 +57,7 @@ fn listener_at(view: &View, proxies: &Proxies, backend: SocketAddr) -> Option<So
 }
 
 fn is_local(view: &View, address: IpAddr) -> bool {
-    let mut assigned = view.links.values().flat_map(|link| &link.addresses);
-    address.is_loopback() || assigned.any(|own| own.addr() == address)
+    address.is_loopback() || view.is_assigned(address)
 }
 
 fn reaches(chains: &Chains, from: SocketAddr, to: SocketAddr) -> bool {

@@ -23,53 +23,69 @@ const POD_LINKS: [&str; 2] = ["veth", "netkit"];
 const MAX_ROUTABLE: usize = 64;
 
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
-    let (config, rules) = (&view.config, &view.config.reply_devices);
-    let tunnels = LinkGroups::of(&config.instance).wireguard();
-    let candidates = view.links.iter().filter(|(name, link)| {
-        let is_readable = link.mac != Mac::default() || link.lacks_ethernet;
-        is_readable && link.group != tunnels && config.interfaces().all(|uplink| uplink != *name)
-    });
-    let (listed, mut others): (Vec<_>, Vec<_>) = candidates.partition(|(name, link)| {
-        rules.name(name) || rules.by_kind && OVERLAYS.contains(&link.kind.as_str())
-    });
+    let rules = &view.config.reply_devices;
+    let tunnel_group = LinkGroups::of(&view.config.instance).wireguard();
     // Without eBPF, conntrack translates replies on every device.
-    let is_needed = rules.by_kind && view.forwards.is_none() && uplinks::is_balancing(view);
-    others.retain(|(name, link)| is_needed && is_routable(view, name, link));
-    others.sort_by_key(|(_, link)| link.index);
-    let devices = listed.into_iter().chain(others.into_iter().take(MAX_ROUTABLE));
-    let device = |(name, link): (&String, &Link)| {
-        let Link { index, mac, lacks_ethernet, .. } = *link;
-        let device = Uplink { index, mac, xdp: XdpMode::None, lacks_ethernet, ..Uplink::default() };
-        (name.clone(), device)
-    };
-    devices.map(device).collect()
+    let needs_routable = rules.by_kind && view.forwards.is_none() && uplinks::is_balancing(view);
+
+    let mut devices = Vec::new();
+    let mut routable = Vec::new();
+    for (name, link) in &view.links {
+        let is_readable = link.mac != Mac::default() || link.lacks_ethernet;
+        if !is_readable || link.group == tunnel_group || view.is_uplink(name) {
+            continue;
+        }
+
+        let is_overlay = OVERLAYS.contains(&link.kind.as_str());
+        if rules.name(name) || (rules.by_kind && is_overlay) {
+            devices.push((name, link));
+        } else if needs_routable && is_routable(view, name, link) {
+            routable.push((name, link));
+        }
+    }
+
+    routable.sort_by_key(|(_, link)| link.index);
+    routable.truncate(MAX_ROUTABLE);
+    devices.extend(routable);
+
+    devices.into_iter().map(|(name, link)| (name.clone(), reply_device(link))).collect()
+}
+
+fn reply_device(link: &Link) -> Uplink {
+    let Link { index, mac, lacks_ethernet, .. } = *link;
+    Uplink { index, mac, xdp: XdpMode::None, lacks_ethernet, ..Uplink::default() }
 }
 
 /// Whether a route can lead through the device to a client, without passing an uplink.
 fn is_routable(view: &View, name: &str, link: &Link) -> bool {
-    let is_port =
-        || view.links.values().any(|it| link.controller == Some(it.index) && it.kind != "vrf");
-    let is_above_uplink = || {
-        let mut uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
-        // A tunnel has a parent too, but hides the reply from it.
-        ["vlan", "macvlan", "ipvlan"].contains(&link.kind.as_str())
-            && uplinks.any(|uplink| is_above(link, uplink, &view.links))
-    };
-    let is_mirror = view.config.mirror.as_ref().is_some_and(|it| it.target == name);
+    let is_mirror = view.config.mirror.as_ref().is_some_and(|mirror| mirror.target == name);
     let is_local = LOCAL.contains(&link.kind.as_str()) || leads_to_pod(name, link);
-    let is_left_out =
-        is_local || is_mirror || is_port() || is_above_uplink() || is_pod_bridge(view, link);
-    link.up && !is_left_out
+    if !link.up || is_local || is_mirror {
+        return false;
+    }
+
+    !is_port(view, link) && !is_above_uplink(view, link) && !is_pod_bridge(view, link)
+}
+
+/// Whether the link is a port of another device, such as a bond or a bridge.
+fn is_port(view: &View, link: &Link) -> bool {
+    view.links.values().any(|other| link.controller == Some(other.index) && other.kind != "vrf")
+}
+
+fn is_above_uplink(view: &View, link: &Link) -> bool {
+    // A tunnel has a parent too, but hides the reply from it.
+    ["vlan", "macvlan", "ipvlan"].contains(&link.kind.as_str())
+        && view.uplinks().any(|uplink| is_above(link, uplink, &view.links))
 }
 
 pub(super) fn is_pod_bridge(view: &View, link: &Link) -> bool {
-    let mut ports = view.links.iter().filter(|(_, it)| it.controller == Some(link.index));
+    let mut ports = view.links.iter().filter(|(_, port)| port.controller == Some(link.index));
     link.kind == "bridge" && ports.all(|(name, port)| leads_to_pod(name, port))
 }
 
 /// A container's own cards are veths too, but have a subnet or a card's name.
 fn leads_to_pod(name: &str, link: &Link) -> bool {
-    let mut networks = link.addresses.iter().filter(|it| it.prefix_len() < it.max_prefix_len());
+    let mut networks = link.addresses.iter().filter(|net| net.prefix_len() < net.max_prefix_len());
     POD_LINKS.contains(&link.kind.as_str())
         && !name.starts_with("eth")
         && networks.all(|network| is_link_local(network.addr()))

@@ -12,12 +12,22 @@ use crate::view::{Probe, View};
 pub(super) fn is_reporter(view: &View, service: &Service) -> bool {
     let config = &view.config;
     let own = &config.local_peer.id;
-    let mut others = config.probed_peers().filter(|peer| has_live_agent(view, peer));
-    match &service.last_owner {
-        Some(last) if last == own => true,
-        Some(last) if config.remote_peer(last).is_some_and(|it| has_live_agent(view, it)) => false,
-        _ => view.leads.unwrap_or_else(|| others.all(|peer| *own < peer.id)),
+
+    if let Some(last_owner) = &service.last_owner {
+        if last_owner == own {
+            return true;
+        }
+        if config.remote_peer(last_owner).is_some_and(|peer| has_live_agent(view, peer)) {
+            return false;
+        }
     }
+
+    if let Some(leads) = view.leads {
+        return leads;
+    }
+
+    let mut others = config.probed_peers().filter(|peer| has_live_agent(view, peer));
+    others.all(|peer| *own < peer.id)
 }
 
 /// Whether all hosts announce the Service and this host reports for it.

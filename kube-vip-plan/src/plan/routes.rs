@@ -6,11 +6,12 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, reuse};
 use kube_vip_bgp::{Aggregates, Community, Routes};
 
-use super::vips::Vips;
-use super::{PreviousPlan, checks, nat, pace};
+use super::features::wireguard;
+use super::vips::{Vips, ports_at};
+use super::{PreviousPlan, checks, nat, nodes, pace};
 use crate::config::{
     self, AddressRule, AllDown, Announce, ChangedPorts, Holding, LoadBalancer, Owner, Peering,
-    Protocol, Reaches, Router, RoutingTable,
+    Reaches, Router, RoutingTable,
 };
 use crate::view::{Hop, View};
 
@@ -75,26 +76,32 @@ impl Withheld {
 
 pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) -> Option<Routing> {
     let routing = view.config.routing.as_ref()?;
-    let has_route = |(address, vip): &(&IpAddr, &config::Vip)| {
-        vip.is_routed() || view.config.routes_of(address).is_some()
-    };
-    let served = view.config.vips.iter().filter(has_route);
-    let served =
-        served.filter(|(address, vip)| withhold_reason(view, vips, address, vip).is_none());
-    let (mut bgp, mut table) = (Vec::new(), Vec::new());
-    for (address, vip) in served {
+
+    let mut bgp = Vec::new();
+    let mut table = Vec::new();
+    for (address, vip) in view.config.vips.iter() {
+        let has_route = vip.is_routed() || view.config.routes_of(address).is_some();
+        if !has_route || withhold_reason(view, vips, address, vip).is_some() {
+            continue;
+        }
+
         match vip.announce {
             Announce::Routers | Announce::Link => bgp.push((*address, vip.attributes.clone())),
-            Announce::Table => table.extend(route_link(view, address).map(|it| (*address, it))),
+            Announce::Table => {
+                if let Some(interface) = route_link(view, address) {
+                    table.push((*address, interface));
+                }
+            }
             Announce::WireGuard => {}
         }
     }
+
     let last = last.and_then(|last| last.desired.announcements.routing.as_ref());
     Some(Routing {
         peerings: routing.peerings.clone(),
-        bgp: reuse(last.map(|it| &it.bgp), bgp.into_iter().collect()),
+        bgp: reuse(last.map(|last| &last.bgp), bgp.into_iter().collect()),
         table: routing.table.clone(),
-        table_routes: reuse(last.map(|it| &it.table_routes), table),
+        table_routes: reuse(last.map(|last| &last.table_routes), table),
         converged: view.converged,
         drained: view.drained,
     })
@@ -110,20 +117,25 @@ pub fn routes_for(
     if rules.is_empty() {
         return Arc::clone(all);
     }
+
     let key = (router.address.clone(), router.port);
-    let selected = all.iter().filter_map(|(address, own)| {
+    let mut selected = Vec::new();
+    for (address, own) in all.iter() {
         let Some(routes) = rules.get(address).and_then(|rule| rule.routes.as_ref()) else {
-            return Some((*address, own.clone()));
+            selected.push((*address, own.clone()));
+            continue;
         };
+        let Some(route) = routes.iter().find(|route| route.router == key) else { continue };
+
         // The pool's attributes come from the administrator, so they win over a tenant's.
-        let limit = &routes.iter().find(|route| route.router == key)?.attributes;
-        let mut merged = limit.over(own);
+        let pool = &route.attributes;
+        let mut merged = pool.over(own);
         if merged.communities.len() > Community::MOST {
-            merged.communities = limit.communities.iter().take(Community::MOST).copied().collect();
+            merged.communities = pool.communities.iter().take(Community::MOST).copied().collect();
         }
-        Some((*address, merged))
-    });
-    Arc::new(selected.collect())
+        selected.push((*address, merged));
+    }
+    Arc::new(Routes::from_iter(selected))
 }
 
 /// The aggregates that one router gets for the addresses in `all`.
@@ -144,10 +156,17 @@ pub fn aggregates_for(router: &Router, all: &Routes, reaches: &Reaches) -> Aggre
 /// Why a routed VIP is not announced; `None` if it is.
 pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> {
     let vip = view.config.vips.get(address)?;
-    let drained = view.drained.then_some(Withheld::Drained);
-    let converging =
-        (!view.converged && view.config.wireguard.is_none()).then_some(Withheld::Converging);
-    drained.or_else(|| withhold_reason(view, vips, address, vip)).or(converging)
+
+    if view.drained {
+        return Some(Withheld::Drained);
+    }
+    if let Some(reason) = withhold_reason(view, vips, address, vip) {
+        return Some(reason);
+    }
+    if !view.converged && view.config.wireguard.is_none() {
+        return Some(Withheld::Converging);
+    }
+    None
 }
 
 fn withhold_reason(
@@ -157,34 +176,37 @@ fn withhold_reason(
     vip: &config::Vip,
 ) -> Option<Withheld> {
     let planned = vips.get(address);
-    let owns = planned.is_some_and(|it| it.grant.is_some());
+    let owns = planned.is_some_and(|planned| planned.grant.is_some());
     let is_anycast = vip.owner == Owner::Everyone || view.config.is_also_anycast(address);
-    if !owns && !is_anycast || view.config.lacks_router_for(address) {
+    if (!owns && !is_anycast) || view.config.lacks_router_for(address) {
         return Some(Withheld::NotOwner);
     }
+
     if view.config.interface_of(address).is_none() {
         return Some(Withheld::NoInterface);
     }
     if vip.needs_local_server && is_server_up(view) != Some(true) {
         return Some(Withheld::ServerDown);
     }
-    if vip.is_routed() && vip.holding != Holding::Nowhere && !planned.is_some_and(|it| it.held) {
+
+    let is_held = planned.is_some_and(|planned| planned.held);
+    if vip.is_routed() && vip.holding != Holding::Nowhere && !is_held {
         return Some(Withheld::NotHeld);
     }
-    // Services may share an address: one that can be served here is enough.
-    let ports = view.ports.starting_at(&(*address, 0, Protocol::Tcp));
-    let ports = ports.take_while(|(port, _)| port.0 == *address);
-    let ports: Vec<_> = ports.collect();
 
     // A port without a frontend reaches the service proxy only where the address is assigned.
+    let ports: Vec<_> = ports_at(&view.ports, *address).collect();
     if !owns && !vip.is_routed() && ports.iter().any(|(_, balancer)| balancer.lacks_frontend()) {
         return Some(Withheld::NotOwner);
     }
 
-    let mut lacks =
-        ports.into_iter().map(|(_, balancer)| missing_endpoint_reason(view, balancer, address));
-    let first = lacks.next()??;
-    lacks.all(|it| it.is_some()).then_some(first)
+    // Services may share an address: one that can be served here is enough.
+    let mut first_reason = None;
+    for (_, balancer) in ports {
+        let reason = missing_endpoint_reason(view, balancer, address)?;
+        first_reason.get_or_insert(reason);
+    }
+    first_reason
 }
 
 /// Checks that a port has a usable endpoint. Terminating Pods count while they serve, so rolling updates keep a
@@ -192,31 +214,38 @@ fn withhold_reason(
 fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
     let has_endpoints = balancer.serving_endpoints().next().is_some();
     // Pods may need egress to become ready.
-    if !has_endpoints && view.config.vips.get(vip).is_some_and(|it| it.egress) {
+    if !has_endpoints && view.config.vips.get(vip).is_some_and(|record| record.egress) {
         return None;
     }
     if !has_endpoints && balancer.all_down == AllDown::Refuse {
         return Some(Withheld::NoEndpoint);
     }
 
-    let own = Some(view.config.local_peer.id.as_str());
     let mut backends =
-        balancer.serving_endpoints().filter(|it| it.address.is_ipv4() == vip.is_ipv4());
+        balancer.serving_endpoints().filter(|pod| pod.address.is_ipv4() == vip.is_ipv4());
     if nat::preserves_client_ip(balancer) {
-        return (!backends.any(|it| it.node.as_deref() == own))
-            .then_some(Withheld::NoLocalEndpoint);
+        let has_local_pod = backends.any(|pod| view.is_local_pod(pod));
+        return if has_local_pod { None } else { Some(Withheld::NoLocalEndpoint) };
     }
+
     // A Service without endpoints only gets here if it opted in to being announced.
-    (has_endpoints && backends.next().is_none()).then_some(Withheld::NoEndpoint)
+    if has_endpoints && backends.next().is_none() {
+        return Some(Withheld::NoEndpoint);
+    }
+    None
 }
 
 /// Whether the `changed` ports' new endpoints may change the announced routes.
 pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
-    view.config.routing.is_some()
-        && changed.iter().any(|(port, new)| {
-            view.ports.get(port).map(|old| missing_endpoint_reason(view, old, &port.0))
-                != Some(missing_endpoint_reason(view, new, &port.0))
-        })
+    if view.config.routing.is_none() {
+        return false;
+    }
+
+    changed.iter().any(|(port, new)| {
+        let Some(old) = view.ports.get(port) else { return true };
+        let (vip, ..) = port;
+        missing_endpoint_reason(view, old, vip) != missing_endpoint_reason(view, new, vip)
+    })
 }
 
 /// The device to assign a routed VIP to. `None` while the local server is down, so that local clients are routed to a
@@ -230,11 +259,16 @@ pub(super) fn device<'a>(
     let is_down = vip.needs_local_server && is_server_up(view) == Some(false);
     let is_here =
         owns || vip.owner == Owner::Everyone || view.inherited_addresses().contains(address);
+    if is_down || !is_here {
+        return None;
+    }
+
+    if vip.announce == Announce::WireGuard {
+        let (name, _) = wireguard::link(view, address)?;
+        return Some(name);
+    }
+
     match &vip.holding {
-        _ if is_down || !is_here => None,
-        _ if vip.announce == Announce::WireGuard => {
-            Some(super::features::wireguard::link(view, address)?.0)
-        }
         Holding::Interface => view.config.interface_of(address).map(String::as_str),
         Holding::Device(name) => Some(name.as_str()),
         Holding::Nowhere => None,
@@ -248,20 +282,27 @@ pub fn is_server_up(view: &View) -> Option<bool> {
 }
 
 fn route_link(view: &View, address: &IpAddr) -> Option<u32> {
-    let device = view.config.routing.as_ref()?.table.as_ref()?.device.as_ref();
-    Some(view.links.get(device.or_else(|| view.config.interface_of(address))?)?.index)
+    let routing = view.config.routing.as_ref()?;
+    let table = routing.table.as_ref()?;
+
+    let device = table.device.as_ref().or_else(|| view.config.interface_of(address))?;
+    view.links.get(device).map(|link| link.index)
 }
 
 /// Whether this host can reach none of its peers. False with a single peer, or for an owner on a link: the others may
 /// have died, and their clients should get resets.
 pub fn has_lost_all_peers(view: &View) -> bool {
-    let is_lost = |hop: &Hop| {
-        matches!(hop, Hop::Unresolved { .. } | Hop::Routed { mac: None, .. } | Hop::Unreachable)
-    };
-    let peers = view.config.probed_peers();
-    let mut hops =
-        peers.clone().flat_map(|peer| &peer.addresses).filter_map(|it| view.hops.get(it));
-    peers.count() > 1 && hops.all(is_lost) && (view.config.routing.is_some() || is_standby(view))
+    if view.config.probed_peers().count() <= 1 {
+        return false;
+    }
+
+    let addresses = nodes::remote_addresses(&view.config);
+    let mut hops = addresses.filter_map(|address| view.hops.get(&address));
+    hops.all(is_lost) && (view.config.routing.is_some() || is_standby(view))
+}
+
+fn is_lost(hop: &Hop) -> bool {
+    matches!(hop, Hop::Unresolved { .. } | Hop::Routed { mac: None, .. } | Hop::Unreachable)
 }
 
 /// Whether only other hosts send this one packets to balance.

@@ -13,25 +13,30 @@ pub(super) fn of(view: &View) -> u64 {
     if let Some(secret) = view.secret {
         return secret;
     }
+
     let mut peers: Vec<_> = view.config.peers().map(|peer| (&peer.id, &peer.addresses)).collect();
     peers.sort();
-    let text: Vec<u8> = peers
-        .iter()
-        .flat_map(|(id, addresses)| {
-            let addresses = addresses.iter().flat_map(|ip| ip.to_string().into_bytes());
-            // NUL is a safe separator: no name or address contains it.
-            id.bytes().chain([0]).chain(addresses).chain([0])
-        })
-        .collect();
+
+    // NUL is a safe separator: no name or address contains it.
+    let mut text = Vec::new();
+    for (id, addresses) in peers {
+        text.extend(id.bytes());
+        text.push(0);
+        for address in addresses {
+            text.extend(address.to_string().bytes());
+        }
+        text.push(0);
+    }
     from(&text)
 }
 
 /// Hashes bytes to a seed.
 pub fn from(text: &[u8]) -> u64 {
-    let word = |chunk: &[u8]| {
+    let mut hash = FlowHash::new(START);
+    for chunk in text.chunks(8) {
         let mut bytes = [0; 8];
         bytes[..chunk.len()].copy_from_slice(chunk);
-        u64::from_be_bytes(bytes)
-    };
-    text.chunks(8).fold(FlowHash::new(START), |hash, chunk| hash.mix(word(chunk))).value()
+        hash = hash.mix(u64::from_be_bytes(bytes));
+    }
+    hash.value()
 }

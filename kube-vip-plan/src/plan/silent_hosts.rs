@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use super::backend_paths::Topology;
 use super::{Backend, ForwardingPath, Frontend, frontends, peers};
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
-use crate::view::{Hop, Silence, SilentHost, View};
+use crate::view::{Silence, SilentHost, View};
 
 /// The view from which the next hops to hosts are planned.
 pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
@@ -21,7 +21,7 @@ pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
         } else if host.silence == Silence::Dead {
             // A router, or a switch that answers ARP for it, would keep the next hop alive.
             for address in host.hops.keys() {
-                if !matches!(view.hops.get(address), Some(Hop::Unresolved { .. })) {
+                if !view.is_unresolved(address) {
                     result.to_mut().hops.remove(address);
                 }
             }
@@ -38,6 +38,7 @@ pub(super) fn former_peer<'a>(
 ) -> Option<(&'a Peer, Silence)> {
     let host = host_of(topology.view, backend)?;
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
+
     let obstacle = peers::unusable_reason(topology.seed, &host.probes, peer, vip.is_ipv4());
     (host.had_data_plane() && obstacle.is_none()).then_some((peer, host.silence))
 }
@@ -53,16 +54,16 @@ pub(super) fn restore_paths(
     if !view.silent_hosts().values().any(SilentHost::keeps_connections) {
         return;
     }
+    if balancer.forwarding == Forwarding::Local || view.config.wireguard.is_some() {
+        return;
+    }
 
     let mut backends = frontend.served_by().into_owned();
     let has_other = backends.values().any(Backend::is_usable);
     let is_routed = frontends::by_nftables(view);
     // With session affinity, a client that is sent elsewhere loses its session.
     let can_wait = !has_other || balancer.affinity == Affinity::ClientIp;
-    if !can_wait && !is_routed
-        || balancer.forwarding == Forwarding::Local
-        || view.config.wireguard.is_some()
-    {
+    if !can_wait && !is_routed {
         return;
     }
 

@@ -34,11 +34,8 @@ pub struct Extras {
 
 impl Status {
     pub(super) fn external(&self) -> Option<&(IpAddr, Vec<IngressPort>)> {
-        self.extras
-            .as_ref()?
-            .external
-            .as_ref()
-            .filter(|(address, _)| !self.service.vips.contains(address))
+        let extras = self.extras.as_ref()?;
+        extras.external.as_ref().filter(|(address, _)| !self.service.vips.contains(address))
     }
 }
 
@@ -60,6 +57,7 @@ impl Wanted for Status {
         if !self.served {
             return true_status.clone().unwrap_or_default();
         }
+
         let all = vips.iter().map(|vip| (*vip, ports.clone())).chain(self.external().cloned());
         all.map(|(address, ports)| Ingress { place: address.to_string().into(), ports }).collect()
     }
@@ -74,29 +72,42 @@ impl Wanted for Status {
 }
 
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
-    let services = view.config.services.values();
-    services.filter_map(|it| Some((it.name.clone(), of(view, vips, it)?))).collect()
+    let statuses = view.config.services.values().filter_map(|service| {
+        let status = of(view, vips, service)?;
+        Some((service.name.clone(), status))
+    });
+    statuses.collect()
 }
 
 /// A Service's desired status, if this host is responsible for writing it.
 pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
     let is_here = service.vips.iter().any(|vip| is_owned(vips, vip));
-    let is_corrected = || service.true_status.is_some() && is_reporter(view, service);
-    let host = || is_here.then(|| Symbol::from(&view.config.local_peer.id));
     let served = is_here || is_anycast_reporter(view, service);
-    let has_address = served || service.true_status.as_ref().is_some_and(|it| !it.is_empty());
-    (served || is_corrected()).then(|| Status {
+    let is_responsible = served || (service.true_status.is_some() && is_reporter(view, service));
+    if !is_responsible {
+        return None;
+    }
+
+    let has_address =
+        served || service.true_status.as_ref().is_some_and(|ingress| !ingress.is_empty());
+    Some(Status {
         service: Arc::clone(service),
         served,
-        host: host(),
-        extras: extras(view, service).filter(|_| has_address),
+        host: is_here.then(|| Symbol::from(&view.config.local_peer.id)),
+        extras: if has_address { extras(view, service) } else { None },
     })
 }
 
 fn extras(view: &View, service: &Service) -> Option<Arc<Extras>> {
     let mut extras = Extras { annotations: Vec::new(), external: None };
-    features::ALL.iter().for_each(|feature| feature.extend_status(view, service, &mut extras));
-    (extras.external.is_some() || !extras.annotations.is_empty()).then(|| Arc::new(extras))
+    for feature in features::ALL {
+        feature.extend_status(view, service, &mut extras);
+    }
+
+    if extras.external.is_none() && extras.annotations.is_empty() {
+        return None;
+    }
+    Some(Arc::new(extras))
 }
 
 /// Why the address of a Service with policy Local does not follow its Pods, if another Service is the cause.
@@ -104,6 +115,7 @@ pub fn shared_address(config: &Config, name: &Name) -> Option<String> {
     let vips = &config.services.get(name)?.vips;
     let mut others = config.services.values().filter(|service| service.name != *name);
     let other = others.find(|service| service.vips.iter().any(|vip| vips.contains(vip)))?;
+
     Some(format!(
         "policy Local drops the traffic, because the address is shared with {} and its owner has no Pod of this \
          Service; use policy Cluster, another address, or the same node for both",

@@ -5,80 +5,129 @@ use std::net::IpAddr;
 use kube_vip_base::{CowMap, Symbol};
 
 use super::features::sublinks;
-use super::{Grant, Vip, routes};
-use crate::config::{Election, Owner, is_link_local};
+use super::{Grant, Vip, nodes, routes};
+use crate::config::{Election, Owner, Protocol, TransportAddr, is_link_local};
 use crate::view::{Link, View, VipRole};
 
 pub(super) fn plan(view: &View) -> Vips {
     let config = &view.config;
     let own_id = Symbol::from(&config.local_peer.id);
-    let mut own: Vec<_> = own_addresses(view).collect();
-    own.sort_unstable();
-    let virtual_ips = config.vips.addresses().map(|address| {
-        let from = own.partition_point(|(own, _)| own < address);
-        let here = own[from..].iter().take_while(|(own, _)| own == address);
-        (*address, vip(view, own_id, address, here.map(|(_, link)| *link)))
-    });
-    let host = |held: bool| {
-        // A host always owns its own addresses.
-        let owner = held.then_some(own_id);
-        Vip { host_address: true, held, owner, ..Vip::default() }
-    };
-    let mut hosts = Vec::new();
-    if config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip) {
-        hosts.extend(super::nodes::remote_addresses(config).map(|address| (address, host(false))));
-        hosts.extend(host_addresses(view).map(|address| (address, host(true))));
-    }
+
     // For duplicate addresses, the last entry wins.
-    hosts.into_iter().chain(virtual_ips).collect()
+    let mut entries = Vec::with_capacity(config.vips.len());
+    if config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip) {
+        for address in nodes::remote_addresses(config) {
+            entries.push((address, Vip { host_address: true, ..Vip::default() }));
+        }
+        for address in host_addresses(view) {
+            // A host always owns its own addresses.
+            let own = Vip { host_address: true, held: true, owner: Some(own_id), ..Vip::default() };
+            entries.push((address, own));
+        }
+    }
+
+    let mut assigned: Vec<_> = own_addresses(view).collect();
+    assigned.sort_unstable();
+    for address in config.vips.addresses() {
+        let start = assigned.partition_point(|(own, _)| own < address);
+        let matches = assigned[start..].iter().take_while(|(own, _)| own == address);
+        let interfaces = matches.map(|(_, index)| *index);
+        entries.push((*address, plan_vip(view, own_id, address, interfaces)));
+    }
+
+    Vips::from_iter(entries)
 }
 
 /// Plans one address; `None` if it is not a VIP.
 pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
-    let config = &view.config;
-    let own_id = Symbol::from(&config.local_peer.id);
-    let here = own_addresses(view).filter(|(own, _)| own == address).map(|(_, link)| link);
-    config.vips.contains(address).then(|| vip(view, own_id, address, here))
+    if !view.config.vips.contains(address) {
+        return None;
+    }
+
+    let own_id = Symbol::from(&view.config.local_peer.id);
+    let interfaces = own_addresses(view).filter(|(own, _)| own == address).map(|(_, index)| index);
+    Some(plan_vip(view, own_id, address, interfaces))
 }
 
-/// `here` yields the indices of the interfaces that have the address.
-fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item = u32>) -> Vip {
+/// `interfaces` yields the indices of the interfaces that have the address.
+fn plan_vip(
+    view: &View,
+    own_id: Symbol,
+    address: &IpAddr,
+    mut interfaces: impl Iterator<Item = u32>,
+) -> Vip {
     let config = &view.config;
-    let role = view.standings.get(address);
-    let macvlan = config.vips.macvlan(address);
-    let has_virtual_mac = macvlan.is_some();
-    let (grant, owner) = match role {
-        Some(VipRole::Owner { .. }) if macvlan.is_some_and(|it| !sublinks::is_up(view, it)) => {
-            (None, None)
-        }
-        Some(VipRole::Owner { .. }) if !config.may_own(address) => (None, None),
-        // A host without the VIP's interface cannot own it.
-        Some(VipRole::Owner { .. }) if config.interface_of(address).is_none() => (None, None),
-        Some(VipRole::Owner { epoch }) => (Some(Grant { epoch: *epoch }), Some(own_id)),
-        Some(VipRole::Follower { owner }) => (None, *owner),
-        None => (None, None),
-    };
     let record = config.vips.get(address);
-    let egress = record.is_some_and(|vip| vip.egress);
-    let guarded = record.is_some_and(|vip| vip.guarded);
-    let common = Vip { guarded, has_virtual_mac, egress, grant, owner, ..Vip::default() };
-    if let Some(record) = record.filter(|vip| vip.is_routed()) {
-        let device = routes::device(view, address, record, grant.is_some());
-        let device = device.and_then(|name| view.links.get(name)).map(|link| link.index);
-        let held = { here }.any(|link| Some(link) == device);
-        return Vip { held, routed: true, ..common };
+    let mut vip = Vip {
+        guarded: record.is_some_and(|record| record.guarded),
+        egress: record.is_some_and(|record| record.egress),
+        has_virtual_mac: config.vips.macvlan(address).is_some(),
+        ..Vip::default()
+    };
+
+    let role = view.standings.get(address);
+    match role {
+        Some(VipRole::Owner { epoch }) if can_own(view, address) => {
+            vip.grant = Some(Grant { epoch: *epoch });
+            vip.owner = Some(own_id);
+        }
+        Some(VipRole::Follower { owner }) => vip.owner = *owner,
+        Some(VipRole::Owner { .. }) | None => {}
     }
+
+    if let Some(record) = record
+        && record.is_routed()
+    {
+        let device = routes::device(view, address, record, vip.grant.is_some());
+        let device = device.and_then(|name| view.links.get(name)).map(|link| link.index);
+        vip.held = interfaces.any(|index| Some(index) == device);
+        vip.routed = true;
+        return vip;
+    }
+
+    // Pass traffic to the kernel only if the address is actually assigned.
+    if vip.grant.is_some() {
+        vip.held = interfaces.next().is_some();
+    } else if keeps_address(view, address, role)
+        && let Some(link) = link(view, address)
+    {
+        vip.held = interfaces.any(|index| index == link.index);
+    }
+
+    vip.is_confined = config.features.rules.get(address).is_some_and(|rule| rule.is_confined);
+    vip
+}
+
+/// Whether this host is eligible for a VIP, and has its interface.
+fn can_own(view: &View, address: &IpAddr) -> bool {
+    let config = &view.config;
+    if let Some(macvlan) = config.vips.macvlan(address)
+        && !sublinks::is_up(view, macvlan)
+    {
+        return false;
+    }
+
+    config.may_own(address) && config.interface_of(address).is_some()
+}
+
+/// Whether a VIP stays assigned although this host does not own it.
+fn keeps_address(view: &View, address: &IpAddr, role: Option<&VipRole>) -> bool {
     // The last owner keeps the address, for local processes and clients with stale ARP caches. The fence stops it
     // from announcing the VIP.
-    let is_preserved = config.election == (Election::Lease { keeps_address: true })
+    let is_preserved = view.config.election == (Election::Lease { keeps_address: true })
         && view.fenced
         && role == Some(&VipRole::Follower { owner: None });
-    let stays = is_preserved || view.inherited_addresses().contains(address);
-    let its_link = link(view, address).map(|link| link.index);
-    // Pass traffic to the kernel only if the address is actually assigned.
-    let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
-    let is_confined = config.features.rules.get(address).is_some_and(|rule| rule.is_confined);
-    Vip { held, is_confined, ..common }
+
+    is_preserved || view.inherited_addresses().contains(address)
+}
+
+/// The entries of `ports` that are on one address.
+pub(super) fn ports_at<V: Clone>(
+    ports: &CowMap<TransportAddr, V>,
+    vip: IpAddr,
+) -> impl Iterator<Item = (&TransportAddr, &V)> {
+    let lowest = (vip, 0, Protocol::Tcp);
+    ports.starting_at(&lowest).take_while(move |((address, ..), _)| *address == vip)
 }
 
 pub(super) type Vips = CowMap<IpAddr, Vip>;
@@ -91,7 +140,7 @@ pub(super) fn is_owned(vips: &Vips, vip: &IpAddr) -> bool {
 /// Whether all hosts answer for a VIP.
 pub(super) fn is_anycast(view: &View, vip: &IpAddr) -> bool {
     view.config.routing.is_some()
-        && view.config.vips.get(vip).is_some_and(|it| it.owner == Owner::Everyone)
+        && view.config.vips.get(vip).is_some_and(|record| record.owner == Owner::Everyone)
 }
 
 /// The interface that a VIP is on.
@@ -115,10 +164,12 @@ fn own_addresses(view: &View) -> impl Iterator<Item = (IpAddr, u32)> {
 
 /// The non-VIP addresses that clients may use: those of `localPeer` and of the uplinks.
 pub(super) fn host_addresses(view: &View) -> impl Iterator<Item = IpAddr> {
-    let uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
-    let linked = uplinks.flat_map(|link| &link.addresses).map(ipnet::IpNet::addr);
-    let named = view.config.local_peer.addresses.iter().copied();
-    named
-        .chain(linked.filter(|address| !is_link_local(*address)))
-        .filter(|address| !view.config.vips.contains(address))
+    let configured = view.config.local_peer.addresses.iter().copied();
+    let on_uplinks = view
+        .uplinks()
+        .flat_map(|link| &link.addresses)
+        .map(ipnet::IpNet::addr)
+        .filter(|address| !is_link_local(*address));
+
+    configured.chain(on_uplinks).filter(|address| !view.config.vips.contains(address))
 }

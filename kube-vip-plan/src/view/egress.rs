@@ -56,6 +56,8 @@ pub struct PortClaim {
 impl PortClaim {
     /// The active and draining blocks of a VIP.
     pub fn blocks(&self, vip: &IpAddr) -> Blocks {
-        self.active.get(vip).into_iter().chain(self.draining.get(vip)).flatten().copied().collect()
+        let active = self.active.get(vip).into_iter().flatten();
+        let draining = self.draining.get(vip).into_iter().flatten();
+        active.chain(draining).copied().collect()
     }
 }

@@ -103,6 +103,41 @@ impl View {
             forwards: None,
         }
     }
+
+    /// The configured uplinks that exist.
+    pub(crate) fn uplinks(&self) -> impl Iterator<Item = &Link> {
+        self.config.interfaces().filter_map(|name| self.links.get(name))
+    }
+
+    pub(crate) fn is_uplink(&self, name: &str) -> bool {
+        self.config.interfaces().any(|uplink| uplink == name)
+    }
+
+    pub(crate) fn link_by_index(&self, index: u32) -> Option<&Link> {
+        self.links.values().find(|link| link.index == index)
+    }
+
+    /// Whether any interface of this host has the address.
+    pub(crate) fn is_assigned(&self, address: IpAddr) -> bool {
+        self.links.values().flat_map(|link| &link.addresses).any(|net| net.addr() == address)
+    }
+
+    /// Whether an address is on-link, but has not answered ARP or NDP.
+    pub(crate) fn is_unresolved(&self, address: &IpAddr) -> bool {
+        matches!(self.hops.get(address), Some(Hop::Unresolved { .. }))
+    }
+
+    /// The index of the interface on whose link an address is, whether it answers or not.
+    pub(crate) fn neighbour_interface(&self, address: &IpAddr) -> Option<u32> {
+        match self.hops.get(address)? {
+            Hop::Neighbour { interface, .. } | Hop::Unresolved { interface } => Some(*interface),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_local_pod(&self, pod: &config::Backend) -> bool {
+        pod.node.as_deref() == Some(&self.config.local_peer.id)
+    }
 }
 
 /// Why kernel IP forwarding is unavailable, per IP version; `None` if it works.
@@ -128,12 +163,10 @@ impl Check {
     /// A key that identifies the check across hosts, independent of timers and CA settings.
     pub fn question(&self) -> String {
         let Some(test) = self.how.test() else { return self.target() };
+
         // A test may be long, and may hold a password.
-        format!(
-            "{} #{:08x}",
-            self.target(),
-            crate::plan::seed(format!("{test:?}").as_bytes()) as u32
-        )
+        let digest = crate::plan::seed(format!("{test:?}").as_bytes()) as u32;
+        format!("{} #{digest:08x}", self.target())
     }
 
     fn target(&self) -> String {
@@ -151,8 +184,11 @@ impl Check {
 
 impl std::fmt::Display for Check {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.how.test().is_some() {
+            return write!(f, "the check of {}", self.address());
+        }
+
         match &self.how.probe {
-            _ if self.how.test().is_some() => write!(f, "the check of {}", self.address()),
             config::Probe::Tcp => write!(f, "connecting to {}", self.address()),
             config::Probe::Http(HttpProbe { path, tls, .. }) => {
                 let scheme = if tls.is_some() { "https" } else { "http" };
@@ -180,7 +216,7 @@ impl Health {
 
     /// Whether the backend is down because it accepts no connections.
     pub fn is_unreachable(&self) -> bool {
-        !self.up && self.error.as_ref().is_some_and(|it| it.starts_with(Self::CONNECT))
+        !self.up && self.error.as_ref().is_some_and(|error| error.starts_with(Self::CONNECT))
     }
 
     /// Whether the backend gets no connections because its first check has not finished.
@@ -331,16 +367,17 @@ impl ProbeReply {
 impl Probe {
     /// Whether two results are equal, ignoring timestamps.
     pub fn says(&self, other: &Self) -> bool {
-        let timeless = |probe: &Self| match *probe {
-            Self::Answered(answer) => {
-                let ProbeReply { version, hash, digest, narrow, served, paths, .. } = answer;
-                (1, Some((version, hash, digest, narrow, served, paths, answer.has_agent())))
-            }
-            Self::Pending => (0, None),
-            Self::Silent => (2, None),
-            Self::Left => (3, None),
+        let (Self::Answered(left), Self::Answered(right)) = (self, other) else {
+            return self == other;
         };
-        timeless(self) == timeless(other)
+
+        left.version == right.version
+            && left.hash == right.hash
+            && left.digest == right.digest
+            && left.narrow == right.narrow
+            && left.served == right.served
+            && left.paths == right.paths
+            && left.has_agent() == right.has_agent()
     }
 }
 
@@ -368,10 +405,19 @@ pub struct Mac(pub [u8; 6]);
 impl Mac {
     /// Accepts what Go's `net.ParseMAC` does: `00:00:5e:00:53:01`, `00-00-5e-00-53-01` and `0000.5e00.5301`.
     pub fn parse(text: &str) -> Option<Self> {
-        let digits = [(':', 2), ('-', 2), ('.', 4)].into_iter().find_map(|(separator, length)| {
-            text.split(separator).all(|it| it.len() == length).then(|| text.replace(separator, ""))
-        });
-        let digits = digits.filter(|it| it.len() == 12 && !it.starts_with('+'))?;
+        // The separator, and the number of digits in each group.
+        const FORMATS: [(char, usize); 3] = [(':', 2), ('-', 2), ('.', 4)];
+
+        let (separator, _) = FORMATS.into_iter().find(|&(separator, length)| {
+            text.split(separator).all(|group| group.len() == length)
+        })?;
+
+        // `from_str_radix` would accept a sign.
+        let digits = text.replace(separator, "");
+        if digits.len() != 12 || digits.starts_with('+') {
+            return None;
+        }
+
         let [_, _, octets @ ..] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
         Some(Self(octets))
     }

@@ -18,23 +18,24 @@ pub struct Served([u32; MAX_VIPS]);
 impl Served {
     /// Returns `None` if the VIPs do not fit in a notice.
     pub fn new(vips: impl Iterator<Item = IpAddr>) -> Option<Self> {
-        let mut numbers: Vec<u32> = vips.map(number).collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        let mut all = [0; MAX_VIPS];
-        all.get_mut(..numbers.len())?.copy_from_slice(&numbers);
-        Some(Self(all))
+        let mut hashes: Vec<u32> = vips.map(hash).collect();
+        hashes.sort_unstable();
+        hashes.dedup();
+
+        let mut slots = [0; MAX_VIPS];
+        slots.get_mut(..hashes.len())?.copy_from_slice(&hashes);
+        Some(Self(slots))
     }
 
     pub fn contains(&self, vip: IpAddr) -> bool {
-        self.0.contains(&number(vip))
+        self.0.contains(&hash(vip))
     }
 
     /// Encodes the set in wire format.
     pub fn bytes(&self) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
-        for (to, number) in bytes.chunks_exact_mut(4).zip(self.0) {
-            to.copy_from_slice(&number.to_be_bytes());
+        for (chunk, hash) in bytes.chunks_exact_mut(4).zip(self.0) {
+            chunk.copy_from_slice(&hash.to_be_bytes());
         }
         bytes
     }
@@ -42,17 +43,20 @@ impl Served {
     /// Decodes the wire format.
     pub fn read(bytes: &[u8; LENGTH]) -> Self {
         let (words, _) = bytes.as_chunks::<4>();
-        let mut all = [0; MAX_VIPS];
-        all.iter_mut().zip(words).for_each(|(to, word)| *to = u32::from_be_bytes(*word));
-        Self(all)
+        let mut slots = [0; MAX_VIPS];
+        for (slot, word) in slots.iter_mut().zip(words) {
+            *slot = u32::from_be_bytes(*word);
+        }
+        Self(slots)
     }
 }
 
-fn number(vip: IpAddr) -> u32 {
+fn hash(vip: IpAddr) -> u32 {
     let address = match vip {
         IpAddr::V4(v4) => v4.to_ipv6_mapped(),
         IpAddr::V6(v6) => v6,
     };
+
     let number = u128::from(address);
     let hash = FlowHash::new((number >> 64) as u64).mix(number as u64);
     (hash.value() >> 32) as u32 | 1

@@ -113,7 +113,8 @@ impl View {
     /// The VIPs that this host has owned last, and whose owner the election has yet to name.
     pub fn inherited_addresses(&self) -> &BTreeSet<IpAddr> {
         static NONE: InheritedAddresses = InheritedAddresses(BTreeSet::new());
-        &self.config.features.data.get().unwrap_or(&NONE).0
+        let InheritedAddresses(addresses) = self.config.features.data.get().unwrap_or(&NONE);
+        addresses
     }
 
     pub fn set_inherited_addresses(&mut self, addresses: BTreeSet<IpAddr>) {

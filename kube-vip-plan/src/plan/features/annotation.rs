@@ -12,8 +12,13 @@ pub fn parse<'a, T>(
     expected: &str,
     read: impl FnOnce(&'a str) -> Option<T>,
 ) -> Result<Option<T>, ServiceCondition> {
-    let text = service.annotations.get(key).map(str::trim).filter(|it| !it.is_empty());
-    text.map(|text| read(text).ok_or_else(|| invalid(key, text, expected))).transpose()
+    let text = service.annotations.get(key).unwrap_or_default().trim();
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    let value = read(text).ok_or_else(|| invalid(key, text, expected))?;
+    Ok(Some(value))
 }
 
 pub fn invalid(key: &str, text: &str, expected: &str) -> ServiceCondition {

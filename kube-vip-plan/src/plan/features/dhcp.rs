@@ -11,20 +11,18 @@ pub(super) struct Planner;
 
 impl Feature for Planner {
     fn extend_status(&self, view: &View, service: &Service, extras: &mut Extras) {
-        extras.annotations.extend(
-            view.config.network.annotations.get(&service.name).into_iter().flatten().cloned(),
-        );
+        if let Some(annotations) = view.config.network.annotations.get(&service.name) {
+            extras.annotations.extend_from_slice(annotations);
+        }
     }
 
     fn annotations(&self, status: &Status) -> Vec<(&'static str, Option<String>)> {
-        let all = status.extras.iter().flat_map(|extras| &extras.annotations);
-        all.map(|(name, value)| (*name, Some(value.clone()))).collect()
+        let Some(extras) = &status.extras else { return Vec::new() };
+        extras.annotations.iter().map(|(name, value)| (*name, Some(value.clone()))).collect()
     }
 
     fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
-        Some(
-            changed_keys(&old.config.network.annotations, &new.config.network.annotations)
-                .collect(),
-        )
+        let names = changed_keys(&old.config.network.annotations, &new.config.network.annotations);
+        Some(names.collect())
     }
 }

@@ -10,9 +10,14 @@ pub(super) struct Planner;
 
 impl Feature for Planner {
     fn plan(&self, view: &View, desired: &mut Desired) {
-        let index = |name| Some(uplinks::find(view, name)?.index);
-        desired.dataplane.mirror = view.config.mirror.as_ref().and_then(|names| {
-            Some(device::Mirror { source: index(&names.source)?, target: index(&names.target)? })
-        });
+        desired.dataplane.mirror = find_interfaces(view);
     }
+}
+
+fn find_interfaces(view: &View) -> Option<device::Mirror> {
+    let names = view.config.mirror.as_ref()?;
+    let source = uplinks::find(view, &names.source)?;
+    let target = uplinks::find(view, &names.target)?;
+
+    Some(device::Mirror { source: source.index, target: target.index })
 }

@@ -114,9 +114,13 @@ pub fn placeholders(inputs: Inputs<'_>) -> impl Iterator<Item = (String, Service
 /// `services` includes all that [request](is_requested) a feature.
 pub fn configure(services: &Services, inputs: Inputs<'_>, config: &mut Config) {
     for feature in ALL {
-        let ours = services.iter().filter(|(name, _)| config.services.contains_key(name));
-        let requested = ours.map(|(name, service)| (name, &**service));
-        let requested = Vec::from_iter(requested.filter(|(_, it)| feature.is_requested(it)));
+        let mut requested = Vec::new();
+        for (name, service) in services.iter() {
+            if config.services.contains_key(name) && feature.is_requested(service) {
+                requested.push((name, &**service));
+            }
+        }
+
         feature.configure(&requested, inputs, config);
     }
 }
@@ -138,5 +142,6 @@ fn changed_keys<'a, V: PartialEq>(
 ) -> impl Iterator<Item = &'a Name> {
     let changed =
         new.iter().filter(|(name, value)| old.get(name) != Some(value)).map(|(name, _)| name);
-    changed.chain(old.keys().filter(|name| !new.contains_key(name)))
+    let removed = old.keys().filter(|name| !new.contains_key(name));
+    changed.chain(removed)
 }

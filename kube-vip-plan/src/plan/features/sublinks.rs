@@ -1,7 +1,6 @@
 //! Plans this host's VLAN links, and its DHCP clients with their macvlans.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -48,59 +47,80 @@ impl Feature for Planner {
 }
 
 fn plan(view: &View, plan: &mut NetworkPlan) {
-    let (network, groups) = (&view.config.network, LinkGroups::of(&view.config.instance));
-    plan.links.extend(
-        network.vlans.iter().filter_map(|(name, it)| Some((name.clone(), vlan(view, name, it)?))),
-    );
-    for (key, client) in network.dhcp.iter().filter(|(_, it)| it.is_admitted) {
-        let leftover = leftover(view, client);
-        plan.stale_links.extend(leftover.map(|link| link.index));
-        if leftover.is_none() && is_responsible(view, client) {
-            let attachment = attach(view, client, &mut plan.links).transpose();
-            plan.dhcp.extend(attachment.map(|it| (key.clone(), it)));
+    let network = &view.config.network;
+    for (name, vlan) in &network.vlans {
+        if let Some(link) = vlan_link(view, name, vlan) {
+            plan.links.insert(name.clone(), link);
+        }
+    }
+
+    for (key, client) in network.dhcp.iter().filter(|(_, client)| client.is_admitted) {
+        if let Some(link) = leftover(view, client) {
+            plan.stale_links.push(link.index);
+        } else if is_responsible(view, client)
+            && let Some(attachment) = attach(view, client, &mut plan.links).transpose()
+        {
+            plan.dhcp.insert(key.clone(), attachment);
         }
     }
     if !plan.dhcp.is_empty() {
-        let own = view.config.interfaces().filter_map(|name| Some(view.links.get(name)?.mac));
-        let peers = view
-            .hops
-            .values()
-            .filter_map(|hop| if let Hop::Neighbour { mac, .. } = hop { Some(*mac) } else { None });
-        plan.node_macs = own.chain(peers).collect();
+        plan.node_macs = node_macs(view);
     }
-    let is_stale = |(name, link): &(&String, &Link)| {
-        let is_used = || {
-            plan.links.contains_key(*name)
-                || view.dhcp_interfaces.contains(&link.index)
-                || link.group == groups.vlan && view.config.interfaces().any(|it| it == *name)
-        };
-        groups.all().contains(&link.group) && !is_used()
-    };
-    plan.stale_links.extend(view.links.iter().filter(is_stale).map(|(_, link)| link.index));
+
+    add_stale_links(view, plan);
+}
+
+fn node_macs(view: &View) -> BTreeSet<Mac> {
+    let mut macs: Vec<Mac> = view.uplinks().map(|link| link.mac).collect();
+    for hop in view.hops.values() {
+        if let Hop::Neighbour { mac, .. } = hop {
+            macs.push(*mac);
+        }
+    }
+    BTreeSet::from_iter(macs)
+}
+
+/// Marks this agent's unused links for deletion.
+fn add_stale_links(view: &View, plan: &mut NetworkPlan) {
+    let groups = LinkGroups::of(&view.config.instance);
+    for (name, link) in &view.links {
+        if !groups.all().contains(&link.group) || plan.links.contains_key(name) {
+            continue;
+        }
+
+        let has_client = view.dhcp_interfaces.contains(&link.index);
+        let is_vlan_uplink = link.group == groups.vlan && view.is_uplink(name);
+        if !has_client && !is_vlan_uplink {
+            plan.stale_links.push(link.index);
+        }
+    }
 }
 
 /// `None` if the parent is missing, or the link is not this agent's.
-fn vlan(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
-    let (parent, found) = (find(view, &vlan.parent)?.index, view.links.get(name));
-    if found.is_some_and(|it| it.group != LinkGroups::of(&view.config.instance).vlan) {
+fn vlan_link(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
+    let parent = find(view, &vlan.parent)?.index;
+    let found = view.links.get(name);
+    if found.is_some_and(|link| link.group != LinkGroups::of(&view.config.instance).vlan) {
         return None;
     }
+
     // A Service must not divert the traffic of the node's own networks.
-    let is_free = |subnet: &IpNet| {
-        let own =
-            view.links.values().flat_map(|it| &it.addresses).filter(|it| is_network(it)).copied();
-        let peers = view
-            .config
-            .peers()
-            .flat_map(|it| it.addresses.iter().map(|it| IpNet::from(*it)).chain(it.pods.clone()));
-        own.chain(peers).all(|it| !it.contains(subnet) && !subnet.contains(&it))
-    };
-    let kind = SublinkKind::Vlan(vlan.id, vlan.subnets.iter().copied().filter(is_free).collect());
-    Some(Sublink { parent, kind, found: found.map(|it| (it.index, it.up)) })
+    let subnets = vlan.subnets.iter().filter(|subnet| !overlaps_node_network(view, subnet));
+    let kind = SublinkKind::Vlan(vlan.id, subnets.copied().collect());
+    Some(Sublink { parent, kind, found: found.map(|link| (link.index, link.up)) })
+}
+
+fn overlaps_node_network(view: &View, subnet: &IpNet) -> bool {
+    let own = view.links.values().flat_map(|link| &link.addresses).copied().filter(is_network);
+    let hosts = view.config.peers().flat_map(|peer| &peer.addresses).copied().map(IpNet::from);
+    let pods = view.config.peers().flat_map(|peer| &peer.pods).copied();
+
+    let mut networks = own.chain(hosts).chain(pods);
+    networks.any(|network| network.contains(subnet) || subnet.contains(&network))
 }
 
 fn is_responsible(view: &View, client: &DhcpClient) -> bool {
-    match client.address.and_then(|it| view.standings.get(&it)) {
+    match client.address.and_then(|address| view.standings.get(&address)) {
         Some(VipRole::Owner { .. }) => true,
         Some(VipRole::Follower { owner: Some(owner) })
             if owner.as_str() != view.config.local_peer.id =>
@@ -118,7 +138,7 @@ fn attach(
     links: &mut BTreeMap<String, Sublink>,
 ) -> Result<Option<Attachment>, String> {
     let name = client.interface.as_ref().unwrap_or(&view.config.interface);
-    let parent = match find(view, name).filter(|it| it.mac != Mac::default()) {
+    let parent = match find(view, name).filter(|link| link.mac != Mac::default()) {
         Some(parent) => parent,
         None if links.contains_key(name) => return Ok(None),
         None => {
@@ -128,70 +148,88 @@ fn attach(
             ));
         }
     };
-    let Some(macvlan) = &client.macvlan else {
-        return Ok(Some(Attachment { interface: parent.index, mac: parent.mac }));
-    };
-    let (mac, groups) = (Mac(macvlan.mac), LinkGroups::of(&view.config.instance));
+
+    match &client.macvlan {
+        Some(macvlan) => attach_macvlan(view, macvlan, parent, links),
+        None => Ok(Some(Attachment { interface: parent.index, mac: parent.mac })),
+    }
+}
+
+fn attach_macvlan(
+    view: &View,
+    macvlan: &Arc<Macvlan>,
+    parent: &Link,
+    links: &mut BTreeMap<String, Sublink>,
+) -> Result<Option<Attachment>, String> {
+    let mac = Mac(macvlan.mac);
     if is_foreign(view, mac) {
         return Err(format!(
             "MAC address {mac} belongs to a node or router; change or remove kube-vip.io/hwaddr"
         ));
     }
+
+    let groups = LinkGroups::of(&view.config.instance);
     let found = view.links.get(&macvlan.name);
-    if view.config.network.vlans.contains_key(&macvlan.name)
-        || found.is_some_and(|it| !groups.all().contains(&it.group))
-    {
+    let is_name_taken = found.is_some_and(|link| !groups.all().contains(&link.group));
+    if is_name_taken || view.config.network.vlans.contains_key(&macvlan.name) {
         return Err(format!(
             "interface {} already exists; change kube-vip.io/macvlanName",
             macvlan.name
         ));
     }
+
     // A macvlan above a macvlan gets the same parent (drivers/net/macvlan.c, `macvlan_common_newlink`).
     let lower = if parent.kind == "macvlan" { parent.parent } else { Some(parent.index) };
     let is_outdated = match found {
-        Some(it) => (it.mac, it.parent, it.group) != (mac, lower, groups.macvlan),
-        None => view.links.values().any(|it| it.mac == mac),
+        Some(link) => link.mac != mac || link.parent != lower || link.group != groups.macvlan,
+        None => view.links.values().any(|link| link.mac == mac),
     };
     if is_outdated {
         return Ok(None);
     }
-    let kind = SublinkKind::Macvlan(Arc::clone(macvlan));
-    links.insert(
-        macvlan.name.clone(),
-        Sublink { parent: parent.index, kind, found: found.map(|it| (it.index, it.up)) },
-    );
+
+    let sublink = Sublink {
+        parent: parent.index,
+        kind: SublinkKind::Macvlan(Arc::clone(macvlan)),
+        found: found.map(|link| (link.index, link.up)),
+    };
+    links.insert(macvlan.name.clone(), sublink);
+
     Ok(is_up(view, macvlan).then_some(Attachment { interface: parent.index, mac }))
 }
 
 /// Whether this agent has set up a macvlan.
 pub(in crate::plan) fn is_up(view: &View, macvlan: &Macvlan) -> bool {
+    let Some(link) = view.links.get(&macvlan.name) else { return false };
+
     let group = LinkGroups::of(&view.config.instance).macvlan;
-    view.links
-        .get(&macvlan.name)
-        .is_some_and(|it| it.up && it.mac.0 == macvlan.mac && it.group == group)
+    link.up && link.mac == Mac(macvlan.mac) && link.group == group
 }
 
 /// Whether a MAC address is this host's, a peer's or a router's.
 fn is_foreign(view: &View, mac: Mac) -> bool {
     let groups = LinkGroups::of(&view.config.instance);
-    let is_hop = |(address, hop): (&IpAddr, &Hop)| {
-        matches!(hop, Hop::Neighbour { mac: it, .. } | Hop::Routed { mac: Some(it), .. } if *it == mac)
-            && !view.config.vips.contains(address)
-    };
-    view.links
-        .values()
-        .any(|it| it.mac == mac && ![groups.macvlan, groups.deleted].contains(&it.group))
-        || view.hops.iter().any(is_hop)
+    let own_groups = [groups.macvlan, groups.deleted];
+    if view.links.values().any(|link| link.mac == mac && !own_groups.contains(&link.group)) {
+        return true;
+    }
+
+    view.hops.iter().any(|(address, hop)| match hop {
+        Hop::Neighbour { mac: hop_mac, .. } | Hop::Routed { mac: Some(hop_mac), .. } => {
+            *hop_mac == mac && !view.config.vips.contains(address)
+        }
+        _ => false,
+    })
 }
 
 /// The macvlan that a killed Go kube-vip has left for this client. It would keep answering.
 fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
-    let Macvlan { name, mac, .. } = &**client.macvlan.as_ref()?;
-    let link = view
-        .links
-        .get(name)
-        .filter(|it| it.kind == "macvlan" && it.group == 0 && it.mac.0 == *mac)?;
-    let has_address = link.addresses.iter().any(|it| Some(it.addr()) == client.address);
-    let is_uplink = view.config.interfaces().any(|it| it == name);
-    ((has_address || mac.starts_with(&Macvlan::PREFIX)) && !is_uplink).then_some(link)
+    let Macvlan { name, mac, .. } = client.macvlan.as_deref()?;
+    let link = view.links.get(name)?;
+    if link.kind != "macvlan" || link.group != 0 || link.mac != Mac(*mac) || view.is_uplink(name) {
+        return None;
+    }
+
+    let has_address = link.addresses.iter().any(|net| Some(net.addr()) == client.address);
+    (has_address || mac.starts_with(&Macvlan::PREFIX)).then_some(link)
 }

@@ -61,22 +61,11 @@ impl Feature for Planner {
     }
 
     fn placeholders(&self, inputs: Inputs<'_>) -> Vec<(String, Service)> {
-        let placeholder = |(address, interface): (&IpAddr, &Option<String>)| {
-            let address = address.to_string();
-            let annotations =
-                [("loadbalancerIPs", &*address), ("allow-reconcile-without-endpoints", "true")];
-            let interface = interface.as_deref().map(|name| ("serviceInterface", name));
-            let service = Service {
-                annotations: annotations.into_iter().chain(interface).collect(),
-                class: Some(inputs.settings.class.name.clone()),
-                policy: "Cluster".into(),
-                ports: vec![Port { protocol: "TCP".into(), port: 1, ..Port::default() }],
-                ..Service::default()
-            };
-            // No real Service has a dot in its name.
-            (format!("retained.{:08x}", tag(&address)), service)
-        };
-        PortForwards::find(inputs.published).retained.iter().map(placeholder).collect()
+        let retained = &PortForwards::find(inputs.published).retained;
+        retained
+            .iter()
+            .map(|(address, interface)| placeholder(inputs, address, interface.as_deref()))
+            .collect()
     }
 
     fn configure(&self, requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
@@ -86,38 +75,43 @@ impl Feature for Planner {
                 let text =
                     "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
                 warn(config, name, ServiceCondition::new("AnnotationUnclear", text.to_owned()));
-            } else {
-                let ((lease, warning), published) =
-                    (lease(service), self.external_address(service));
-                warning.into_iter().for_each(|warning| warn(config, name, warning));
-                let request = config::Upnp { lease, published };
-                Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
-                // A new owner keeps the ports in the status until it has asked the gateway.
-                let mut entries = service.ingress.iter();
-                if let Some(entry) =
-                    published.and_then(|_| entries.find(|it| it.address() == published))
-                {
-                    forwards.ports.entry(name.clone()).or_insert_with(|| entry.ports.clone());
-                }
+                continue;
+            }
+
+            let (lease, warning) = lease(service);
+            if let Some(warning) = warning {
+                warn(config, name, warning);
+            }
+
+            let published = self.external_address(service);
+            let request = config::Upnp { lease, published };
+            Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
+
+            // A new owner keeps the ports in the status until it has asked the gateway.
+            if published.is_some()
+                && let Some(entry) =
+                    service.ingress.iter().find(|entry| entry.address() == published)
+            {
+                forwards.ports.entry(name.clone()).or_insert_with(|| entry.ports.clone());
             }
         }
+
         Arc::make_mut(&mut config.features).data.set(forwards);
     }
 
     /// Go kube-vip writes no annotation for the gateway's address.
     fn external_address(&self, service: &Service) -> Option<IpAddr> {
-        let annotated =
-            service.annotations.get(EXTERNAL_ADDRESS).and_then(|it| it.parse::<IpAddr>().ok());
-        let is_external =
-            |it: &IpAddr| annotated.map_or(self.is_requested(service), |known| known == *it);
-        service
-            .ingress
-            .iter()
-            .filter_map(Ingress::address)
-            .filter(IpAddr::is_ipv4)
-            .skip(1)
-            .filter(is_external)
-            .last()
+        let annotation = service.annotations.get(EXTERNAL_ADDRESS);
+        let annotated = annotation.and_then(|text| text.parse::<IpAddr>().ok());
+
+        // The first IPv4 address is the VIP.
+        let addresses = service.ingress.iter().filter_map(Ingress::address);
+        let mut candidates = addresses.filter(IpAddr::is_ipv4).skip(1);
+        match annotated {
+            Some(annotated) => candidates.find(|address| *address == annotated),
+            None if self.is_requested(service) => candidates.last(),
+            None => None,
+        }
     }
 
     fn plan(&self, view: &View, desired: &mut Desired) {
@@ -125,52 +119,72 @@ impl Feature for Planner {
     }
 
     fn extend_status(&self, view: &View, service: &config::Service, extras: &mut Extras) {
-        if let Some(upnp) = view.config.network.upnp.get(&service.name)
-            && service.vips.iter().any(IpAddr::is_ipv4)
-        {
-            let address = *view.external_addresses.get(&service.name).unwrap_or(&upnp.published);
-            let mapped = PortForwards::of(&view.config).ports.get(&service.name);
-            let mut ports = service.ports.clone();
-            ports.retain(|port| mapped.is_none_or(|mapped| mapped.contains(port)));
-            extras.external = address.filter(|_| !ports.is_empty()).map(|address| (address, ports));
+        let Some(upnp) = view.config.network.upnp.get(&service.name) else { return };
+        if !service.vips.iter().any(IpAddr::is_ipv4) {
+            return;
         }
+
+        let mut ports = service.ports.clone();
+        if let Some(mapped) = PortForwards::of(&view.config).ports.get(&service.name) {
+            ports.retain(|port| mapped.contains(port));
+        }
+
+        let address = *view.external_addresses.get(&service.name).unwrap_or(&upnp.published);
+        extras.external = match address {
+            Some(address) if !ports.is_empty() => Some((address, ports)),
+            _ => None,
+        };
     }
 
     fn annotations(&self, status: &Status) -> Vec<(&'static str, Option<String>)> {
-        let texts = status.external().map(|(address, ports)| {
-            let ports: Vec<_> =
-                ports.iter().map(|port| format!("{}/{}", port.port, port.protocol)).collect();
-            (address.to_string(), ports.join(","))
-        });
-        let (address, ports) = texts.unzip();
-        vec![(EXTERNAL_ADDRESS, address), (EXTERNAL_PORTS, ports)]
+        let Some((address, ports)) = status.external() else {
+            return vec![(EXTERNAL_ADDRESS, None), (EXTERNAL_PORTS, None)];
+        };
+
+        let ports: Vec<_> =
+            ports.iter().map(|port| format!("{}/{}", port.port, port.protocol)).collect();
+        vec![(EXTERNAL_ADDRESS, Some(address.to_string())), (EXTERNAL_PORTS, Some(ports.join(",")))]
     }
 
     fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
         let requests = changed_keys(&old.config.network.upnp, &new.config.network.upnp);
-        Some(
-            requests
-                .chain(changed_keys(&old.external_addresses, &new.external_addresses))
-                .chain(changed_keys(
-                    &PortForwards::of(&old.config).ports,
-                    &PortForwards::of(&new.config).ports,
-                ))
-                .collect(),
-        )
+        let addresses = changed_keys(&old.external_addresses, &new.external_addresses);
+        let ports = changed_keys(
+            &PortForwards::of(&old.config).ports,
+            &PortForwards::of(&new.config).ports,
+        );
+
+        Some(requests.chain(addresses).chain(ports).collect())
     }
+}
+
+/// The name and definition of a Service that keeps a retained address.
+fn placeholder(inputs: Inputs<'_>, address: &IpAddr, interface: Option<&str>) -> (String, Service) {
+    let address = address.to_string();
+    let annotations =
+        [("loadbalancerIPs", &*address), ("allow-reconcile-without-endpoints", "true")];
+    let interface = interface.map(|name| ("serviceInterface", name));
+
+    let service = Service {
+        annotations: annotations.into_iter().chain(interface).collect(),
+        class: Some(inputs.settings.class.name.clone()),
+        policy: "Cluster".into(),
+        ports: vec![Port { protocol: "TCP".into(), port: 1, ..Port::default() }],
+        ..Service::default()
+    };
+
+    // No real Service has a dot in its name.
+    (format!("retained.{:08x}", tag(&address)), service)
 }
 
 /// As in Go kube-vip, an invalid duration gives the default.
 fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
-    match parse(
-        service,
-        "upnp-lease-duration",
-        "a duration like 30m, so 1h is used",
-        words::milliseconds,
-    ) {
+    let expected = "a duration like 30m, so 1h is used";
+    match parse(service, "upnp-lease-duration", expected, words::milliseconds) {
         Ok(Some(0)) => (Duration::ZERO, None),
         Ok(Some(time)) => (Duration::from_millis(time).max(MIN_LEASE), None),
-        other => (DEFAULT_LEASE, other.err()),
+        Ok(None) => (DEFAULT_LEASE, None),
+        Err(warning) => (DEFAULT_LEASE, Some(warning)),
     }
 }
 
@@ -178,17 +192,21 @@ fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
 fn searches(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
     let services =
         view.config.network.upnp.keys().filter_map(|name| view.config.services.get(name));
-    let search = |vip: &IpAddr| {
-        vips.get(vip).filter(|it| (it.held || is_unassigned(view, vip)) && it.grant.is_some())?;
-        let link = vips::link(view, vip)?;
-        let own = link.addresses.iter().find(|it| is_network(it) && it.contains(vip));
-        Some((*vip, (link.index, own.map_or(*vip, IpNet::addr))))
-    };
-    services
-        .flat_map(|it| &it.vips)
-        .chain(&PortForwards::of(&view.config).recorded)
-        .filter_map(search)
-        .collect()
+    let requested = services.flat_map(|service| &service.vips);
+    let recorded = &PortForwards::of(&view.config).recorded;
+
+    let mut searches = BTreeMap::new();
+    for vip in requested.chain(recorded) {
+        let Some(planned) = vips.get(vip) else { continue };
+        let is_served = planned.grant.is_some() && (planned.held || is_unassigned(view, vip));
+
+        if is_served && let Some(link) = vips::link(view, vip) {
+            let own = link.addresses.iter().find(|net| is_network(net) && net.contains(vip));
+            let source = own.map_or(*vip, IpNet::addr);
+            searches.insert(*vip, (link.index, source));
+        }
+    }
+    searches
 }
 
 #[cfg(test)]

@@ -23,56 +23,81 @@ pub struct Route {
 
 /// The routes in the order of adding them, and errors for those that cannot exist.
 pub fn plan(view: &View, desired: &Desired) -> (Vec<Route>, Vec<String>) {
-    let (config, mut routes, mut errors) = (&view.config, Vec::<Route>::new(), Vec::new());
-    let holds = |address: IpAddr| {
-        let interface = config.interface_of(&address);
-        interface.is_some_and(|it| {
-            desired.addresses.contains(&HeldAddress { interface: it.into(), address })
-        })
-    };
-    // A backend's host answers the clients directly.
-    let replies = !config.remote_peers.is_empty() && uplinks::is_balancing(view);
-    let (held, others): (Vec<&IpNet>, _) =
-        config.features.host.subnets.iter().partition(|it| holds(it.addr()));
-    for subnet in held.into_iter().chain(others.into_iter().filter(|_| replies)) {
-        let Some(link) = vips::link(view, &subnet.addr()).filter(|link| link.up) else { continue };
-        let (destination, interface) = (subnet.trunc(), Some(link.index));
-        if !link.addresses.iter().any(|own| own.contains(&destination))
-            && !routes.iter().any(|it| (it.destination, it.interface) == (destination, interface))
-        {
-            let source = Some(subnet.addr()).filter(|vip| holds(*vip));
-            routes.push(Route {
-                destination,
-                gateway: None,
-                interface,
-                source,
-                metric: 0,
-                table: MAIN_TABLE,
-            });
+    let mut routes = subnet_routes(view, desired);
+    let mut errors = Vec::new();
+
+    for route in &view.config.features.host.routes {
+        if !is_held(view, desired, route.vip) {
+            continue;
+        }
+        match configured_route(view, route) {
+            Ok(route) => routes.push(route),
+            Err(error) => errors.push(error),
         }
     }
-    for route in config.features.host.routes.iter().filter(|route| holds(route.vip)) {
-        routes.extend(configured(view, route).map_err(|error| errors.push(error)));
-    }
+
     routes.sort_by_key(|route| route.gateway.is_some());
     (routes, errors)
 }
 
-fn configured(view: &View, route: &VipRoute) -> Result<Route, String> {
+fn is_held(view: &View, desired: &Desired, address: IpAddr) -> bool {
+    let Some(interface) = view.config.interface_of(&address) else { return false };
+    desired.addresses.contains(&HeldAddress { interface: interface.into(), address })
+}
+
+fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
+    let configured = &view.config.features.host.subnets;
+    let (mut subnets, not_held): (Vec<&IpNet>, _) =
+        configured.iter().partition(|subnet| is_held(view, desired, subnet.addr()));
+    // A backend's host answers the clients directly.
+    if !view.config.remote_peers.is_empty() && uplinks::is_balancing(view) {
+        subnets.extend(not_held);
+    }
+
+    let mut routes = Vec::<Route>::new();
+    for subnet in subnets {
+        let vip = subnet.addr();
+        let Some(link) = vips::link(view, &vip).filter(|link| link.up) else { continue };
+        let destination = subnet.trunc();
+        let interface = Some(link.index);
+
+        let is_on_link = link.addresses.iter().any(|own| own.contains(&destination));
+        let is_duplicate = routes
+            .iter()
+            .any(|route| route.destination == destination && route.interface == interface);
+        if is_on_link || is_duplicate {
+            continue;
+        }
+
+        let source = is_held(view, desired, vip).then_some(vip);
+        routes.push(Route {
+            destination,
+            gateway: None,
+            interface,
+            source,
+            metric: 0,
+            table: MAIN_TABLE,
+        });
+    }
+    routes
+}
+
+fn configured_route(view: &View, route: &VipRoute) -> Result<Route, String> {
     let VipRoute { vip, destination, gateway, source, .. } = *route;
     let link = match &route.interface {
         Some(name) => Some(uplinks::find(view, name).ok_or_else(|| {
             format!("failed to add the route to {destination}: interface {name} does not exist")
         })?),
-        None => vips::link(view, &vip).filter(|_| gateway.is_none()),
+        None if gateway.is_none() => vips::link(view, &vip),
+        None => None,
     };
-    let (metric, table) = (route.metric.unwrap_or(0), route.table.unwrap_or(MAIN_TABLE));
+
     Ok(Route {
         destination,
         gateway,
         interface: link.map(|link| link.index),
         source,
-        metric,
-        table,
+        metric: route.metric.unwrap_or(0),
+        table: route.table.unwrap_or(MAIN_TABLE),
     })
 }

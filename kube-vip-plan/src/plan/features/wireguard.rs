@@ -11,7 +11,8 @@ use kube_vip_kubernetes::services::Name;
 
 use super::Feature;
 use crate::config::{LinkGroups, LoadBalancer, Protocol, TransportAddr, Tunnel, is_link_local};
-use crate::plan::vips::Vips;
+use crate::plan::frontends::backends_for;
+use crate::plan::vips::{Vips, ports_at};
 use crate::plan::{Desired, ForwardingPath, nat, shared_address};
 use crate::view::{Link, View, VipRole};
 
@@ -67,7 +68,7 @@ impl Feature for Planner {
     }
 
     fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
-        (old.config.wireguard == new.config.wireguard).then(Vec::new)
+        if old.config.wireguard == new.config.wireguard { Some(Vec::new()) } else { None }
     }
 
     fn lists_backends(&self, view: &View) -> bool {
@@ -79,7 +80,10 @@ fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
     let mut plan = WireGuardPlan::default();
     for (address, tunnel) in tunnels(view) {
         plan.ports.insert(*address, tunnel.listen_port);
-        if let Some(link) = view.links.get(&tunnel.name).filter(|it| is_left_by_go(it, address)) {
+
+        if let Some(link) = view.links.get(&tunnel.name)
+            && is_left_by_go(link, address)
+        {
             plan.stale.insert(tunnel.name.clone(), TunnelDevice::of(link));
         } else if let Some(vip) = vips.get(address)
             && let Some(grant) = vip.grant
@@ -87,16 +91,19 @@ fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
             plan.owned.insert(tunnel.name.clone(), owned(view, tunnel, grant.epoch, vip.held));
         }
     }
+
     let group = LinkGroups::of(&view.config.instance).wireguard();
-    let own = view.links.iter().filter(|(_, link)| link.group == group);
-    let stale = own.filter(|(name, _)| !plan.owned.contains_key(*name));
-    plan.stale.extend(stale.map(|(name, link)| (name.clone(), TunnelDevice::of(link))));
+    for (name, link) in &view.links {
+        if link.group == group && !plan.owned.contains_key(name) {
+            plan.stale.insert(name.clone(), TunnelDevice::of(link));
+        }
+    }
     plan
 }
 
 /// The Secret's other tunnels may be another instance's.
 fn tunnels(view: &View) -> impl Iterator<Item = (&IpAddr, &Arc<Tunnel>)> {
-    let all = view.config.wireguard.iter().flat_map(|it| &it.tunnels);
+    let all = view.config.wireguard.iter().flat_map(|wireguard| &wireguard.tunnels);
     all.filter(|(vip, _)| view.config.vips.contains(vip))
 }
 
@@ -104,18 +111,23 @@ fn tunnels(view: &View) -> impl Iterator<Item = (&IpAddr, &Arc<Tunnel>)> {
 fn is_left_by_go(link: &Link, vip: &IpAddr) -> bool {
     link.kind == "wireguard"
         && link.group == 0
-        && link.addresses.iter().all(|it| it.addr() == *vip || is_link_local(it.addr()))
+        && link.addresses.iter().all(|net| net.addr() == *vip || is_link_local(net.addr()))
 }
 
 fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> OwnedTunnel {
-    let (config, vip) = (&view.config, tunnel.vip.addr());
-    let ports = view.ports.starting_at(&(vip, 0, Protocol::Tcp));
-    let ports = ports.take_while(|(port, _)| port.0 == vip).map(|(_, it)| &**it);
-    let configured = config.load_balancers.iter();
-    let (mut backends, mut local) = (BTreeSet::new(), BTreeSet::new());
-    for balancer in ports.chain(configured.filter(|it| it.on(&config.vips).any(|it| *it == vip))) {
+    let config = &view.config;
+    let vip = tunnel.vip.addr();
+    let of_services = ports_at(&view.ports, vip).map(|(_, balancer)| balancer.as_ref());
+    let configured = config
+        .load_balancers
+        .iter()
+        .filter(|balancer| balancer.on(&config.vips).any(|address| *address == vip));
+
+    let mut backends = BTreeSet::new();
+    let mut local = BTreeSet::new();
+    for balancer in of_services.chain(configured) {
         backends.insert((vip, balancer.port, balancer.protocol));
-        for backend in balancer.backends.iter().filter(|it| it.address.is_ipv4() == vip.is_ipv4()) {
+        for backend in backends_for(balancer, vip) {
             let address = (backend.address, backend.port, balancer.protocol);
             backends.insert(address);
             if backend.node.as_deref() == Some(&config.local_peer.id) {
@@ -123,46 +135,53 @@ fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> Ow
             }
         }
     }
-    if config.vips.get(&vip).is_some_and(|record| !record.of_service) {
-        backends
-            .extend(config.local_server.iter().map(|server| (vip, server.0.port(), Protocol::Tcp)));
+
+    if config.vips.get(&vip).is_some_and(|record| !record.of_service)
+        && let Some((server, _)) = &config.local_server
+    {
+        backends.insert((vip, server.port(), Protocol::Tcp));
     }
+
     let device = link(view, &vip).map(|(_, link)| TunnelDevice::of(link));
     OwnedTunnel { config: Arc::clone(tunnel), epoch, device, has_address, backends, local }
 }
 
 /// The Services with policy Local whose Pods are elsewhere, while another Service keeps their tunnel on this host.
 pub fn stranded_services(view: &View, plan: &WireGuardPlan) -> BTreeMap<Name, String> {
-    let config = &view.config;
     let mut errors = BTreeMap::new();
     for tunnel in plan.owned.values() {
-        let vip = tunnel.config.vip.addr();
-        let ports =
-            view.ports.starting_at(&(vip, 0, Protocol::Tcp)).take_while(|(port, _)| port.0 == vip);
-        for (_, balancer) in ports.filter(|(_, balancer)| nat::preserves_client_ip(balancer)) {
-            let is_elsewhere = balancer
-                .backends
-                .iter()
-                .all(|backend| backend.node.as_deref() != Some(&config.local_peer.id));
-            if !is_elsewhere || balancer.serving_endpoints().next().is_none() {
-                continue;
-            }
-            let own = balancer.name.split(':').next().unwrap_or_default();
-            if let Some((name, _)) = config
-                .services
-                .iter()
-                .find(|(name, _)| own.split_once('/') == Some((&name.namespace, &name.name)))
+        for (_, balancer) in ports_at(&view.ports, tunnel.config.vip.addr()) {
+            if is_stranded(view, balancer)
+                && let Some(name) = service_name(view, balancer)
+                && let Some(error) = shared_address(&view.config, name)
             {
-                errors.extend(shared_address(config, name).map(|error| (name.clone(), error)));
+                errors.insert(name.clone(), error);
             }
         }
     }
     errors
 }
 
+/// Whether a port has policy Local, and Pods on other nodes only.
+fn is_stranded(view: &View, balancer: &LoadBalancer) -> bool {
+    nat::preserves_client_ip(balancer)
+        && !balancer.backends.iter().any(|pod| view.is_local_pod(pod))
+        && balancer.serving_endpoints().next().is_some()
+}
+
+/// Finds the Service of a port, whose name is `namespace/name:port`.
+fn service_name<'a>(view: &'a View, balancer: &LoadBalancer) -> Option<&'a Name> {
+    let full_name = balancer.name.split(':').next()?;
+    let (namespace, name) = full_name.split_once('/')?;
+
+    view.config.services.keys().find(|key| &*key.namespace == namespace && &*key.name == name)
+}
+
 /// The device of a VIP that this host owns, once this agent has set it up.
 pub(in crate::plan) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a String, &'a Link)> {
-    let (name, link) = view.links.get_key_value(&view.config.tunnel(vip)?.name)?;
+    let tunnel = view.config.tunnel(vip)?;
+    let (name, link) = view.links.get_key_value(&tunnel.name)?;
+
     let is_ours = link.up && link.group == LinkGroups::of(&view.config.instance).wireguard();
     let is_owned = matches!(view.standings.get(vip), Some(VipRole::Owner { .. }));
     (is_ours && is_owned).then_some((name, link))
@@ -170,15 +189,15 @@ pub(in crate::plan) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a Str
 
 /// The devices that the balancer runs on.
 pub(in crate::plan) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
-    tunnels(view).filter_map(|(vip, _)| Some(link(view, vip)?.0))
+    tunnels(view).filter_map(|(vip, _)| link(view, vip)).map(|(name, _)| name)
 }
 
 /// The path to a backend on another host.
 pub(in crate::plan) fn forwarding_path(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
-    match nat::preserves_client_ip(balancer) {
-        true => ForwardingPath::None(
-            "it is on another node, and externalTrafficPolicy is Local".to_owned(),
-        ),
-        false => ForwardingPath::Kernel(view.config.local_peer.id.clone()),
+    if nat::preserves_client_ip(balancer) {
+        let reason = "it is on another node, and externalTrafficPolicy is Local";
+        return ForwardingPath::None(reason.to_owned());
     }
+
+    ForwardingPath::Kernel(view.config.local_peer.id.clone())
 }

@@ -17,8 +17,8 @@ use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::vips::{Vips, host_addresses, is_owned};
 use super::{
-    Backend, DataPlane, ForwardingPath, Frontend, NextHop, Pods, PreviousPlan, backups, checks,
-    nat, silent_hosts,
+    Backend, DataPlane, ForwardingPath, Frontend, NextHop, NodePaths, Pods, PreviousPlan, backups,
+    checks, nat, peers, silent_hosts,
 };
 use crate::config::{self, AllDown, Config, Forwarding, LoadBalancer, NoBackend, TransportAddr};
 use crate::view::{Health, View};
@@ -38,43 +38,70 @@ pub(super) fn plan(
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
     let view = topology.view;
-    let same = last.filter(|last| {
+    let reusable = last.filter(|last| {
         last.view.has_service_proxy == view.has_service_proxy
             && last.has_same_paths(topology)
             && !last.moves_backend(topology)
     });
-    let of_service = |(address, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
-        let is_served = topology.vips.contains_key(&address.0) && !balancer.lacks_frontend();
-        let known = last.and_then(|last| last.frontend(address));
-        let frontend = || match known {
-            Some(known) if same.is_some_and(|it| it.has_same_pods(address, balancer)) => {
-                Arc::clone(known)
-            }
-            known => reuse(known, of_service(topology, balancer, address.0)),
-        };
-        is_served
-            .then(|| (*address, frontend()))
-            .filter(|(_, it)| !by_nftables(view) || it.delegated.is_none())
-    };
+    let planner = PortPlanner { topology, last, reusable };
+
     // Like Go kube-vip, WireGuard mode needs no service proxy.
     let is_left_to_proxy = by_nftables(view) && view.config.wireguard.is_none();
     if !is_left_to_proxy
-        && let (Some(last), Some(changes)) = (same, changes)
+        && let Some(last) = reusable
+        && let Some(changes) = changes
         && let Some(changed) = changes.affected_ports(&last, view)
     {
-        let ports = changed.iter().filter_map(|address| Some((address, view.ports.get(address)?)));
-        let mut now: Part = ports.filter_map(of_service).collect();
+        let mut now: Part =
+            changed.iter().filter_map(|port| planner.plan(port, view.ports.get(port)?)).collect();
         now.extend(of_config(topology));
         return replan(topology, &last, changed, &now);
     }
-    let mut frontends = match is_left_to_proxy {
-        true => offline_nodes::plan(topology),
+
+    let mut frontends = if is_left_to_proxy {
+        offline_nodes::plan(topology)
+    } else {
         // Building the map in bulk from sorted input is faster than inserting.
-        false => view.ports.iter().filter_map(of_service).collect(),
+        view.ports.iter().filter_map(|(port, balancer)| planner.plan(port, balancer)).collect()
     };
     frontends.extend(of_config(topology));
+
     let hops = nat::hops(&frontends, view, topology.seed);
     (frontends, hops)
+}
+
+/// Plans the frontends of Service ports. Unchanged ones keep their `Arc`.
+struct PortPlanner<'a, 'view> {
+    topology: &'a Topology<'view>,
+    last: Option<PreviousPlan<'a>>,
+    /// The last plan, if its paths to backends are still valid.
+    reusable: Option<PreviousPlan<'a>>,
+}
+
+impl PortPlanner<'_, '_> {
+    /// Returns the port's entry in [`Frontends`], if it needs one.
+    fn plan(
+        &self,
+        port: &TransportAddr,
+        balancer: &Arc<LoadBalancer>,
+    ) -> Option<(TransportAddr, Arc<Frontend>)> {
+        let (vip, ..) = *port;
+        if !self.topology.vips.contains_key(&vip) || balancer.lacks_frontend() {
+            return None;
+        }
+
+        let previous = self.last.and_then(|last| last.frontend(port));
+        let is_unchanged = self.reusable.is_some_and(|last| last.has_same_pods(port, balancer));
+        let frontend = match previous {
+            Some(previous) if is_unchanged => Arc::clone(previous),
+            _ => reuse(previous, of_service(self.topology, balancer, vip)),
+        };
+
+        if by_nftables(self.topology.view) && frontend.delegated.is_some() {
+            return None;
+        }
+        Some((*port, frontend))
+    }
 }
 
 /// Updates the last plan's frontends: inserts those in `now`, and removes the other `changed` ones.
@@ -85,29 +112,49 @@ fn replan(
     now: &Part,
 ) -> (Frontends, Hops) {
     let DataPlane { frontends: known, hops, .. } = &last.desired.dataplane;
-    let mut frontends = known.clone();
-    let mut has_same_hops = last.view.ports.is_empty() == topology.view.ports.is_empty();
-    changed.extend(now.keys());
     let config = &topology.view.config;
+
+    changed.extend(now.keys());
     // Paths add and remove the frontends that the TCP proxy can serve too.
     if !config.features.host.balancers.is_empty() {
         changed.extend(known.keys());
     }
-    // With `AllDown::Local`, so does backend health.
-    for it in config.load_balancers.iter().filter(|it| it.all_down == AllDown::Local) {
-        changed.extend(it.on(&config.vips).map(|vip| (*vip, it.port, it.protocol)));
+    // With `AllDown::Local`, backend health adds and removes frontends.
+    for balancer in &config.load_balancers {
+        if balancer.all_down == AllDown::Local {
+            changed.extend(balancer.on(&config.vips).map(|vip| port_on(balancer, *vip)));
+        }
     }
-    for address in &changed {
-        let (old, new) = (known.get(address), now.get(address));
-        has_same_hops &= old == new || old.into_iter().chain(new).all(|it| !it.has_hops());
-        frontends.set(address, new.cloned());
+
+    let mut frontends = known.clone();
+    let mut has_same_hops = last.view.ports.is_empty() == topology.view.ports.is_empty();
+    for port in &changed {
+        let old = known.get(port);
+        let new = now.get(port);
+        if old != new && old.into_iter().chain(new).any(|frontend| frontend.has_hops()) {
+            has_same_hops = false;
+        }
+        frontends.set(port, new.cloned());
     }
+
     let hops = if has_same_hops {
         hops.clone()
     } else {
         nat::hops(&frontends, topology.view, topology.seed)
     };
     (frontends, hops)
+}
+
+fn port_on(balancer: &LoadBalancer, address: IpAddr) -> TransportAddr {
+    (address, balancer.port, balancer.protocol)
+}
+
+/// The backends of the same IP family as `vip`.
+pub(super) fn backends_for(
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+) -> impl Iterator<Item = &config::Backend> + Clone {
+    balancer.backends.iter().filter(move |backend| backend.address.is_ipv4() == vip.is_ipv4())
 }
 
 fn is_balanced(balancer: &LoadBalancer) -> bool {
@@ -120,69 +167,98 @@ pub(super) fn without_listener(
     frontends: &Frontends,
     vips: &Vips,
 ) -> BTreeSet<TransportAddr> {
-    let on_vips = config.load_balancers.iter().filter(|it| it.bind_to_vip && is_balanced(it));
-    let ports = on_vips.flat_map(|balancer| {
-        let owned = balancer
-            .on(&config.vips)
-            .filter(|vip| is_owned(vips, vip) && !config.options_of(&balancer.name).covers(**vip));
-        owned.map(|vip| (*vip, balancer.port, balancer.protocol))
-    });
-    let has_listener = |port: &TransportAddr| {
-        let backends = frontends.get(port).into_iter().flat_map(|it| &it.backends);
-        backends.into_iter().any(|(at, it)| it.way == ForwardingPath::Here && at.port() == port.1)
-    };
-    ports.filter(|port| !has_listener(port)).collect()
+    let mut ports = BTreeSet::new();
+    for balancer in &config.load_balancers {
+        if !balancer.bind_to_vip || !is_balanced(balancer) {
+            continue;
+        }
+
+        let options = config.options_of(&balancer.name);
+        for vip in balancer.on(&config.vips) {
+            let port = port_on(balancer, *vip);
+            if is_owned(vips, vip) && !options.covers(*vip) && !has_listener(frontends, &port) {
+                ports.insert(port);
+            }
+        }
+    }
+    ports
+}
+
+fn has_listener(frontends: &Frontends, port: &TransportAddr) -> bool {
+    let Some(frontend) = frontends.get(port) else { return false };
+
+    let (_, number, _) = *port;
+    frontend
+        .backends
+        .iter()
+        .any(|(address, backend)| backend.way == ForwardingPath::Here && address.port() == number)
 }
 
 /// The frontends of configured load balancers, excluding Services.
 fn of_config(topology: &Topology<'_>) -> Part {
-    let (view, config) = (topology.view, &topology.view.config);
+    let view = topology.view;
     let mut frontends = Part::new();
-    let whole = |balancer: &LoadBalancer, address: &IpAddr| {
-        Arc::new(frontend(topology, balancer, *address))
-    };
-    for balancer in config.load_balancers.iter().filter(|it| is_balanced(it)) {
-        if checks::is_left_to_host(balancer, &view.health) {
+    for balancer in &view.config.load_balancers {
+        if !is_balanced(balancer) || checks::is_left_to_host(balancer, &view.health) {
             continue;
         }
-        let key = |address| (address, balancer.port, balancer.protocol);
+
         if balancer.bind_to_vip {
-            let vips = balancer.on(&config.vips);
-            frontends.extend(vips.map(|address| (key(*address), whole(balancer, address))));
-            continue;
-        }
-        // Include the peers' addresses, to deliver the packets that they forward.
-        let known = config.peers().flat_map(|peer| &peer.addresses);
-        frontends.extend(known.map(|address| (key(*address), whole(balancer, address))));
-        // An address that no peer knows is served by this host alone.
-        let own =
-            host_addresses(view).filter(|own| config.peers().all(|p| !p.addresses.contains(own)));
-        frontends.extend(own.map(|address| {
-            let mut frontend = frontend(topology, balancer, address);
-            match (
-                config.remote_peers.is_empty(),
-                config.options_of(&balancer.name).covers(address),
-            ) {
-                (true, _) => {}
-                (false, true) => frontend.backends.clear(),
-                (false, false) => {
-                    frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
-                    exclude(&mut frontend, balancer.all_down, true);
-                }
+            for vip in balancer.on(&view.config.vips) {
+                let frontend = frontend(topology, balancer, *vip);
+                frontends.insert(port_on(balancer, *vip), Arc::new(frontend));
             }
-            (key(address), Arc::new(frontend))
-        }));
+        } else {
+            add_host_frontends(topology, balancer, &mut frontends);
+        }
     }
+
     frontends.retain(|(address, ..), frontend| !is_left_to_proxy(view, *address, frontend));
     frontends
+}
+
+/// Adds the frontends of a load balancer with `bindToVip: false`.
+fn add_host_frontends(topology: &Topology<'_>, balancer: &LoadBalancer, frontends: &mut Part) {
+    let config = &topology.view.config;
+
+    // Include the peers' addresses, to deliver the packets that they forward.
+    for address in config.peers().flat_map(|peer| &peer.addresses) {
+        let frontend = frontend(topology, balancer, *address);
+        frontends.insert(port_on(balancer, *address), Arc::new(frontend));
+    }
+
+    for address in host_addresses(topology.view) {
+        if !topology.hosts.contains(&address) {
+            let frontend = local_frontend(topology, balancer, address);
+            frontends.insert(port_on(balancer, address), Arc::new(frontend));
+        }
+    }
+}
+
+/// Plans a frontend on an address that no peer knows, which this host must serve alone.
+fn local_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+    let config = &topology.view.config;
+    let mut frontend = frontend(topology, balancer, address);
+    if config.remote_peers.is_empty() {
+        return frontend;
+    }
+
+    if config.options_of(&balancer.name).covers(address) {
+        frontend.backends.clear();
+    } else {
+        frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
+        exclude_unhealthy(&mut frontend, balancer.all_down, true);
+    }
+    frontend
 }
 
 /// Whether the TCP proxy must serve an address, because only it can reach the backends, or nobody may.
 fn is_left_to_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bool {
     let options = view.config.options_of(&frontend.name);
-    match options.covers(address) {
-        true => frontend.backends.values().all(|it| matches!(it.way, ForwardingPath::None(_))),
-        false => frontend.host_address && !options.listen.is_empty(),
+    if options.covers(address) {
+        frontend.backends.values().all(|backend| matches!(backend.way, ForwardingPath::None(_)))
+    } else {
+        frontend.host_address && !options.listen.is_empty()
     }
 }
 
@@ -196,7 +272,8 @@ pub(super) fn service_proxy_ports(view: &View, vips: &Vips) -> BTreeSet<Transpor
     let mut ports = BTreeSet::new();
     for (port, balancer) in view.ports.iter() {
         let is_listed = if by_nftables(view) {
-            vips.get(&port.0).is_some_and(|vip| vip.guarded)
+            let (address, ..) = port;
+            vips.get(address).is_some_and(|vip| vip.guarded)
         } else {
             !is_balanced(balancer)
         };
@@ -222,80 +299,114 @@ pub(super) fn of_service(
 
 /// A Service port with this host's own paths to its Pods.
 fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
-    let (v4, paths) = (vip.is_ipv4(), topology.node_paths(balancer, vip));
-    let is_usual = |it: &config::Backend| {
-        let is_known = it.node.as_deref().is_some_and(|node| paths.contains_key(node));
-        is_known && !topology.hosts.contains(&it.address) && !topology.is_virtual(&it.address)
-    };
-    let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == v4);
-    let is_plain = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
-        && balancer.health_check.is_none()
-        && topology.view.config.wireguard.is_none()
-        && !nat::is_from_node(balancer);
-    let port = (vip, balancer.port, balancer.protocol);
-    let mut outdated = topology.view.outdated_ports().values();
-    let has_own_paths =
-        outdated.any(|ports| ports.contains(&port) || super::peers::outlasts_agents(balancer));
-    if !is_plain || has_own_paths || !backends.all(is_usual) {
-        let mut frontend = frontend(topology, balancer, vip);
-        // VIPs as backends could form a forwarding loop.
-        for (address, backend) in &mut frontend.backends {
-            if topology.is_virtual(&address.ip()) {
-                backend.way =
-                    ForwardingPath::None(format!("{} is a virtual IP itself", address.ip()));
-            }
-        }
+    let paths = topology.node_paths(balancer, vip);
+    let is_compact = uses_node_paths(topology.view, balancer, vip)
+        && backends_for(balancer, vip)
+            .all(|backend| is_pod_on_known_node(topology, &paths, backend));
+    if is_compact {
+        let pods = Pods { balancer: Arc::clone(balancer), v4: vip.is_ipv4(), ways: paths };
+        let mut frontend =
+            Frontend { pods: Some(pods), ..without_backends(topology, balancer, vip) };
+        silent_hosts::restore_paths(topology, balancer, vip, &mut frontend);
         return frontend;
     }
-    let pods = Pods { balancer: Arc::clone(balancer), v4, ways: paths };
-    let mut frontend = Frontend { pods: Some(pods), ..unserved(topology, balancer, vip) };
-    silent_hosts::restore_paths(topology, balancer, vip, &mut frontend);
+
+    let mut frontend = frontend(topology, balancer, vip);
+    // VIPs as backends could form a forwarding loop.
+    for (address, backend) in &mut frontend.backends {
+        if topology.is_virtual(&address.ip()) {
+            backend.way = ForwardingPath::None(format!("{} is a virtual IP itself", address.ip()));
+        }
+    }
     frontend
+}
+
+/// Whether a port reaches the Pods of each node in the same way as other ports.
+fn uses_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
+    let is_plain = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
+        && balancer.health_check.is_none()
+        && view.config.wireguard.is_none()
+        && !nat::is_from_node(balancer);
+
+    let port = port_on(balancer, vip);
+    let has_own_paths = view
+        .outdated_ports()
+        .values()
+        .any(|ports| ports.contains(&port) || peers::outlasts_agents(balancer));
+
+    is_plain && !has_own_paths
+}
+
+fn is_pod_on_known_node(
+    topology: &Topology<'_>,
+    paths: &NodePaths,
+    backend: &config::Backend,
+) -> bool {
+    let is_known = backend.node.as_deref().is_some_and(|node| paths.contains_key(node));
+    is_known && !topology.hosts.contains(&backend.address) && !topology.is_virtual(&backend.address)
 }
 
 /// Plans a load balancer's frontend on one address.
 fn frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let view = topology.view;
-    let unready = view.unready.as_ref();
-    let is_same = |it: &&config::Backend| it.address.is_ipv4() == address.is_ipv4();
-    let backends = balancer.backends.iter().filter(is_same);
-    let mut frontend = Frontend {
-        backends: backends
-            .map(|backend| {
-                let identity = SocketAddr::new(backend.address, backend.port);
-                let check = checks::of(&view.config, balancer, backend);
-                let agreed = unready.zip(check.as_ref()).map(|(unready, check)| {
-                    // Avoids formatting the key in the common case.
-                    unready.is_empty() || !unready.contains(&check.question())
-                });
-                let health = check.and_then(|check| view.health.get(&check)).cloned().map(Box::new);
-                (identity, Backend { health, agreed, ..topology.of(balancer, backend, address) })
-            })
-            .collect(),
-        ..unserved(topology, balancer, address)
-    };
+    let backends = backends_for(balancer, address).map(|backend| {
+        let planned = plan_backend(topology, balancer, backend, address);
+        (SocketAddr::new(backend.address, backend.port), planned)
+    });
+    let mut frontend =
+        Frontend { backends: backends.collect(), ..without_backends(topology, balancer, address) };
     silent_hosts::restore_paths(topology, balancer, address, &mut frontend);
 
-    let owned = match balancer.bind_to_vip {
-        true => is_owned(topology.vips, &address),
-        false => host_addresses(view).any(|own| own == address),
+    let owned = if balancer.bind_to_vip {
+        is_owned(topology.vips, &address)
+    } else {
+        host_addresses(view).any(|own| own == address)
     };
-    exclude(&mut frontend, balancer.all_down, owned);
-    let available = frontend.backends.iter().filter(|(_, it)| it.is_usable() && !it.excluded);
-    for standby in
-        backups::on_standby(view.config.options_of(&balancer.name), available.map(|it| *it.0))
-    {
-        frontend.backends.entry(standby).and_modify(|it| it.weight = 0);
-    }
+    exclude_unhealthy(&mut frontend, balancer.all_down, owned);
+    disable_standby_backups(view, balancer, &mut frontend);
+
     frontend
 }
 
+/// Plans a backend's path and health.
+fn plan_backend(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    backend: &config::Backend,
+    vip: IpAddr,
+) -> Backend {
+    let view = topology.view;
+    let mut planned = topology.locate(balancer, backend, vip);
+    let Some(check) = checks::of(&view.config, balancer, backend) else { return planned };
+
+    planned.health = view.health.get(&check).cloned().map(Box::new);
+    if let Some(unready) = &view.unready {
+        // `is_empty` avoids formatting the key in the common case.
+        planned.agreed = Some(unready.is_empty() || !unready.contains(&check.question()));
+    }
+    planned
+}
+
+fn disable_standby_backups(view: &View, balancer: &LoadBalancer, frontend: &mut Frontend) {
+    let options = view.config.options_of(&balancer.name);
+    let available = frontend
+        .backends
+        .iter()
+        .filter(|(_, backend)| backend.is_usable() && !backend.excluded)
+        .map(|(address, _)| *address);
+
+    for address in backups::on_standby(options, available) {
+        if let Some(backend) = frontend.backends.get_mut(&address) {
+            backend.weight = 0;
+        }
+    }
+}
+
 /// Plans a frontend without its backends.
-fn unserved(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
-    let of_version = |range: &IpNet| range.addr().is_ipv4() == address.is_ipv4();
-    let sources = |ranges: &Vec<IpNet>| ranges.iter().copied().filter(of_version).collect();
+fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed)
         || topology.view.config.is_also_anycast(&address);
+
     Frontend {
         name: Arc::clone(&balancer.name),
         size: balancer.table_size,
@@ -305,23 +416,33 @@ fn unserved(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -
         host_address: !balancer.bind_to_vip,
         routed,
         // A reply to a routed VIP might come to any host.
-        from_node: routed && topology.view.config.wireguard.is_none()
+        from_node: (routed && topology.view.config.wireguard.is_none())
             || nat::is_from_node(balancer),
         // When a partition heals, clients of the other side's owner may reach this host before it finds their backends.
         silent: balancer.no_backend == NoBackend::Drop || topology.is_cut_off(address.is_ipv4()),
         rate_limit: balancer.rate_limit,
-        sources: balancer.source_ranges.as_ref().map(sources),
+        sources: source_ranges(balancer, address),
         ..Frontend::default()
     }
 }
 
+/// The allowed client networks of the same IP family as `address`.
+fn source_ranges(balancer: &LoadBalancer, address: IpAddr) -> Option<BTreeSet<IpNet>> {
+    let ranges = balancer.source_ranges.as_ref()?;
+    let same_family = ranges.iter().filter(|range| range.addr().is_ipv4() == address.is_ipv4());
+    Some(same_family.copied().collect())
+}
+
 /// Excludes unhealthy backends, unless all are down and the policy fails open.
-fn exclude(frontend: &mut Frontend, all_down: AllDown, owned: bool) {
+fn exclude_unhealthy(frontend: &mut Frontend, all_down: AllDown, owned: bool) {
     let mut usable = frontend.backends.values().filter(|backend| backend.is_usable()).peekable();
-    let some = usable.peek().is_some();
-    let has_failed =
-        |it: &Backend| it.is_down(owned) && !it.health.as_deref().is_some_and(Health::is_pending);
-    frontend.all_down = some && all_down != AllDown::Refuse && usable.all(has_failed);
+    let has_usable = usable.peek().is_some();
+    let all_failed = usable.all(|backend| {
+        let is_pending = backend.health.as_deref().is_some_and(Health::is_pending);
+        backend.is_down(owned) && !is_pending
+    });
+    frontend.all_down = has_usable && all_failed && all_down != AllDown::Refuse;
+
     for backend in frontend.backends.values_mut() {
         backend.excluded = backend.is_down(owned) && !frontend.all_down;
     }

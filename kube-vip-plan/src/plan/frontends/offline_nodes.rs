@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::{Frontends, unserved};
+use super::{Frontends, backends_for, without_backends};
 use crate::config::{self, Affinity, Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
 use crate::plan::{Backend, ForwardingPath, Frontend, nat, silent_hosts};
@@ -17,62 +17,89 @@ use crate::view::{Hop, View};
 const MAX_PORTS: usize = 256;
 
 /// The nodes that answer at none of their addresses.
-pub(in crate::plan) struct OfflineNodes<'a>(BTreeSet<&'a str>);
+#[derive(Default)]
+pub(in crate::plan) struct OfflineNodes<'a> {
+    ids: BTreeSet<&'a str>,
+}
 
 impl<'a> OfflineNodes<'a> {
     pub(in crate::plan) fn of(view: &'a View) -> Self {
-        let is_offline = |peer: &&Peer| {
-            let hops = peer.addresses.iter().filter_map(|address| view.hops.get(address));
-            let mut hops = hops.filter(|hop| **hop != Hop::Unreachable).peekable();
-            hops.peek().is_some() && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
-        };
-        let peers = view.config.remote_peers.iter().filter(|_| view.has_service_proxy);
-        Self(peers.filter(is_offline).map(|peer| peer.id.as_str()).collect())
+        if !view.has_service_proxy {
+            return Self::default();
+        }
+
+        let offline = view.config.remote_peers.iter().filter(|peer| is_offline(view, peer));
+        Self { ids: offline.map(|peer| peer.id.as_str()).collect() }
     }
 
     /// Whether the proxy would lose connections that other Pods could serve. With policy Local it uses no other node,
     /// and with session affinity only it knows each client's Pod.
     pub(in crate::plan) fn affect(&self, balancer: &LoadBalancer, vip: IpAddr) -> bool {
-        let ready = || pods(balancer, vip).filter(|pod| pod.weight > 0);
-        !self.0.is_empty()
-            && balancer.forwarding != Forwarding::Bypass
+        let can_take_over = balancer.forwarding != Forwarding::Bypass
             && balancer.affinity == Affinity::None
-            && !nat::preserves_client_ip(balancer)
-            && ready().any(|pod| self.node_of(pod).is_some())
-            && ready().any(|pod| self.node_of(pod).is_none())
+            && !nat::preserves_client_ip(balancer);
+        if self.ids.is_empty() || !can_take_over {
+            return false;
+        }
+
+        let mut ready = backends_for(balancer, vip).filter(|pod| pod.weight > 0);
+        let has_offline_pod = ready.clone().any(|pod| self.node_of(pod).is_some());
+        has_offline_pod && ready.any(|pod| self.node_of(pod).is_none())
     }
 
+    /// The Pod's node, if it is offline.
     fn node_of(&self, pod: &config::Backend) -> Option<&str> {
-        self.0.get(pod.node.as_deref()?).copied()
+        self.ids.get(pod.node.as_deref()?).copied()
     }
+}
+
+fn is_offline(view: &View, peer: &Peer) -> bool {
+    let hops = peer.addresses.iter().filter_map(|address| view.hops.get(address));
+    let mut hops = hops.filter(|hop| **hop != Hop::Unreachable).peekable();
+    hops.peek().is_some() && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
 }
 
 pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
     let view = topology.view;
     let offline = OfflineNodes::of(view);
-    if offline.0.is_empty() {
+    if offline.ids.is_empty() {
         return Frontends::default();
     }
-    let backend = |pod: &config::Backend| {
+
+    let mut frontends = Vec::new();
+    for (port, balancer) in view.ports.iter() {
+        let (vip, ..) = *port;
+        let Some(planned) = topology.vips.get(&vip) else { continue };
+
+        let is_here = planned.held || planned.grant.is_some();
+        if is_here && offline.affect(balancer, vip) {
+            frontends.push((*port, Arc::new(frontend(topology, &offline, balancer, vip))));
+        }
+        if frontends.len() == MAX_PORTS {
+            break;
+        }
+    }
+    Frontends::from_iter(frontends)
+}
+
+fn frontend(
+    topology: &Topology<'_>,
+    offline: &OfflineNodes<'_>,
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+) -> Frontend {
+    let view = topology.view;
+    let backends = backends_for(balancer, vip).map(|pod| {
         let path = match offline.node_of(pod) {
             Some(node) => ForwardingPath::None(format!("its node {node} does not answer")),
             // Like the proxy, masquerade for local Pods too, so that NetworkPolicies see the same source.
             None => ForwardingPath::Kernel(view.config.local_peer.id.clone()),
         };
         (SocketAddr::new(pod.address, pod.port), Backend::new(pod.node, pod.weight, path))
-    };
-    let is_here = |vip| topology.vips.get(vip).is_some_and(|it| it.held || it.grant.is_some());
-    let ports =
-        view.ports.iter().filter(|(port, it)| is_here(&port.0) && offline.affect(it, port.0));
-    let frontends = ports.take(MAX_PORTS).map(|(port, balancer)| {
-        let backends = pods(balancer, port.0).map(backend).collect();
-        let mut frontend = Frontend { backends, ..unserved(topology, balancer, port.0) };
-        silent_hosts::restore_paths(topology, balancer, port.0, &mut frontend);
-        (*port, Arc::new(frontend))
     });
-    frontends.collect()
-}
 
-fn pods(balancer: &LoadBalancer, vip: IpAddr) -> impl Iterator<Item = &config::Backend> {
-    balancer.backends.iter().filter(move |pod| pod.address.is_ipv4() == vip.is_ipv4())
+    let mut frontend = without_backends(topology, balancer, vip);
+    frontend.backends = backends.collect();
+    silent_hosts::restore_paths(topology, balancer, vip, &mut frontend);
+    frontend
 }

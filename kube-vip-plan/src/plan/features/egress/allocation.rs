@@ -31,32 +31,46 @@ pub fn allocate(
     let mut next = PortClaim { tunnels: demand.tunnels, ..PortClaim::default() };
     let vips: BTreeSet<_> =
         demand.vips.keys().chain(own.active.keys()).chain(own.draining.keys()).collect();
+
     for vip in vips {
-        let taken: Blocks = others.iter().flat_map(|it| it.blocks(vip)).collect();
+        let taken: Blocks = others.iter().flat_map(|claim| claim.blocks(vip)).collect();
         let mut held = &own.blocks(vip) - &taken;
+
         if let Some(usable) = demand.vips.get(vip) {
-            let users = 1 + others.iter().filter(|it| it.active.contains_key(vip)).count();
+            let users = 1 + others.iter().filter(|claim| claim.active.contains_key(vip)).count();
             let active = share(usable, &held, &taken, users);
             held = &held - &active;
             // Even an empty entry makes the other nodes shrink.
             next.active.insert(*vip, active);
         }
-        if let Some((idle, draining)) = idle.get(vip).zip(own.draining.get(vip)) {
+
+        if let Some(idle) = idle.get(vip)
+            && let Some(draining) = own.draining.get(vip)
+        {
             held = &held - &(idle & draining);
         }
-        next.draining.extend((!held.is_empty()).then_some((*vip, held)));
+        if !held.is_empty() {
+            next.draining.insert(*vip, held);
+        }
     }
     next
 }
 
+/// The blocks that this node uses for new connections, as one of `users` nodes.
 fn share(usable: &Blocks, held: &Blocks, taken: &Blocks, users: usize) -> Blocks {
-    let (reserve, free) = (usable.len() / RESERVE, &(usable - taken) - held);
+    let reserve = usable.len() / RESERVE;
     let target = ((usable.len() - reserve) / users).max(1);
+
+    let free = &(usable - taken) - held;
     let mut available = free.len().saturating_sub(reserve);
     if held.is_disjoint(usable) {
+        // A node without blocks may draw on the reserve.
         available = available.max(free.len().div_ceil(RESERVE));
     }
-    held.intersection(usable).chain(free.iter().take(available)).take(target).copied().collect()
+
+    let kept = held.intersection(usable);
+    let added = free.iter().take(available);
+    kept.chain(added).take(target).copied().collect()
 }
 
 #[cfg(test)]

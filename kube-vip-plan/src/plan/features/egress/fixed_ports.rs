@@ -11,10 +11,12 @@ use kube_vip_common::egress::block;
 use super::relay;
 use crate::config::{Announce, Forwarding, Protocol};
 use crate::plan::{Desired, HopKind};
-use crate::view::{Blocks, View};
+use crate::view::{Blocks, PortClaim, View};
 
 /// Node ports and ephemeral ports lie above.
 pub const MAX_FIXED_PORT: u16 = 29951;
+
+const PORTS_PER_BLOCK: u16 = 256;
 
 /// The fixed ports of one VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,43 +41,47 @@ pub enum ListedPort {
 
 impl FixedPorts {
     pub fn keeps(&self, pod: IpAddr, port: u16) -> bool {
-        matches!(self.listed.get(&port), Some(ListedPort::Balanced(own) | ListedPort::Tracked(own)) if *own == pod)
-            || self.kept.iter().any(|(first, last)| (first..=last).contains(&&port))
+        let is_listed = match self.listed.get(&port) {
+            Some(ListedPort::Balanced(backend) | ListedPort::Tracked(backend)) => *backend == pod,
+            Some(ListedPort::Relayed(_)) | None => false,
+        };
+
+        is_listed || self.kept.iter().any(|&(first, last)| (first..=last).contains(&port))
     }
 }
 
 pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPorts> {
-    let mut all: BTreeMap<_, _> =
+    let mut by_vip: BTreeMap<_, _> =
         desired.egress.relays.keys().map(|vip| (*vip, by_block(view, desired, vip))).collect();
+
     for (name, egress) in &view.config.egress.services {
-        let ports = view.config.services.get(name).into_iter().flat_map(|service| &service.ports);
-        for port in ports.filter(|port| &*port.protocol == "UDP").map(|port| port.port) {
+        let Some(service) = view.config.services.get(name) else { continue };
+
+        for port in service.ports.iter().filter(|port| &*port.protocol == "UDP") {
             for vip in &egress.vips {
-                all.entry(*vip)
-                    .or_default()
-                    .listed
-                    .extend(listed(view, desired, *vip, port).map(|kind| (port, kind)));
+                let fixed = by_vip.entry(*vip).or_default();
+                if let Some(kind) = listed_port(view, desired, *vip, port.port) {
+                    fixed.listed.insert(port.port, kind);
+                }
             }
         }
     }
-    all
+    by_vip
 }
 
 fn by_block(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     let Some(claims) = &view.egress_ports.claims else { return FixedPorts::default() };
     let own = &view.config.local_peer.id;
-    let lowest = claims
-        .iter()
-        .filter_map(|(node, claim)| Some((claim.active.get(vip)?.first()?, node)))
-        .min();
-    let holder = lowest.map(|(_, node)| node);
+    let holder = node_with_lowest_block(claims, vip);
     let mut blocks = claims.get(own).map(|claim| claim.blocks(vip)).unwrap_or_default();
+
     // The eBPF programs tunnel whole blocks, with the TCP ports of Services and hosts in them.
     let mut hops = desired.dataplane.nodes.values().filter_map(|node| node.hop(vip.is_ipv4()));
     if holder == Some(own) && hops.all(|hop| hop.through != HopKind::Tunnel) {
         let claimed: Blocks = claims.values().flat_map(|claim| claim.blocks(vip)).collect();
         blocks.extend((0..=block(MAX_FIXED_PORT)).filter(|number| !claimed.contains(number)));
     }
+
     let peer = view.config.remote_peers.iter().find(|peer| Some(&peer.id) == holder);
     FixedPorts {
         kept: ranges(&blocks, &desired.egress.relays[vip].open_ports),
@@ -84,29 +90,52 @@ fn by_block(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     }
 }
 
+fn node_with_lowest_block<'a>(
+    claims: &'a BTreeMap<String, PortClaim>,
+    vip: &IpAddr,
+) -> Option<&'a String> {
+    let first_blocks = claims.iter().filter_map(|(node, claim)| {
+        let first = claim.active.get(vip)?.first()?;
+        Some((first, node))
+    });
+
+    first_blocks.min().map(|(_, node)| node)
+}
+
 /// The fixed ports in `blocks`, without the ports `open`.
 fn ranges(blocks: &Blocks, open: &BTreeSet<u16>) -> Vec<(u16, u16)> {
-    let sorted: Vec<u16> =
-        blocks.range(..=block(MAX_FIXED_PORT)).map(|number| u16::from(*number) << 8).collect();
+    let block_starts: Vec<u16> = blocks
+        .range(..=block(MAX_FIXED_PORT))
+        .map(|number| u16::from(*number) * PORTS_PER_BLOCK)
+        .collect();
+
     let mut ranges = Vec::new();
-    for run in sorted.chunk_by(|one, next| next - one == 256) {
-        let ports = run[0].max(1)..run[run.len() - 1] + 256;
-        let mut first = ports.start;
-        for end in open.range(ports.clone()).copied().chain([ports.end]) {
-            ranges.extend((first < end).then_some((first, end - 1)));
+    for adjacent in block_starts.chunk_by(|start, next| next - start == PORTS_PER_BLOCK) {
+        let mut first = adjacent[0].max(1);
+        let limit = adjacent[adjacent.len() - 1] + PORTS_PER_BLOCK;
+
+        // Each open port ends a range.
+        for end in open.range(first..limit).copied().chain([limit]) {
+            if first < end {
+                ranges.push((first, end - 1));
+            }
             first = end + 1;
         }
     }
     ranges
 }
 
-fn listed(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option<ListedPort> {
+fn listed_port(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option<ListedPort> {
     let address = (vip, port, Protocol::Udp);
     let balancer = view.ports.get(&address)?;
+
     let mut backends =
         balancer.serving_endpoints().filter(|backend| backend.address.is_ipv4() == vip.is_ipv4());
-    let backend =
-        backends.next().filter(|backend| backend.port == port && backends.next().is_none())?;
+    let backend = backends.next()?;
+    if backend.port != port || backends.next().is_some() {
+        return None;
+    }
+
     let is_local = backend.node.as_deref() == Some(&view.config.local_peer.id);
     if view.forwards.is_none() && balancer.forwarding != Forwarding::Bypass {
         // Source ranges would apply to replies, and tunnels have their own use for the connection mark.
@@ -118,6 +147,7 @@ fn listed(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option<List
     if is_local {
         return Some(ListedPort::Tracked(backend.address));
     }
+
     let (peer, _) =
         relay::claimed(view, &vip).find(|(peer, _)| backend.node.as_deref() == Some(&peer.id))?;
     relay::neighbour(view, peer, &vip).map(ListedPort::Relayed)

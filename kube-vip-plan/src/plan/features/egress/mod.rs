@@ -105,33 +105,28 @@ impl Feature for Planner {
 }
 
 fn plan(view: &View, vips: &Vips) -> EgressPlan {
-    let (config, mut plan) = (&view.config, EgressPlan::default());
+    let config = &view.config;
     let services = &config.egress.services;
+
+    let mut plan = EgressPlan::default();
     plan.demand.tunnels = relay::has_tunnels(view);
     if services.is_empty() {
         return plan;
     }
+
     plan.is_partial = view.egress_pods.pods.is_none() || view.egress_ports.claims.is_none();
     plan.relays = services
         .values()
-        .flat_map(|it| &it.vips)
+        .flat_map(|service| &service.vips)
         .map(|vip| (*vip, relay::plan(view, vip)))
         .collect();
-    plan.demand.nodes = config.peers().map(|it| it.id.clone()).collect();
+    plan.demand.nodes = config.peers().map(|peer| peer.id.clone()).collect();
     plan.nat.cluster = cluster_networks(view);
+
     for pod in view.egress_pods.pods.iter().flatten() {
-        for (name, service) in pod.services.iter().filter_map(|it| services.get_key_value(it)) {
-            for vip in &service.vips {
-                // The owner's kernel would drop a packet that another node sent from the VIP.
-                let internal = service.internal && is_owned(vips, vip);
-                let rule =
-                    Rule { name: name.clone(), service: Arc::clone(service), vip: *vip, internal };
-                if let Err(error) = plan.add(view, vips, pod, rule) {
-                    plan.errors.insert(name.clone(), error);
-                }
-            }
-        }
+        plan.add_pod(view, vips, pod);
     }
+
     if let Some(error) = view.egress_pods.error.as_ref().or(view.egress_ports.error.as_ref()) {
         plan.errors.extend(services.keys().map(|name| (name.clone(), error.clone())));
     }
@@ -139,67 +134,108 @@ fn plan(view: &View, vips: &Vips) -> EgressPlan {
 }
 
 impl EgressPlan {
-    fn add(&mut self, view: &View, vips: &Vips, pod: &EgressPod, rule: Rule) -> Result<(), String> {
+    fn add_pod(&mut self, view: &View, vips: &Vips, pod: &EgressPod) {
+        for name in &pod.services {
+            let Some(service) = view.config.egress.services.get(name) else { continue };
+
+            for vip in &service.vips {
+                // The owner's kernel would drop a packet that another node sent from the VIP.
+                let internal = service.internal && is_owned(vips, vip);
+                let rule =
+                    Rule { name: name.clone(), service: Arc::clone(service), vip: *vip, internal };
+                if let Err(error) = self.add_rule(view, vips, pod, rule) {
+                    self.errors.insert(name.clone(), error);
+                }
+            }
+        }
+    }
+
+    fn add_rule(
+        &mut self,
+        view: &View,
+        vips: &Vips,
+        pod: &EgressPod,
+        rule: Rule,
+    ) -> Result<(), String> {
         let vip = rule.vip;
         // Ports are claimed while the Pod still waits for its address.
         self.demand.vips.entry(vip).or_insert_with(|| usable_blocks(&self.relays[&vip].open_ports));
-        let Some((address, link)) = pod.addresses.iter().find(|it| it.0.is_ipv4() == vip.is_ipv4())
-        else {
-            return Ok(());
-        };
+
+        let same_family = pod.addresses.iter().find(|(ip, _)| ip.is_ipv4() == vip.is_ipv4());
+        let Some((address, link)) = same_family else { return Ok(()) };
+
         if let Some(cause) = relay::unreachable_reason(view, vips, &vip) {
             return Err(format!("Pods do not connect from {vip}, because {cause}"));
         }
-        let new = || PodNat {
-            uid: pod.sandbox.0.clone(),
-            mac: link.and_then(|it| source_mac(view, it)),
+
+        let (uid, _) = &pod.sandbox;
+        let pod_nat = self.nat.pods.entry(*address).or_insert_with(|| PodNat {
+            uid: uid.clone(),
+            mac: link.and_then(|link| source_mac(view, link)),
             rules: Vec::new(),
-        };
-        self.nat.pods.entry(*address).or_insert_with(new).rules.push(rule);
-        let claim =
-            view.egress_ports.claims.as_ref().and_then(|it| it.get(&view.config.local_peer.id));
-        let active = || claim.and_then(|it| it.active.get(&vip)).cloned().unwrap_or_default();
-        if self.nat.blocks.entry(vip).or_insert_with(active).is_empty() {
+        });
+        pod_nat.rules.push(rule);
+
+        let blocks = self.nat.blocks.entry(vip).or_insert_with(|| active_blocks(view, &vip));
+        if blocks.is_empty() {
             return Err(format!(
                 "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
             ));
         }
-        if !self.nat.cluster.iter().any(|it| it.contains(address)) {
+        if !self.nat.cluster.iter().any(|network| network.contains(address)) {
             return Err("Pods are outside the known Pod networks, so traffic between Pods is translated too; set egress_podcidr".to_owned());
         }
         Ok(())
     }
 }
 
+/// The blocks of a VIP that this node has claimed for new connections.
+fn active_blocks(view: &View, vip: &IpAddr) -> Blocks {
+    let Some(claim) = relay::claim(view, &view.config.local_peer) else { return Blocks::new() };
+    claim.active.get(vip).cloned().unwrap_or_default()
+}
+
 fn usable_blocks(open_ports: &BTreeSet<u16>) -> Blocks {
     let open: Blocks = open_ports.iter().copied().map(block).collect();
-    (0..=u8::MAX).filter(|it| is_usable(*it) && !open.contains(it)).collect()
+    (0..=u8::MAX).filter(|number| is_usable(*number) && !open.contains(number)).collect()
 }
 
 /// Other devices, such as Open vSwitch ports, may rewrite the source of a Pod's frames.
 fn source_mac(view: &View, (mac, interface): (Mac, u32)) -> Option<Mac> {
-    let link = view.links.values().find(|it| it.index == interface)?;
-    (["bridge", "veth"].contains(&&*link.kind) && link.mac != mac).then_some(mac)
+    let link = view.link_by_index(interface)?;
+    let keeps_source = matches!(link.kind.as_str(), "bridge" | "veth");
+    (keeps_source && link.mac != mac).then_some(mac)
 }
 
 fn pod_networks(view: &View) -> Vec<IpNet> {
-    let of_nodes = view.config.peers().flat_map(|peer| &peer.pods);
-    let discovered = || of_nodes.chain(&view.egress_pods.networks.pods).copied().collect();
-    let all = view.config.egress.settings.pod_networks.clone().unwrap_or_else(discovered);
-    if all.is_empty() { vec![DEFAULT_POD_NETWORK] } else { all }
+    let networks = match &view.config.egress.settings.pod_networks {
+        Some(configured) => configured.clone(),
+        None => {
+            let of_nodes = view.config.peers().flat_map(|peer| &peer.pods);
+            of_nodes.chain(&view.egress_pods.networks.pods).copied().collect()
+        }
+    };
+
+    if networks.is_empty() { vec![DEFAULT_POD_NETWORK] } else { networks }
 }
 
 fn cluster_networks(view: &View) -> Vec<IpNet> {
     /// With more VIPs, the eBPF programs answer for most of them.
     const MAX_VIPS: usize = 1024;
-    let (config, found) = (&view.config, &view.egress_pods.networks);
-    let settings = &config.egress.settings;
-    let mut all = pod_networks(view);
+
+    let config = &view.config;
+    let mut networks = pod_networks(view);
+
     // An owner's kernel drops packets that come from one of its own addresses.
     let own_vips = config.egress.services.values().flat_map(|service| &service.vips);
-    all.extend(config.vips.addresses().take(MAX_VIPS).chain(own_vips).copied().map(IpNet::from));
-    all.extend(settings.service_networks.as_ref().unwrap_or(&found.services));
-    let nodes = config.peers().map(|it| &it.addresses).chain(config.link_addresses.values());
-    all.extend(nodes.flatten().chain(&config.egress.control_planes).copied().map(IpNet::from));
-    IpNet::aggregate(&all)
+    networks
+        .extend(config.vips.addresses().take(MAX_VIPS).chain(own_vips).copied().map(IpNet::from));
+
+    let configured = config.egress.settings.service_networks.as_ref();
+    networks.extend(configured.unwrap_or(&view.egress_pods.networks.services));
+
+    let nodes = config.peers().map(|peer| &peer.addresses).chain(config.link_addresses.values());
+    networks.extend(nodes.flatten().chain(&config.egress.control_planes).copied().map(IpNet::from));
+
+    IpNet::aggregate(&networks)
 }

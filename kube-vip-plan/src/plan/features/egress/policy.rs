@@ -11,7 +11,7 @@ use super::fixed_ports;
 pub use super::fixed_ports::{FixedPorts, ListedPort, MAX_FIXED_PORT};
 use crate::config::EgressService;
 use crate::plan::{Desired, vips};
-use crate::view::{Hop, Mac, View};
+use crate::view::{EgressPod, Hop, Mac, View};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
@@ -47,35 +47,48 @@ pub struct StrictPod {
 
 impl Policy {
     pub fn of(view: &View, desired: &Desired) -> Self {
-        let mark = |vip: &IpAddr| Some((*vip, view.config.features.tunnels.get(vip)?.mark));
-        let (mut neighbours, mut indexes) = (BTreeMap::new(), BTreeSet::new());
+        let mut policy = Self { ports: fixed_ports::plan(view, desired), ..Self::default() };
+
+        for vip in desired.egress.nat.blocks.keys() {
+            if let Some(tunnel) = view.config.features.tunnels.get(vip) {
+                policy.marks.insert(*vip, tunnel.mark);
+            }
+        }
+
+        policy.add_neighbours(view, desired);
+        policy.add_macs(view);
+        policy
+    }
+
+    /// Adds the nodes that replies are relayed to, and the devices at which those replies arrive.
+    fn add_neighbours(&mut self, view: &View, desired: &Desired) {
+        let mut indexes = BTreeSet::new();
         for (vip, relay) in &desired.egress.relays {
             for node in relay.nodes.keys() {
-                if let Some(Hop::Neighbour { interface, .. } | Hop::Unresolved { interface }) =
-                    view.hops.get(node)
-                {
-                    neighbours.insert(*node, *interface);
-                    indexes.extend(
-                        vips::link(view, vip)
-                            .map(|link| link.index)
-                            .into_iter()
-                            .chain([*interface]),
-                    );
+                let Some(interface) = view.neighbour_interface(node) else { continue };
+
+                self.neighbours.insert(*node, interface);
+                indexes.insert(interface);
+                if let Some(link) = vips::link(view, vip) {
+                    indexes.insert(link.index);
                 }
             }
         }
-        let links =
-            view.links.iter().filter(|(name, link)| indexes.contains(&link.index) && *name != "lo");
-        let macs = |node: &IpAddr| {
-            let Hop::Neighbour { mac, interface } = view.hops.get(node)? else { return None };
-            Some((*node, [*mac, view.links.values().find(|link| link.index == *interface)?.mac]))
-        };
-        Self {
-            macs: neighbours.keys().filter_map(macs).collect(),
-            neighbours,
-            devices: links.map(|(name, _)| name.clone()).collect(),
-            ports: fixed_ports::plan(view, desired),
-            marks: desired.egress.nat.blocks.keys().filter_map(mark).collect(),
+
+        for (name, link) in &view.links {
+            if indexes.contains(&link.index) && name != "lo" {
+                self.devices.insert(name.clone());
+            }
+        }
+    }
+
+    fn add_macs(&mut self, view: &View) {
+        for node in self.neighbours.keys() {
+            if let Some(Hop::Neighbour { mac, interface }) = view.hops.get(node)
+                && let Some(link) = view.link_by_index(*interface)
+            {
+                self.macs.insert(*node, [*mac, link.mac]);
+            }
         }
     }
 }
@@ -83,24 +96,36 @@ impl Policy {
 impl Strict {
     /// `None` until the Pods are known. An earlier agent's rules stay until then.
     pub fn of(view: &View, desired: &Desired) -> Option<Self> {
-        let (features, all) = (&view.config.features, &view.config.egress.services);
+        let features = &view.config.features;
         let mut strict = Self::default();
         if features.strict_egress.is_empty() {
             return Some(strict);
         }
+
         for pod in view.egress_pods.pods.as_ref()? {
-            let names = pod.services.iter().filter(|name| features.strict_egress.contains(*name));
-            let services: Vec<_> =
-                names.filter_map(|name| Some((name.clone(), Arc::clone(all.get(name)?)))).collect();
+            let services = strict_services(view, pod);
             for (address, link) in &pod.addresses {
                 let mac = link.and_then(|link| super::source_mac(view, link));
                 strict.pods.insert(*address, StrictPod { mac, services: services.clone() });
             }
         }
+
         if !features.is_namespaced {
             strict.held = IpNet::aggregate(&super::pod_networks(view));
         }
         strict.cluster.clone_from(&desired.egress.nat.cluster);
         Some(strict)
     }
+}
+
+fn strict_services(view: &View, pod: &EgressPod) -> Vec<(Name, Arc<EgressService>)> {
+    let mut services = Vec::new();
+    for name in &pod.services {
+        if view.config.features.strict_egress.contains(name)
+            && let Some(service) = view.config.egress.services.get(name)
+        {
+            services.push((name.clone(), Arc::clone(service)));
+        }
+    }
+    services
 }

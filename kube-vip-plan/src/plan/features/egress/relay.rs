@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use kube_vip_common::egress::PORTLESS;
 
-use crate::config::{Announce, Peer, Protocol, XdpMode};
+use crate::config::{Announce, Peer, XdpMode};
 use crate::plan::vips::{self, Vips};
 use crate::plan::{HopKind, Node, nodes, paths};
 use crate::view::{Blocks, Hop, PathState, PortClaim, View};
@@ -21,45 +21,63 @@ pub struct Relay {
 
 pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     let config = &view.config;
-    let ports = view.ports.starting_at(&(*vip, 0, Protocol::Tcp)).map(|(port, _)| port);
-    let mut open_ports: BTreeSet<u16> =
-        ports.take_while(|it| it.0 == *vip).map(|it| it.1).collect();
-    if config.vips.get(vip).is_some_and(|it| !it.of_service) {
-        open_ports.extend(config.load_balancers.iter().map(|it| it.port));
-        open_ports.extend(config.local_server.iter().map(|it| it.0.port()));
+
+    let service_ports = vips::ports_at(&view.ports, *vip);
+    let mut open_ports: BTreeSet<u16> = service_ports.map(|((_, port, _), _)| *port).collect();
+    if config.vips.get(vip).is_some_and(|record| !record.of_service) {
+        open_ports.extend(config.load_balancers.iter().map(|balancer| balancer.port));
+        if let Some((server, _)) = &config.local_server {
+            open_ports.insert(server.port());
+        }
     }
-    let nodes =
-        claimed(view, vip).filter_map(|(peer, blocks)| Some((neighbour(view, peer, vip)?, blocks)));
-    Relay { open_ports, nodes: nodes.collect() }
+
+    let mut nodes = BTreeMap::new();
+    for (peer, blocks) in claimed(view, vip) {
+        if let Some(address) = neighbour(view, peer, vip) {
+            nodes.insert(address, blocks);
+        }
+    }
+
+    Relay { open_ports, nodes }
 }
 
 pub(super) fn tunnels(
     view: &View,
     nodes: &BTreeMap<String, Node>,
 ) -> BTreeMap<IpAddr, Vec<(String, Blocks)>> {
-    let mut all = BTreeMap::<_, Vec<_>>::new();
-    for vip in view.config.egress.services.values().flat_map(|it| &it.vips) {
-        for (peer, blocks) in
-            claimed(view, vip).filter(|it| claim(view, it.0).is_some_and(|it| it.tunnels))
-        {
-            let hop = nodes.get(&peer.id).and_then(|it| it.hop(vip.is_ipv4()));
-            if hop.is_some_and(|it| it.through == HopKind::Tunnel) {
-                all.entry(*vip).or_default().push((peer.id.clone(), blocks));
+    let mut by_vip = BTreeMap::<_, Vec<_>>::new();
+    for vip in view.config.egress.services.values().flat_map(|service| &service.vips) {
+        for (peer, blocks) in claimed(view, vip) {
+            let accepts_tunnels = claim(view, peer).is_some_and(|claim| claim.tunnels);
+            let hop = nodes.get(&peer.id).and_then(|node| node.hop(vip.is_ipv4()));
+            if accepts_tunnels && hop.is_some_and(|hop| hop.through == HopKind::Tunnel) {
+                by_vip.entry(*vip).or_default().push((peer.id.clone(), blocks));
             }
         }
     }
-    all.iter_mut().for_each(|(vip, tunnels)| add_portless(view, vip, tunnels));
-    all
+
+    for (vip, tunnels) in &mut by_vip {
+        add_portless(view, vip, tunnels);
+    }
+    by_vip
 }
 
 /// A tunnel takes no copies, so packets without ports use one only if no Pod of the VIP can be reached otherwise.
 fn add_portless(view: &View, vip: &IpAddr, tunnels: &mut [(String, Blocks)]) {
-    let claims = view.egress_ports.claims.iter().flatten();
-    let active = claims.filter(|(_, claim)| claim.active.contains_key(vip));
-    let position = |node: &String| tunnels.iter().position(|(name, _)| name == node);
-    // `None` is the smallest.
-    if let Some(Some(first)) = active.map(|(node, _)| position(node)).min() {
-        tunnels[first].1.insert(PORTLESS);
+    let Some(claims) = &view.egress_ports.claims else { return };
+
+    let mut positions = Vec::new();
+    for (node, claim) in claims {
+        if !claim.active.contains_key(vip) {
+            continue;
+        }
+        let Some(position) = tunnels.iter().position(|(name, _)| name == node) else { return };
+        positions.push(position);
+    }
+
+    if let Some(first) = positions.into_iter().min() {
+        let (_, blocks) = &mut tunnels[first];
+        blocks.insert(PORTLESS);
     }
 }
 
@@ -75,63 +93,75 @@ pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Opti
                 .to_owned(),
         );
     }
-    let (owner, is_shared) = (vips.get(vip)?.owner, vips::is_anycast(view, vip));
-    let receives = |peer: &&Peer| {
-        owner.as_deref() == Some(&peer.id) || is_shared && claim(view, peer).is_some()
-    };
-    view.config
-        .remote_peers
-        .iter()
-        .filter(receives)
-        .find_map(|peer| unreachable_reason_via(view, peer, vip))
+
+    let owner = vips.get(vip)?.owner;
+    let is_anycast = vips::is_anycast(view, vip);
+    for peer in &view.config.remote_peers {
+        let is_owner = owner.as_deref() == Some(&peer.id);
+        let receives_replies = is_owner || (is_anycast && claim(view, peer).is_some());
+        if receives_replies && let Some(reason) = unreachable_reason_via(view, peer, vip) {
+            return Some(reason);
+        }
+    }
+    None
 }
 
 fn unreachable_reason_via(view: &View, peer: &Peer, vip: &IpAddr) -> Option<String> {
-    let (id, v4) = (&peer.id, vip.is_ipv4());
+    let id = &peer.id;
+    let v4 = vip.is_ipv4();
     let Some(claim) = claim(view, peer) else {
         return Some(format!("the agent on {id} does not relay replies; upgrade it"));
     };
+
     let paths = paths::of(&view.probes, peer, v4);
     if [paths.from_vip, paths.tunnel].contains(&PathState::Blocked) {
         return Some(format!(
             "the network filters packets to {id}; allow the VIP as source address, and IP-in-IP"
         ));
     }
+
     if neighbour(view, peer, vip).is_some() {
         return None;
     }
     let Some(address) = nodes::primary_address(peer, v4) else {
         return Some(format!("node {id} has no address of that IP version; add an InternalIP"));
     };
+
     let is_routed = matches!(view.hops.get(&address), Some(Hop::Routed { .. }));
-    (is_routed && !(claim.tunnels && has_tunnels(view)))
-        .then(|| format!("replies arrive at {id}, behind a router; run both agents with eBPF"))
+    let can_tunnel = claim.tunnels && has_tunnels(view);
+    if is_routed && !can_tunnel {
+        return Some(format!("replies arrive at {id}, behind a router; run both agents with eBPF"));
+    }
+    None
 }
 
-fn claim<'a>(view: &'a View, peer: &Peer) -> Option<&'a PortClaim> {
+pub(super) fn claim<'a>(view: &'a View, peer: &Peer) -> Option<&'a PortClaim> {
     view.egress_ports.claims.as_ref()?.get(&peer.id)
 }
 
+/// The peers that have blocks of a VIP, with those blocks.
 pub(super) fn claimed<'a>(
     view: &'a View,
     vip: &IpAddr,
 ) -> impl Iterator<Item = (&'a Peer, Blocks)> {
-    let all =
-        view.config.remote_peers.iter().filter_map(|it| Some((it, claim(view, it)?.blocks(vip))));
-    all.filter(|(_, blocks)| !blocks.is_empty())
+    view.config.remote_peers.iter().filter_map(|peer| {
+        let blocks = claim(view, peer)?.blocks(vip);
+        if blocks.is_empty() { None } else { Some((peer, blocks)) }
+    })
 }
 
 /// A peer's address on a common link, preferably the VIP's.
 pub(super) fn neighbour(view: &View, peer: &Peer, vip: &IpAddr) -> Option<IpAddr> {
-    let preferred = vips::link(view, vip).map(|it| it.index);
-    let addresses =
-        peer.addresses.iter().chain(view.config.link_addresses.get(&peer.id).into_iter().flatten());
-    let on_link = addresses.filter(|it| it.is_ipv4() == vip.is_ipv4()).filter_map(|it| match view
-        .hops
-        .get(it)?
-    {
-        Hop::Neighbour { interface, .. } | Hop::Unresolved { interface } => Some((*it, *interface)),
-        _ => None,
-    });
-    on_link.min_by_key(|(_, interface)| Some(*interface) != preferred).map(|(address, _)| address)
+    let preferred = vips::link(view, vip).map(|link| link.index);
+    let addresses = peer.addresses.iter().chain(nodes::link_addresses(&view.config, peer));
+
+    let mut fallback = None;
+    for address in addresses.filter(|address| address.is_ipv4() == vip.is_ipv4()) {
+        let Some(interface) = view.neighbour_interface(address) else { continue };
+        if Some(interface) == preferred {
+            return Some(*address);
+        }
+        fallback.get_or_insert(*address);
+    }
+    fallback
 }

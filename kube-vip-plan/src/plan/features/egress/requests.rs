@@ -22,43 +22,58 @@ const MAX_ENTRIES: usize = 256;
 
 /// Adds egress for the Services that have their addresses in `config`, and for strict ones.
 pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
-    let (mut requests, rules) = (requested.to_vec(), inputs.settings);
-    if requests.is_empty() {
+    if requested.is_empty() {
         return;
     }
+
+    let settings = inputs.settings;
+    let mut requests = requested.to_vec();
     requests.sort_by_key(|(_, service)| &service.created);
-    let (mut services, mut counts) = (BTreeMap::new(), BTreeMap::<_, usize>::new());
+
+    let mut services = BTreeMap::new();
+    let mut counts = BTreeMap::<_, usize>::new();
     for (name, service) in requests {
         let is_strict = service.annotations.is_on("egress-strict");
-        let Some(served) = config.services.get(name).filter(|it| is_strict || !it.vips.is_empty())
-        else {
+        let Some(served) = config.services.get(name) else { continue };
+        if served.vips.is_empty() && !is_strict {
             continue;
-        };
+        }
+
         let mut served = config::Service::clone(served);
         if service.ports.iter().all(|port| port.port == DISCARD_PORT) {
             served.troubles.retain(|condition| condition.reason != "PortTaken");
         }
+
         let count = counts.entry(&name.namespace).or_default();
         if *count >= MAX_PER_NAMESPACE || services.len() >= MAX_SERVICES {
-            let text = format!(
-                "egress is off: the limit is {MAX_PER_NAMESPACE} Services per namespace and {MAX_SERVICES} in all"
-            );
-            served.troubles.push(ServiceCondition::new("TooMany", text));
+            served.troubles.push(limit_exceeded());
         } else if let Some(mut egress) =
             read(config, service, &mut served, is_strict, inputs.api_server)
         {
-            egress.internal &= !rules.egress.forbids_internal;
-            egress.vips.iter().for_each(|vip| config.vips.update(vip, |it| it.egress = true));
+            egress.internal &= !settings.egress.forbids_internal;
+            for vip in &egress.vips {
+                config.vips.update(vip, |record| record.egress = true);
+            }
             services.insert(name.clone(), Arc::new(egress));
             *count += 1;
+
             if is_strict {
-                served.troubles.extend(make_strict(config, name, rules));
+                served.troubles.extend(make_strict(config, name, settings));
             }
         }
         config.services.insert(name.clone(), Arc::new(served));
     }
+
     let control_planes = inputs.control_planes.to_vec();
-    config.egress = Arc::new(Egress { services, settings: rules.egress.clone(), control_planes });
+    config.egress =
+        Arc::new(Egress { services, settings: settings.egress.clone(), control_planes });
+}
+
+fn limit_exceeded() -> ServiceCondition {
+    let text = format!(
+        "egress is off: the limit is {MAX_PER_NAMESPACE} Services per namespace and {MAX_SERVICES} in all"
+    );
+    ServiceCondition::new("TooMany", text)
 }
 
 /// A strict Service with an invalid annotation selects everything, and translates nothing.
@@ -71,28 +86,36 @@ fn read(
 ) -> Option<EgressService> {
     let result = parse(service, &served.vips, api_server)
         .and_then(|egress| limit_to_tunnels(config, egress));
-    let blocked =
-        || EgressService { selector: service.selector.clone(), ..EgressService::default() };
-    let report = |mut error: ServiceCondition| {
-        if is_strict {
+
+    match result {
+        Ok(egress) => Some(egress),
+        Err(mut error) if is_strict => {
             error.text += "; egress-strict drops the Pods' outside connections meanwhile";
+            served.troubles.push(error);
+            Some(EgressService { selector: service.selector.clone(), ..EgressService::default() })
         }
-        served.troubles.push(error);
-    };
-    result.map_err(report).ok().or_else(|| is_strict.then(blocked))
+        Err(error) => {
+            served.troubles.push(error);
+            None
+        }
+    }
 }
 
 fn make_strict(
     config: &mut Config,
     name: &Name,
-    rules: &settings::Services,
+    settings: &settings::Services,
 ) -> Option<ServiceCondition> {
     let features = Arc::make_mut(&mut config.features);
     features.strict_egress.insert(name.clone());
-    features.is_namespaced = rules.namespace.is_some();
+    features.is_namespaced = settings.namespace.is_some();
+    if !features.is_namespaced {
+        return None;
+    }
+
     let text = "kube-vip.io/egress-strict does not cover a Pod's first connections, because agents see only one \
                 namespace; unset svc_namespace";
-    features.is_namespaced.then(|| ServiceCondition::new("AnnotationUnclear", text.to_owned()))
+    Some(ServiceCondition::new("AnnotationUnclear", text.to_owned()))
 }
 
 /// A tunnel carries only its `allowedIPs`. A default route there often just admits clients, so it must be asked for.
@@ -104,19 +127,15 @@ fn limit_to_tunnels(
     if tunnels.is_empty() {
         return Ok(egress);
     }
-    let carried = tunnels.iter().flat_map(|tunnel| &tunnel.allowed_ips);
+
+    let carried: Vec<IpNet> =
+        tunnels.iter().flat_map(|tunnel| &tunnel.allowed_ips).copied().collect();
     if egress.allowed.is_empty() {
-        egress.allowed.extend(carried.clone().filter(|network| network.prefix_len() > 1));
+        egress.allowed.extend(carried.iter().filter(|network| network.prefix_len() > 1));
         egress.allowed.extend(tunnels.iter().map(|tunnel| tunnel.vip.trunc()).filter(is_network));
     }
-    let narrower = egress
-        .allowed
-        .iter()
-        .filter(|wanted| carried.clone().any(|network| network.contains(*wanted)));
-    let wider = carried
-        .clone()
-        .filter(|network| egress.allowed.iter().any(|wanted| wanted.contains(*network)));
-    egress.allowed = IpNet::aggregate(&narrower.chain(wider).copied().collect());
+
+    egress.allowed = intersection(&egress.allowed, &carried);
     if egress.allowed.is_empty() {
         let text = "egress is off: set kube-vip.io/egress-allowed-networks to networks in the tunnel's allowedIPs";
         return Err(ServiceCondition::new("InvalidAnnotation", text.to_owned()));
@@ -124,64 +143,90 @@ fn limit_to_tunnels(
     Ok(egress)
 }
 
+/// The address ranges that both lists cover.
+fn intersection(left: &[IpNet], right: &[IpNet]) -> Vec<IpNet> {
+    let mut common = Vec::new();
+    for (inner, outer) in [(left, right), (right, left)] {
+        for subnet in inner {
+            if outer.iter().any(|network| network.contains(subnet)) {
+                common.push(*subnet);
+            }
+        }
+    }
+    IpNet::aggregate(&common)
+}
+
 fn parse(
     service: &Service,
     addresses: &[IpAddr],
     api_server: Option<IpAddr>,
 ) -> Result<EgressService, ServiceCondition> {
-    let networks = |key| list(service, key, "networks like 192.0.2.0/24", words::network);
-    let ports = |key| list(service, key, "ports like tcp:443,udp:53,sctp:3868", port);
-    // Go kube-vip treats any non-empty value as true here.
-    let is_set = |key| {
-        service.annotations.get(key).is_some_and(|it| boolean(it).unwrap_or(!it.trim().is_empty()))
-    };
-    let v4 = addresses.iter().find(|it| it.is_ipv4());
-    let v6 = addresses
-        .iter()
-        .find(|it| it.is_ipv6())
-        .filter(|_| v4.is_none() || service.annotations.is_on("egress-ipv6"));
+    const NETWORKS: &str = "networks like 192.0.2.0/24";
+    const PORTS: &str = "ports like tcp:443,udp:53,sctp:3868";
+
+    let v4 = addresses.iter().find(|address| address.is_ipv4());
+    let uses_ipv6 = v4.is_none() || service.annotations.is_on("egress-ipv6");
+    let v6 = if uses_ipv6 { addresses.iter().find(|address| address.is_ipv6()) } else { None };
+
     Ok(EgressService {
         created: service.created.clone(),
         selector: service.selector.clone(),
         vips: v4.into_iter().chain(v6).copied().collect(),
-        ports: ports("egress-destination-ports")?,
-        flushed_ports: ports("egress-source-ports")?,
-        allowed: networks("egress-allowed-networks")?,
-        denied: networks("egress-denied-networks")?,
-        api_server: api_server.filter(|_| is_set("egress-detect-api-server")),
-        internal: is_set("egress-no-internal-traffic"),
+        ports: parse_list(service, "egress-destination-ports", PORTS, parse_port)?,
+        flushed_ports: parse_list(service, "egress-source-ports", PORTS, parse_port)?,
+        allowed: parse_list(service, "egress-allowed-networks", NETWORKS, words::network)?,
+        denied: parse_list(service, "egress-denied-networks", NETWORKS, words::network)?,
+        api_server: if is_set(service, "egress-detect-api-server") { api_server } else { None },
+        internal: is_set(service, "egress-no-internal-traffic"),
     })
 }
 
-fn list<T, C: FromIterator<T>>(
+/// Reads a flag for which Go kube-vip treats any non-empty value as true.
+fn is_set(service: &Service, key: &str) -> bool {
+    let Some(text) = service.annotations.get(key) else { return false };
+    boolean(text).unwrap_or(!text.trim().is_empty())
+}
+
+fn parse_list<T, C: FromIterator<T>>(
     service: &Service,
     key: &str,
     expected: &str,
     read: fn(&str) -> Option<T>,
 ) -> Result<C, ServiceCondition> {
-    let invalid = |cause| {
-        ServiceCondition::new(
-            "InvalidAnnotation",
-            format!("egress is off: invalid kube-vip.io/{key}: {cause}"),
-        )
-    };
-    let entries = || service.annotations.get(key).unwrap_or_default().lines().flat_map(words::list);
-    if entries().nth(MAX_ENTRIES).is_some() {
-        return Err(invalid(format!("more than {MAX_ENTRIES} entries")));
+    let text = service.annotations.get(key).unwrap_or_default();
+    let entries: Vec<_> = text.lines().flat_map(words::list).take(MAX_ENTRIES + 1).collect();
+    if entries.len() > MAX_ENTRIES {
+        return Err(invalid_list(key, &format!("more than {MAX_ENTRIES} entries")));
     }
-    entries()
-        .map(|it| {
-            read(it).ok_or_else(|| invalid(format!("expected {expected}, found {}", quote(it))))
-        })
-        .collect()
+
+    let mut values = Vec::new();
+    for entry in entries {
+        let Some(value) = read(entry) else {
+            return Err(invalid_list(key, &format!("expected {expected}, found {}", quote(entry))));
+        };
+        values.push(value);
+    }
+    Ok(C::from_iter(values))
 }
 
-fn port(text: &str) -> Option<(Protocol, u16)> {
+fn invalid_list(key: &str, cause: &str) -> ServiceCondition {
+    ServiceCondition::new(
+        "InvalidAnnotation",
+        format!("egress is off: invalid kube-vip.io/{key}: {cause}"),
+    )
+}
+
+fn parse_port(text: &str) -> Option<(Protocol, u16)> {
     let (name, number) = text.split_once(':').unwrap_or(("tcp", text));
     let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
         .into_iter()
-        .find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
-    Some((protocol, number.trim().parse().ok().filter(|it| *it != 0)?))
+        .find(|protocol| protocol.name().eq_ignore_ascii_case(name.trim()))?;
+
+    let port = number.trim().parse().ok()?;
+    if port == 0 {
+        return None;
+    }
+    Some((protocol, port))
 }
 
 #[cfg(test)]
