@@ -23,9 +23,10 @@ pub(super) enum Arrival {
 #[inline(always)]
 pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
     let position = mark::position(F::ttl(ip))?;
-    let is_agents = is_from_peer::<F>(ethernet, ip)
-        || position == mark::LAST && !owned::<F>(F::destination(ip));
-    is_agents.then_some(position)
+
+    let is_trusted = is_from_peer::<F>(ethernet, ip)
+        || (position == mark::LAST && !owned::<F>(F::destination(ip)));
+    is_trusted.then_some(position)
 }
 
 #[inline(always)]
@@ -33,9 +34,13 @@ pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool
     let Some(number) = maps::peer(ethernet.src_addr) else {
         return false;
     };
-    let Some(node) = NODES.get(number).filter(|_| number != u32::from(THIS_NODE)) else {
+    let Some(node) = NODES.get(number) else {
         return false;
     };
+    if number == u32::from(THIS_NODE) {
+        return false;
+    }
+
     // Clients on the peer's host share its MAC address, so exclude its source IP. Tunnel packets always come from its
     // data plane.
     F::source(ip) != F::of_node(node)

@@ -34,8 +34,10 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     if (arp.htype, arp.ptype, arp.hlen, arp.plen) != ETHERNET_IPV4 {
         return Action::Next;
     }
+
     // Called for every ARP packet, because it also updates the agent liveness state that other paths read.
     let accepts_all = abandoned::accepts_all_claims();
+
     // Any ARP packet with a VIP as sender address claims it: a reply, an announcement (RFC 5227 §1.1) or a request.
     if let Some(vip) = maps::vip(&V4::address(arp.spa)).filter(|vip| vip.flags & VIRTUAL != 0) {
         if accepts_all || nd::is_legitimate(vip, arp.sha) {
@@ -44,6 +46,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         event::conflict(ctx, ARP_CONFLICT, Address::from_v4(arp.spa), arp.sha);
         return Action::Drop;
     }
+
     if arp.oper != REQUEST {
         return Action::Next;
     }
@@ -53,17 +56,24 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     if abandoned::defers_to_kernel(vip) {
         return Action::Next;
     }
-    let own = maps::vip_mac(&V4::address(arp.tpa), ctx.ifindex());
-    let (true, Some(own)) = (ownership::owned(vip), own) else {
+
+    let own_mac = maps::vip_mac(&V4::address(arp.tpa), ctx.ifindex());
+    let (true, Some(own_mac)) = (ownership::owned(vip), own_mac) else {
         count::reason(Reason::ArpSwallowed);
         return Action::Drop;
     };
+
     // ARP probes (sender 0.0.0.0, RFC 5227 §2.1.1) are answered too, so that other hosts' duplicate address detection
     // works.
     arp.oper = REPLY;
-    (arp.tha, arp.tpa, arp.sha, arp.spa) = (arp.sha, arp.spa, own, arp.tpa);
+    let address = arp.tpa;
+    arp.tha = arp.sha;
+    arp.tpa = arp.spa;
+    arp.sha = own_mac;
+    arp.spa = address;
     ethernet.dst_addr = arp.tha;
-    ethernet.src_addr = own;
+    ethernet.src_addr = own_mac;
+
     count::reason(Reason::ArpAnswered);
     ctx.mark_as_own();
     Action::Transmit

@@ -25,11 +25,13 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
         return Verdict::UNBALANCED;
     };
+
     let host_address = frontend.flags & HOST_ADDRESS != 0;
     // A peer's health check must reach the exact backend.
     if host_address && F::ttl(ip) == PROBE_TTL {
         return Verdict::done(Action::Pass);
     }
+
     // The stages for other packets have no stack left for this call.
     if PLAIN
         && arrival == Arrival::Link
@@ -42,24 +44,27 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
     {
         return Verdict::done(Action::Next);
     }
+
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
 
-    let slot = pick::slot(frontend, hash::<F>(frontend, F::source(ip), F::destination(ip), ports));
-    let slot = match frontend.flags & CLIENT_AFFINITY {
-        0 => slot,
-        _ => maps::affinity(F::address(F::source(ip)), frontend.id, slot),
-    };
+    let hash = hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
+    let mut slot = pick::slot(frontend, hash);
+    if frontend.flags & CLIENT_AFFINITY != 0 {
+        slot = maps::affinity(F::address(F::source(ip)), frontend.id, slot);
+    }
+
     let position = match arrival {
         Arrival::Link => agent::position::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
     };
     let chosen = Chosen::new(frontend.flags, slot, position);
-    let ours = chosen.is_ours();
+    let is_ours = chosen.is_ours();
     // Includes SYNs, which must remove the NAT entry of an earlier connection from the same port.
     let may_be_translated = transport.is_tcp();
+
     // Established flows continue even if the frontend has no backends.
-    if ours || slot.was_here() {
+    if is_ours || slot.was_here() {
         let is_ongoing = transport.has_connections() && !transport.opens;
         if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
             return verdict;
@@ -67,10 +72,11 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         if ports.protocol == protocol::UDP {
             return Verdict::resume(chosen);
         }
-        if ours {
+        if is_ours {
             return if is_ongoing { Verdict::stray(chosen) } else { Verdict::open(chosen) };
         }
     }
+
     if slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
         return Verdict::resume(chosen);
     }

@@ -55,9 +55,12 @@ fn draft() -> Option<&'static mut CapturedPacket> {
 
 #[inline(always)]
 fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
-    let (parities, draft) = (counter_parities()?, draft()?);
+    let parities = counter_parities()?;
+    let draft = draft()?;
+
     let frame = if moment == ARRIVED {
-        (draft.time, draft.reasons) = (boot_time(), parities);
+        draft.time = boot_time();
+        draft.reasons = parities;
         if draft.time > deadline() {
             // SAFETY: as in `deadline`. A renewal that this overwrites is repeated.
             unsafe { (&raw mut CAPTURE.until).write_volatile(0) };
@@ -67,7 +70,9 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
         draft.reasons ^= parities;
         &mut draft.frames[1]
     };
-    (frame.length, frame.captured) = (packet.context().received() as u32, 0);
+
+    frame.length = packet.context().received() as u32;
+    frame.captured = 0;
     let mut cursor = Cursor::new(packet);
     // Overlapping pairs: LLVM compiles a check for one byte to `data < end`, from which Linux 5.10 learns no range
     // (kernel/bpf/verifier.c, `find_good_pkt_pointers`).
@@ -95,7 +100,9 @@ fn send(ctx: impl Hook, action: u64) -> Option<()> {
     // SAFETY: as in `deadline`.
     let pattern = unsafe { (&raw const CAPTURE.pattern).read_volatile() };
     let draft = draft()?;
-    (draft.ifindex, draft.action) = (ctx.ifindex(), action as u32);
+    draft.ifindex = ctx.ifindex();
+    draft.action = action as u32;
+
     let is_wanted =
         pattern == 0 || contains(&draft.frames[0], pattern) || contains(&draft.frames[1], pattern);
     // By value, the record would be copied to the stack.

@@ -44,6 +44,7 @@ impl Chosen {
         };
         let host_address = if self.host_address { HOST_ADDRESS } else { 0 };
         let restricted = if self.restricted { RESTRICTED } else { 0 };
+
         self.slot.to_bits() as u64 | position << POSITION | host_address | restricted
     }
 
@@ -53,6 +54,7 @@ impl Chosen {
             0 => None,
             position => Some(position - 1),
         };
+
         let slot = Slot::from_bits(word as u32);
         Self {
             slot,

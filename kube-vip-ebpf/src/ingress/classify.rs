@@ -36,10 +36,12 @@ pub(super) fn handle<F: Family>(
     let Some(ip) = cursor.take::<F::Header>() else {
         return NOT_OURS;
     };
+
     let bit = F::bit(F::destination(ip));
     // Avoids `Option`: kernels before 6.3 reject reading the uninitialised payload of `None`.
     let number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
     let protocol = number as u8;
+
     if number < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
         && let Some(transport) = transport::parse(&mut cursor, protocol)
@@ -50,6 +52,7 @@ pub(super) fn handle<F: Family>(
         }
         return balance::handle::<F, true>(arrival, ctx, ethernet, ip, transport);
     }
+
     if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
         return NOT_OURS;
     }

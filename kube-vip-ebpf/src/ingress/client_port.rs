@@ -23,34 +23,39 @@ pub(super) const PORT_ATTEMPTS: u32 = 8;
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let (_, ip, transport::Transport { ports, .. }) = transport::headers::<F>(packet)?;
     let backend = BACKENDS.get(chosen.slot.backend())?;
-    let (server, client) = (F::bytes(&backend.address), F::source(ip));
-    for turn in 0..2 * PORT_ATTEMPTS {
-        let number = turn % PORT_ATTEMPTS;
+    let server = F::bytes(&backend.address);
+    let client = F::source(ip);
+
+    for round in 0..2 * PORT_ATTEMPTS {
+        let attempt = round % PORT_ATTEMPTS;
         // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8).
-        if number > 0 && ports.protocol == protocol::SCTP {
+        if attempt > 0 && ports.protocol == protocol::SCTP {
             continue;
         }
-        let port = nth(ports, number);
+
+        let port = candidate_port(ports, attempt);
         let replies = Ports { source: backend.port, destination: port, ..ports };
         // Port 0 is reserved (RFC 6335 §6).
-        if port != 0 && reclaim::<F>(&F::tuple(server, client, replies), turn >= PORT_ATTEMPTS) {
+        if port != 0 && reclaim::<F>(&F::tuple(server, client, replies), round >= PORT_ATTEMPTS) {
             return Some(Verdict::begin(chosen, port));
         }
     }
+
     count::reason(Reason::FlowTableFull);
     None
 }
 
-/// The candidate port for attempt `number`; attempt 0 is the client's own.
+/// The port to try; attempt 0 is the client's own.
 #[inline(always)]
-pub(super) const fn nth(ports: Ports, number: u32) -> u16 {
+pub(super) const fn candidate_port(ports: Ports, attempt: u32) -> u16 {
     /// Excludes the system ports (RFC 6335 §6).
     const FIRST: u32 = 1024;
-    if number == 0 {
+    if attempt == 0 {
         return ports.source;
     }
+
     // Hashed, to avoid collisions with clients that allocate ports sequentially.
-    let mixed = (ports.source as u32 ^ number << 16 ^ (ports.destination as u32) << 8)
+    let mixed = (ports.source as u32 ^ attempt << 16 ^ (ports.destination as u32) << 8)
         .wrapping_mul(0x9e37_79b1);
     (FIRST + (mixed >> 16) % (65536 - FIRST)) as u16
 }
@@ -73,9 +78,11 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
         let _ = F::half().remove(record::flow_tuple::<F>(client, ports, vip));
         let _ = F::half().remove(reply);
     }
+
     let Some(vip) = maps::in_place(F::replies(), reply) else {
         return true;
     };
+
     let flow = record::flow_tuple::<F>(client, ports, vip);
     let now = maps::clock();
     let is_ongoing = maps::read(F::flows(), &flow, |backend| {
@@ -84,7 +91,9 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
             // The client's tuple now belongs to a flow to another backend.
             return false;
         }
-        let (marks, seen) = (backend.marks(), backend.seen());
+
+        let marks = backend.marks();
+        let seen = backend.seen();
         match ports.protocol {
             protocol::UDP => !is_over(now, seen) || !is_over(now, vip.seen()),
             _ if force => !has_ended(marks, seen, now),
@@ -94,6 +103,7 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     if is_ongoing == Some(true) {
         return false;
     }
+
     let _ = F::replies().remove(reply);
     true
 }

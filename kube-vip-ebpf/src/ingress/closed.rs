@@ -22,6 +22,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     if !budget::spend(F::FLOW_GROUP) {
         return None;
     }
+
     let ctx = packet.context();
     let mut cursor = Cursor::new(&mut packet);
     let _ethernet = cursor.take::<EthHdr>()?;
@@ -30,16 +31,21 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
         return None;
     };
     let mut transport = transport::parse(&mut cursor, protocol::TCP)?;
+
     let port = SETTINGS.get(0)?.closed_port;
     let here = F::of_node(NODES.get(THIS_NODE.into())?);
     if port == 0 || !F::is_answerable(here) {
         return None;
     }
-    let (client, vip, ports) = (F::source(ip), F::destination(ip), transport.ports);
+
+    let client = F::source(ip);
+    let vip = F::destination(ip);
+    let ports = transport.ports;
     let reply_ports = Ports { source: port, destination: ports.source, protocol: ports.protocol };
     let reply = F::tuple(here, client, reply_ports);
     // The source may be spoofed, so the record goes into the half-open table.
     F::half().insert(&reply, F::endpoint(vip, ports.destination, NO_BACKEND), 0).ok()?;
+
     transport.set_destination(ctx, port, F::change(vip, here));
     F::set_destination(ctx, ip, here);
     F::set_ttl(ctx, ip, DEFAULT_TTL);

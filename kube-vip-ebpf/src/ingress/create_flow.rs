@@ -34,71 +34,75 @@ fn handle<F: Family>(
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
+
     // The kernel would discard it, and the backend would seem not to answer.
     if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
     }
+
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let id = chosen.slot.backend();
     let backend = BACKENDS.get(id)?;
     let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
-    Some(if begin::<F>(&flow, &mut endpoint, port).is_some() {
+
+    if begin::<F>(&flow, &mut endpoint, port).is_some() {
         let bytes = length(ctx, F::length(ip));
-        deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen)
-    } else if port == 0 {
-        Verdict::client_port(chosen)
-    } else {
-        count::reason(Reason::FlowTableFull);
-        Verdict::done(Action::Drop)
-    })
+        return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
+    }
+    if port == 0 {
+        return Some(Verdict::client_port(chosen));
+    }
+
+    count::reason(Reason::FlowTableFull);
+    Some(Verdict::done(Action::Drop))
 }
 
 /// Sentinels outside the port range: the record has another backend, or does not exist.
-const OTHER: u32 = 1 << 16;
-const NONE: u32 = 2 << 16;
+const OTHER_BACKEND: u32 = 1 << 16;
+const NO_RECORD: u32 = 2 << 16;
 
 /// Records both directions of a new flow and sets its substitute port. `None` if an insert fails or another
 /// flow has the reply tuple.
 #[inline(always)]
 fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
-    let port_of_same = |other: &F::Endpoint| {
-        let same = F::parts(other) == F::parts(endpoint);
-        if same { u32::from(other.substitute_port()) } else { OTHER }
-    };
+
     let established = maps::inlined(F::flows(), flow);
-    let known = established.as_deref().map_or(NONE, port_of_same);
-    let fits = known < OTHER && ports.protocol != protocol::UDP;
-    let changed = port != 0 && port != ports.source;
+    let known_port = recorded_port::<F>(established.as_deref(), endpoint);
+    let can_reuse = known_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
+
+    let is_substituted = port != 0 && port != ports.source;
     if port != 0 {
-        *endpoint.client_port() = if changed { port } else { 0 };
-    } else if fits {
-        *endpoint.client_port() = known as u16;
+        *endpoint.client_port() = if is_substituted { port } else { 0 };
+    } else if can_reuse {
+        *endpoint.client_port() = known_port as u16;
     } else {
-        let half = maps::inlined(F::half(), flow).as_deref().map_or(NONE, port_of_same);
-        if half < OTHER {
-            *endpoint.client_port() = half as u16;
+        let half_port = recorded_port::<F>(maps::inlined(F::half(), flow).as_deref(), endpoint);
+        if half_port < OTHER_BACKEND {
+            *endpoint.client_port() = half_port as u16;
         }
     }
+
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
-    let whole =
+    let owns_reply =
         maps::inlined(F::replies(), &reply).map(|origin| reclaim::<F>(origin, flow, &reply));
-    if fits
-        && whole == Some(true)
+    if can_reuse
+        && owns_reply == Some(true)
         && let Some(established) = established
     {
         // An unexpected SYN must not break the established connection; the backend decides which is valid (RFC 5961
         // §4).
         *established.flags() &= !ENDS;
         *established.stamp() = 0;
-        *endpoint.client_port() = known as u16;
-        handshake::count(F::parts(endpoint).2, handshake::OPENED);
+        *endpoint.client_port() = known_port as u16;
+        handshake::count(backend_id::<F>(endpoint), handshake::OPENED);
         return Some(());
     }
-    if known != NONE {
+
+    if known_port != NO_RECORD {
         let _ = F::flows().remove(flow);
     }
-    match whole {
+    match owns_reply {
         Some(false) => return None,
         Some(true) if ports.protocol == protocol::UDP => {
             // The flow must be confirmed again by a new reply.
@@ -106,12 +110,16 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
         }
         _ => {}
     }
-    if direct_flows::has_reply::<F>(&reply) || !reserve::<F>(flow, &reply, F::parts(endpoint).2) {
+
+    if direct_flows::has_reply::<F>(&reply)
+        || !reserve::<F>(flow, &reply, backend_id::<F>(endpoint))
+    {
         return None;
     }
-    if changed {
+    if is_substituted {
         count::reason(Reason::PortChanged);
     }
+
     if ports.protocol == protocol::UDP {
         *endpoint.stamp() = maps::clock();
     } else if F::translation(flow).is_some() {
@@ -121,26 +129,43 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
     F::half().insert(flow, endpoint, 0).ok()
 }
 
+/// The substitute port of `record` if it has the same backend as `endpoint`, otherwise a sentinel.
+#[inline(always)]
+fn recorded_port<F: Family>(record: Option<&F::Endpoint>, endpoint: &F::Endpoint) -> u32 {
+    let Some(record) = record else { return NO_RECORD };
+
+    let has_same_backend = F::parts(record) == F::parts(endpoint);
+    if has_same_backend { u32::from(record.substitute_port()) } else { OTHER_BACKEND }
+}
+
+#[inline(always)]
+fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
+    let (_, _, id) = F::parts(record);
+    id
+}
+
 /// Reserves the reply tuple. Returns false if another flow has it.
 #[inline(always)]
 fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
     let mut origin = F::endpoint(vip, ports.destination, id);
-    *origin.client_port() = clients_port::<F>(flow, reply);
+    *origin.client_port() = original_port::<F>(flow, reply);
     let origin = &origin;
+
     if F::half().insert(reply, origin, maps::NO_EXIST).is_ok() {
-        handshake::count(F::parts(origin).2, handshake::OPENED);
+        handshake::count(backend_id::<F>(origin), handshake::OPENED);
         return true;
     }
-    let reuse = |origin: &mut F::Endpoint| {
+
+    let is_reused = maps::change(F::half(), reply, |origin| {
         let is_ours = reclaim::<F>(origin, flow, reply);
         // After an answer this may be a retransmission. Only the next answer can tell.
         if is_ours && origin.marks() & ANSWERED == 0 {
-            handshake::count(F::parts(origin).2, handshake::OPENED | handshake::RETRIED);
+            handshake::count(backend_id::<F>(origin), handshake::OPENED | handshake::RETRIED);
         }
         is_ours
-    };
-    maps::change(F::half(), reply, reuse) == Some(true)
+    });
+    is_reused == Some(true)
 }
 
 /// Like [`is_origin`], and clears [`DIRECT`] if so, because the client connects to the VIP again.
@@ -158,14 +183,16 @@ fn reclaim<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &F::Tupl
 fn is_origin<F: Family>(origin: &F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
     let (address, port, _) = F::parts(origin);
+
     address == vip
         && port == ports.destination
-        && origin.substitute_port() == clients_port::<F>(flow, reply)
+        && origin.substitute_port() == original_port::<F>(flow, reply)
 }
 
 /// The client's original port if it was substituted, otherwise 0.
 #[inline(always)]
-fn clients_port<F: Family>(flow: &F::Tuple, reply: &F::Tuple) -> u16 {
-    let ((_, _, ports), (_, _, back)) = (F::tuple_parts(flow), F::tuple_parts(reply));
-    if back.destination == ports.source { 0 } else { ports.source }
+fn original_port<F: Family>(flow: &F::Tuple, reply: &F::Tuple) -> u16 {
+    let (_, _, ports) = F::tuple_parts(flow);
+    let (_, _, reply_ports) = F::tuple_parts(reply);
+    if reply_ports.destination == ports.source { 0 } else { ports.source }
 }

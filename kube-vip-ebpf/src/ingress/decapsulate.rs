@@ -29,12 +29,14 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// `None` if parsing or resizing the frame fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
-    let ctx = packet.context();
     const NEXT: Verdict = Verdict::done(Action::Next);
     const NOT_OURS: Option<Verdict> = Some(NEXT);
+
+    let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
+
     // Each check tries an array first, which costs a third of a hash map lookup.
     if F::destination(outer) != F::of_node(NODES.get(THIS_NODE.into())?) {
         let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
@@ -44,21 +46,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             return Some(Verdict::UNBALANCED);
         }
     }
+
     let Some(inner) = cursor.take::<F::Header>() else {
         return NOT_OURS;
     };
     // Agents send no options and no extension headers.
-    let ours = F::bare(outer) == Some(F::ENCAPSULATED)
+    let is_ours = F::bare(outer) == Some(F::ENCAPSULATED)
         && mark::position(F::ttl(inner)).is_some()
         && (is_for_frontend::<F>(inner, &cursor)
             || maps::vip(&F::address(F::destination(inner))).is_some());
-    if !ours {
+    if !is_ours {
         return NOT_OURS;
     }
+
     let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
     if !matches_reverse_path::<F>(ctx, ethernet, sender) && is_for_other_host(ctx, ethernet) {
         return NOT_OURS;
     }
+
     if sender & LINKED != 0 {
         // A host without peers is not a tunnel endpoint, so it does not reject tunnel packets.
         if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
@@ -69,15 +74,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(Verdict::done(Action::Drop));
     }
 
-    let (destination, ether_type) = (ethernet.dst_addr, ethernet.ether_type);
+    let destination = ethernet.dst_addr;
+    let ether_type = ethernet.ether_type;
     packet.adjust_head(Headroom::Bytes(-(size_of::<F::Header>() as i32)))?;
     let mut cursor = Cursor::new(packet);
     let stripped = cursor.take::<EthHdr>()?;
+
     // Replace the router's MAC with the pseudo MAC that identifies the sender in `PEERS`.
     stripped.dst_addr = destination;
     stripped.src_addr = node::tunnelled(sender).octets;
     stripped.ether_type = ether_type;
     count::reason(Reason::Decapsulated);
+
     Some(match classify::handle::<F>(Arrival::Tunnel, ctx, stripped, cursor) {
         // Peers never nest tunnels, and a packet that misses the filter must not reach this host's own ports.
         Verdict::DECAPSULATE | NEXT => Verdict::UNBALANCED,
@@ -90,6 +98,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 fn is_for_frontend<F: Family>(ip: &F::Header, cursor: &Cursor<'_>) -> bool {
     let Some(protocol) = F::bare(ip) else { return false };
     let Some([_, _, high, low]) = cursor.peek::<Word>() else { return false };
+
     let ports = Ports { source: 0, destination: u16::from_be_bytes([high, low]), protocol };
     maps::is_frontend(F::frontend_key(F::destination(ip), ports))
 }

@@ -23,6 +23,7 @@ pub(super) fn known<F: Family>(
     chosen: Chosen,
 ) -> Option<Verdict> {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
+
     // Ports are reused, so a SYN always goes through flow creation, here or on another host.
     if transport.opens {
         if !chosen.is_ours() {
@@ -33,6 +34,7 @@ pub(super) fn known<F: Family>(
         }
         return None;
     }
+
     let endpoint = maps::in_place(F::flows(), &flow)?;
     if transport.is_udp() {
         // UDP flows end only by timeout or backend removal.
@@ -40,7 +42,8 @@ pub(super) fn known<F: Family>(
             return None;
         }
     } else {
-        let (signs, marks) = (transport.signs, endpoint.marks());
+        let signs = transport.signs;
+        let marks = endpoint.marks();
         if signs.fin || signs.rst || marks & ENDS != 0 {
             if chosen.may_be_elsewhere() && has_ended(marks, endpoint.seen(), maps::clock()) {
                 return None;
@@ -48,6 +51,7 @@ pub(super) fn known<F: Family>(
             record::track_close::<F>(&flow, record::flag_bits(signs), CLIENT_DONE);
         }
     }
+
     Some(to::<F>(ctx, ip, transport, endpoint, length, chosen))
 }
 
@@ -61,7 +65,8 @@ pub(super) fn to<F: Family>(
     length: u64,
     chosen: Chosen,
 ) -> Verdict {
-    count::sent(ctx, rewrite::<F>(ctx, ip, transport, endpoint, chosen.from_agent()), length);
+    let backend = rewrite::<F>(ctx, ip, transport, endpoint, chosen.from_agent());
+    count::sent(ctx, backend, length);
     Verdict::done(Action::Pass)
 }
 
@@ -76,11 +81,13 @@ pub(super) fn rewrite<F: Family>(
 ) -> u32 {
     let (address, port, backend) = F::parts(endpoint);
     let change = F::change(F::destination(ip), address);
+
     F::set_destination(ctx, ip, address);
     transport.set_destination(ctx, port, change);
     if endpoint.substitute_port() != 0 {
         transport.set_source(ctx, endpoint.substitute_port());
     }
+
     if from_agent {
         F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
         count::reason(Reason::DeliveredForPeer);
@@ -95,6 +102,7 @@ fn is_ongoing<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
     if !is_in_service::<F>(endpoint) {
         return false;
     }
+
     let now = maps::clock();
     let alive = !is_over(now, endpoint.seen());
     if alive && endpoint.seen() != now {

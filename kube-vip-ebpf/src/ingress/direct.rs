@@ -97,8 +97,10 @@ fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 
 fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::Endpoint) -> bool {
     let (client, backend, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, record);
+
     maps::in_place(F::replies(), &reply).is_some_and(|origin| {
-        F::parts(origin).0 == backend && origin.substitute_port() == ports.source
+        let (address, ..) = F::parts(origin);
+        address == backend && origin.substitute_port() == ports.source
     })
 }
 

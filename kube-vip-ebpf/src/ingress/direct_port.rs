@@ -4,7 +4,7 @@ use kube_vip_common::backend::NO_BACKEND;
 use kube_vip_common::flow::DIRECT;
 use kube_vip_common::stats::Reason;
 
-use super::client_port::{PORT_ATTEMPTS, nth, reclaim};
+use super::client_port::{PORT_ATTEMPTS, candidate_port, reclaim};
 use super::{Action, Verdict, locate};
 use crate::family::{Family, Ports, Record as _};
 use crate::hook::Hook;
@@ -20,6 +20,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
         count::reason(Reason::FlowTableFull);
         return Verdict::done(Action::Drop).pack();
     }
+
     count::reason(Reason::PortChanged);
     Verdict::done(Action::Pass).pack()
 }
@@ -33,9 +34,10 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     let ctx = packet.context();
     let (_, ip, mut transport) = locate::headers::<F>(packet)?;
     for attempt in 1..PORT_ATTEMPTS {
-        let port = nth(transport.ports, attempt);
+        let port = candidate_port(transport.ports, attempt);
         let ports = Ports { destination: port, ..transport.ports.reversed() };
         let reply = F::tuple(F::destination(ip), F::source(ip), ports);
+
         if reclaim::<F>(&reply, false) {
             if !insert::<F>(&reply, transport.ports.source) {
                 return None;

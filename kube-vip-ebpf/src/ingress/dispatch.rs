@@ -39,6 +39,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
                 return word;
             }
         }
+
         if word & KIND == DECAPSULATE {
             word = decapsulate::run::<F>(packet, 0);
             if Verdict::is_final(word) {
@@ -48,6 +49,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         if word & KIND == SLOW_PATH {
             word = unusual::<F>(packet);
         }
+
         if word & KIND == RESUME {
             word = resume::run::<F>(packet, word & !KIND);
             if word & KIND == OPEN {
@@ -58,12 +60,14 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
             word = open::run::<F>(packet, word & !KIND);
         }
     }
+
     if word & KIND == BEGIN {
         word = begin::<F>(packet, word);
         if Verdict::is_final(word) {
             return word;
         }
     }
+
     let maybe_nat = word & KIND == MAYBE_NAT;
     // A connection without a flow record may have used NAT before its slot moved.
     if word & KIND == NAT || word & KIND == STRAY || maybe_nat {
@@ -75,12 +79,14 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
             word = nat_miss::run::<F>(packet, word & !KIND);
         }
     }
+
     if word & KIND == NAT_OPEN {
         word = nat_open::<F>(packet, word);
     }
     if word & KIND == UNESTABLISHED {
-        word = lost::<F>(packet, word);
+        word = unknown_connection::<F>(packet, word);
     }
+
     if word & KIND == UNBALANCED {
         word = nat_reply::run::<F>(packet, word);
         if Verdict::is_final(word) {
@@ -88,6 +94,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         }
         word = unbalanced::<F>(packet, word);
     }
+
     if word & FIRST_FRAGMENT != 0 {
         word = fragments::remember::<F>(packet, word);
     }
@@ -110,6 +117,7 @@ fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
     if word & KIND == FOLLOW {
         word = fragments::follow::<F>(packet, 0);
     }
+
     if word & KIND == ERROR {
         word = nat_error::run::<F>(packet, 0);
     }
@@ -125,6 +133,7 @@ fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     if !budget::spend(F::FLOW_GROUP) {
         return over_budget(word);
     }
+
     word = create_flow::run::<F>(packet, word & !KIND);
     if word & KIND == CLIENT_PORT {
         word = client_port::run::<F>(packet, word & !KIND);
@@ -142,16 +151,19 @@ fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64
     if word & KIND != NAT_OPEN {
         return word;
     }
+
     word = nat_open::run::<F>(packet, word & !KIND);
     if word & KIND == NAT_PORT && !budget::spend(F::NAT_GROUP) {
         return over_budget(word);
     }
+
     for _ in 0..nat_port::MAX_ROUNDS {
         if word & KIND != NAT_PORT {
             break;
         }
         word = nat_port::run::<F>(packet, word & !KIND);
     }
+
     if word & KIND == NAT_BEGIN {
         word = nat_begin::run::<F>(packet, word & !KIND);
     }
@@ -166,7 +178,7 @@ fn over_budget(word: u64) -> u64 {
 
 /// Stages for a packet of an unknown connection.
 #[inline(always)]
-fn lost<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
+fn unknown_connection<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word = stray::run::<F>(packet, word & !KIND);
     if word & KIND == UNKNOWN {
         word = uncopied::run::<F>(packet, word & !KIND);
@@ -186,12 +198,14 @@ fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u
     if word & KIND == UNBALANCED {
         word = unbalanced::run::<F>(packet, word);
     }
+
     if word & KIND == DIRECT {
         word = direct::run::<F>(packet, word);
         if word & KIND == DIRECT_PORT {
             word = direct_port::run::<F>(packet, word);
         }
     }
+
     if word & KIND == GUARDED {
         word = guarded::run::<F>(packet, word);
     }

@@ -29,20 +29,24 @@ pub(super) fn handle<F: Family>(
     if cursor.peek::<[u8; 2]>()? != request {
         return None;
     }
+
     let [kind, code, check @ ..] = cursor.take::<[u8; 4]>()?;
     if !is_unicast(ethernet) || !ownership::receives(vip) {
         count::reason(Reason::EchoSwallowed);
         return Some(Action::Drop);
     }
+
     // Swapping the addresses does not affect the checksum; only the type does.
     let change = Sum::default()
         .remove(u16::from_ne_bytes([*kind, *code]).into())
         .add(u16::from_ne_bytes([reply, *code]).into());
     *check = change.update(u16::from_ne_bytes(*check)).to_ne_bytes();
     *kind = reply;
+
     F::turn(ip);
     F::set_ttl(ctx, ip, DEFAULT_TTL);
     turn(ethernet);
+
     count::reason(Reason::EchoAnswered);
     Some(Action::Transmit)
 }

@@ -26,20 +26,25 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
-    let (ethernet, ip) = (cursor.take::<EthHdr>()?, cursor.take::<F::Header>()?);
+    let ethernet = cursor.take::<EthHdr>()?;
+    let ip = cursor.take::<F::Header>()?;
+
     let address = F::address(F::destination(ip));
     if maps::vip(&address)?.flags & EGRESS == 0 || is_for_other_host(ctx, ethernet) {
         return None;
     }
+
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
     let block = block::<F>(ctx, &mut cursor, protocol)?;
     // One tunnel at most, even while hosts disagree about a block.
     if !node::is_tunnelled(&ethernet.src_addr)
         && let Some(node) = maps::egress_tunnel(&address, block)
     {
-        let (target, position) = (Target::via(node, Slot::NONE), mark::entry(F::ttl(ip)));
+        let target = Target::via(node, Slot::NONE);
+        let position = mark::entry(F::ttl(ip));
         return Some(Verdict::tunnel(TunnelTarget { target, position }));
     }
+
     count::reason(Reason::PassedUp);
     Some(Verdict::done(Action::Pass))
 }
@@ -51,24 +56,29 @@ fn block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Op
         let transport = transport::parse(cursor, protocol)?;
         let port = transport.ports.destination;
         let is_reserved =
-            egress::is_usable(egress::block(port)) || protocol == protocol::UDP && port < 1024;
+            egress::is_usable(egress::block(port)) || (protocol == protocol::UDP && port < 1024);
         return (is_reserved && !transport.opens).then_some(egress::block(port));
     }
     if protocol != F::ICMP {
         return Some(egress::PORTLESS);
     }
-    if error::is_one::<F>(cursor) {
+
+    if error::is_icmp_error::<F>(cursor) {
         cursor.skip(8);
         let quoted = cursor.take::<F::Header>()?;
         let protocol = F::payload(ctx, quoted, cursor).protocol()?;
         let [port, _, _, _, identifier, ..] = cursor.take::<[u8; 8]>()?;
-        let block = match protocol {
-            _ if protocol == F::ICMP => *identifier,
-            _ if has_ports(protocol) => *port,
-            _ => return Some(egress::PORTLESS),
+
+        let block = if protocol == F::ICMP {
+            *identifier
+        } else if has_ports(protocol) {
+            *port
+        } else {
+            return Some(egress::PORTLESS);
         };
         return (block != egress::PORTLESS).then_some(block);
     }
+
     let [kind, _, _, _, identifier, ..] = cursor.take::<[u8; 8]>()?;
     let echo_reply = if F::IS_V4 { 0 } else { 129 };
     (*kind == echo_reply && egress::is_usable(*identifier)).then_some(*identifier)

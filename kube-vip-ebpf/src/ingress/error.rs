@@ -25,7 +25,7 @@ type Head = [[u8; 2]; 4];
 
 /// Whether the ICMP message at the cursor is an error that quotes a packet.
 #[inline(always)]
-pub(super) fn is_one<F: Family>(cursor: &Cursor<'_>) -> bool {
+pub(super) fn is_icmp_error<F: Family>(cursor: &Cursor<'_>) -> bool {
     cursor.peek::<u8>().is_some_and(F::is_error)
 }
 
@@ -47,7 +47,7 @@ pub(super) struct IcmpError<'a, F: Family> {
 
 /// Parses an ICMP error; `None` unless it is valid and quotes TCP, UDP or SCTP.
 #[inline(always)]
-pub(super) fn quoting<'a, F: Family>(
+pub(super) fn parse<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
 ) -> Option<IcmpError<'a, F>> {
     let ctx = packet.context();
@@ -57,6 +57,7 @@ pub(super) fn quoting<'a, F: Family>(
     if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
         return None;
     }
+
     let [type_and_code, error, _, _] = cursor.take::<Head>()?;
     let quoted = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, quoted, &mut cursor).protocol()?;
@@ -64,11 +65,13 @@ pub(super) fn quoting<'a, F: Family>(
         return None;
     }
     let [source, destination, _, check] = cursor.take::<Head>()?;
+
     // Bytes beyond the IP length are not covered by the checksum.
     let end = cursor.offset(ctx) - size_of::<EthHdr>();
     if F::source(quoted) != F::destination(ip) || end as u64 > F::length(ip).into() {
         return None;
     }
+
     Some(IcmpError {
         ethernet,
         ip,
@@ -92,8 +95,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol, .. } =
-        quoting::<F>(packet)?;
-    let (client, vip) = (F::destination(quoted), F::source(quoted));
+        parse::<F>(packet)?;
+    let client = F::destination(quoted);
+    let vip = F::source(quoted);
+
     // Ports in the client → VIP direction.
     let ports = Ports {
         source: u16::from_be_bytes(*destination),
@@ -103,10 +108,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let frontend = maps::frontend(F::frontend_key(vip, ports))?;
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
+
     let slot = pick::slot(frontend, balance::hash::<F>(frontend, client, vip, ports));
     let from_agent = agent::position::<F>(ethernet, ip).is_some();
-    let ours = from_agent || slot.node() == THIS_NODE || !slot.is_some();
-    if ours || slot.was_here() {
+    let is_ours = from_agent || slot.node() == THIS_NODE || !slot.is_some();
+
+    if is_ours || slot.was_here() {
         let flow = F::tuple(client, vip, ports);
         if let Some(endpoint) = record::flow::<F>(&flow).or_else(|| record::half::<F>(&flow)) {
             let (address, port, backend) = F::parts(&endpoint);
@@ -115,27 +122,34 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
                 0 => *destination,
                 changed => changed.to_be_bytes(),
             };
-            let in_ports = swapped(*source, port).join(swapped(*destination, client_port));
-            let in_check = follow(protocol, check, F::change(vip, address).join(in_ports));
+
+            let ports_delta = port_delta(*source, port).join(port_delta(*destination, client_port));
+            let check_delta =
+                update_quoted_checksum(protocol, check, F::change(vip, address).join(ports_delta));
             // The address changes twice: in the quoted header and in the outer header.
-            let in_message = F::error_change(vip, address).join(F::error_change(vip, address));
+            let address_delta = F::error_change(vip, address).join(F::error_change(vip, address));
             // The error's checksum cancels out the changes of address below.
-            ctx.update_packet_sum(Sum::default().add(in_message.checksum().into()));
-            let sum = in_message.join(in_ports).join(in_check);
+            ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
+            let sum = address_delta.join(ports_delta).join(check_delta);
             *error = sum.update(u16::from_ne_bytes(*error)).to_ne_bytes();
-            (*source, *destination) = (port, client_port);
+
+            *source = port;
+            *destination = client_port;
             F::set_source(ctx, quoted, address);
             F::set_destination(ctx, ip, address);
             if from_agent {
                 F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
                 count::reason(Reason::DeliveredForPeer);
             }
+
             count::sent(ctx, backend, bytes);
             return Some(Verdict::done(Action::Pass));
         }
-        if ours {
+
+        if is_ours {
             // Without this, a connection whose slot has moved could not discover its path MTU.
-            if (F::ttl(ip) == mark::ttl(0) || mark::entry(F::ttl(ip)) == 0)
+            let is_first_attempt = F::ttl(ip) == mark::ttl(0) || mark::entry(F::ttl(ip)) == 0;
+            if is_first_attempt
                 && !is_for_other_host(ctx, ethernet)
                 && let Some(stray) = maps::in_place(F::strays(), &flow)
                 && let Some(verdict) =
@@ -144,14 +158,16 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
                 count::reason(Reason::StrayLed);
                 return Some(verdict);
             }
-            let left = frontend.flags & HOST_ADDRESS != 0 && !from_agent;
-            if left || is_for_other_host(ctx, ethernet) {
+
+            let is_left_to_kernel = frontend.flags & HOST_ADDRESS != 0 && !from_agent;
+            if is_left_to_kernel || is_for_other_host(ctx, ethernet) {
                 return Some(Verdict::done(Action::Pass));
             }
             count::reason(Reason::ErrorUnmatched);
             return Some(Verdict::done(Action::Drop));
         }
     }
+
     let hop = maps::node(slot).map(F::hop).filter(|hop| hop.ifindex != 0);
     Some(match hop {
         None => forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr),
@@ -165,18 +181,19 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
 /// The checksum delta for a changed port.
 #[inline(always)]
-pub(super) fn swapped(old: [u8; 2], new: [u8; 2]) -> Sum {
+pub(super) fn port_delta(old: [u8; 2], new: [u8; 2]) -> Sum {
     Sum::default().remove(u16::from_ne_bytes(old).into()).add(u16::from_ne_bytes(new).into())
 }
 
 /// Applies `change` to a quoted UDP checksum and returns the resulting ICMP checksum delta. The TCP checksum is
 /// beyond the eight quoted bytes, and receivers ignore it.
 #[inline(always)]
-pub(super) fn follow(protocol: u8, check: &mut [u8; 2], change: Sum) -> Sum {
+pub(super) fn update_quoted_checksum(protocol: u8, check: &mut [u8; 2], change: Sum) -> Sum {
     let before = u16::from_ne_bytes(*check);
     if protocol != protocol::UDP || before == 0 {
         return Sum::default();
     }
+
     let after = checksum::udp(change.update(before));
     *check = after.to_ne_bytes();
     Sum::default().remove(before.into()).add(after.into())

@@ -33,10 +33,12 @@ use crate::{abandoned, count, ethertype, record, relay_cache};
 pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     let headers = expected!(Cursor::new(packet).take::<Headers<V4>>());
-    if headers.0.ether_type == ethertype::IPV4 {
+    let Both(ethernet, _) = headers;
+    if ethernet.ether_type == ethertype::IPV4 {
         return balance::<V4>(ctx, headers);
     }
-    if !family::has_v6() || headers.0.ether_type != ethertype::IPV6 {
+
+    if !family::has_v6() || ethernet.ether_type != ethertype::IPV6 {
         return decline();
     }
     balance::<V6>(ctx, expected!(Cursor::new(packet).take()))
@@ -48,6 +50,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     if !plain::is_plain::<F>(ip) {
         return decline();
     }
+
     let filter = expected!(FILTER.get(TRANSPORT));
     let bit = F::bit(F::destination(ip));
     if !bit.is_set(filter) && !bit.with_port(ports::<F>(ip, transport).destination).is_set(filter) {
@@ -56,6 +59,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     if capture::is_on() || trace::is_on() {
         return decline();
     }
+
     let Some(frontend) =
         maps::cached_frontend(F::frontend_key(F::destination(ip), ports::<F>(ip, transport)))
     else {
@@ -78,6 +82,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         {
             return decline();
         }
+
         let slot = pick::inlined(frontend, hash::<F>(frontend, ip, transport))?;
         if slot.node() > THIS_NODE {
             return forward::<F>(ctx, ethernet, ip, frontend, slot);
@@ -91,16 +96,19 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     {
         return deliver::<F>(ctx, ip, transport, frontend, endpoint);
     }
+
     cold_path();
     count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
-    let chosen = match is_marked::<F>(ip) {
-        true => Chosen::new(
+    let chosen = if is_marked::<F>(ip) {
+        Chosen::new(
             frontend.flags,
             pick::slot(*frontend, hash::<F>(frontend, ip, transport)),
             Some(0),
-        ),
-        false => Chosen::new(frontend.flags, slot, None),
+        )
+    } else {
+        Chosen::new(frontend.flags, slot, None)
     };
+
     if !opens::<F>(ip, transport) {
         return Some(if is_udp::<F>(ip) {
             Verdict::resume(chosen)
@@ -108,6 +116,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
             Verdict::stray(chosen)
         });
     }
+
     let is_admitted =
         chosen.slot.node() == THIS_NODE && !chosen.restricted && frontend.interval == 0;
     let verdict = if is_admitted { Verdict::begin(chosen, 0) } else { Verdict::open(chosen) };
@@ -143,13 +152,14 @@ fn forward<F: Family>(
 ) -> Option<Verdict> {
     if slot.has_history() {
         cold_path();
-        if slot.was_here() || is_udp::<F>(ip) && visit::may_know_better(frontend) {
+        if slot.was_here() || (is_udp::<F>(ip) && visit::may_know_better(frontend)) {
             return decline();
         }
     }
     if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
+
     let node = expected!(maps::node(slot));
     let hop = F::hop(node);
     if hop.ifindex != ctx.ifindex()
@@ -158,6 +168,7 @@ fn forward<F: Family>(
     {
         return decline();
     }
+
     if hop.way != LINK {
         cold_path();
         count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
@@ -169,8 +180,10 @@ fn forward<F: Family>(
     if is_same_mac(&ethernet.src_addr, &hop.mac.octets) {
         return decline();
     }
+
     frame::set_addresses(ethernet, frame::addresses_of(hop));
     F::set_ttl(ctx, ip, mark::ttl(0));
+
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
     count::sent(ctx, slot.backend(), bytes);
@@ -198,6 +211,7 @@ fn deliver<F: Family>(
         }
         rewrite::<F>(ctx, ip, transport, protocol::TCP, endpoint)
     };
+
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
     count::sent(ctx, backend, bytes);
@@ -211,8 +225,13 @@ fn track_close(endpoint: &mut impl Record, bits: u8) -> Option<()> {
     if has_ended(endpoint.marks(), endpoint.seen(), now) {
         return decline();
     }
-    let has = |flag| bits & flag != 0;
-    let flags = TcpFlags { syn: has(SYN), ack: has(ACK), fin: has(FIN), rst: has(RST) };
+
+    let flags = TcpFlags {
+        syn: bits & SYN != 0,
+        ack: bits & ACK != 0,
+        fin: bits & FIN != 0,
+        rst: bits & RST != 0,
+    };
     record::apply_close(endpoint, record::flag_bits(flags), CLIENT_DONE, now);
     Some(())
 }
@@ -227,6 +246,7 @@ fn rewrite<F: Family>(
 ) -> u32 {
     let length = F::length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
     let pseudo_header = F::pseudo(F::source(ip), F::destination(ip), protocol, length);
+
     let ports = Ports { protocol, ..ports::<F>(ip, transport) };
     let transport = Transport::plain(ctx, pseudo_header, ports, transport);
     deliver::rewrite::<F>(ctx, ip, transport, endpoint, is_marked::<F>(ip))

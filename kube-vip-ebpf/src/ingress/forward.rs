@@ -79,6 +79,7 @@ pub(super) fn handle<F: Family>(
     let Some(node) = node.filter(|node| F::hop(node).ifindex != 0) else {
         return dropped(ctx, Reason::NoNextHop, ethernet.src_addr);
     };
+
     let hop = F::hop(node);
     // A client with the node's source MAC runs on that node, whatever its IP address.
     let is_from_node = hop.way == LINK && hop.mac.octets == ethernet.src_addr;
@@ -87,6 +88,7 @@ pub(super) fn handle<F: Family>(
     if is_from_node && F::ttl(ip) == mark::RETURNED_TTL {
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
     }
+
     if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) {
         return Verdict::nat(chosen);
     }
@@ -116,9 +118,9 @@ pub(super) fn to<F: Family>(
     hop: &Hop,
     target: Target,
 ) -> Verdict {
-    let stays = hop.ifindex == ctx.ifindex();
+    let is_same_interface = hop.ifindex == ctx.ifindex();
     // A frame flooded by the switch is forwarded by the host that it is addressed to.
-    let is_flooded = if stays {
+    let is_flooded = if is_same_interface {
         ethernet.dst_addr != hop.source_mac.octets && !ctx.is_for_host()
     } else {
         is_for_other_host(ctx, ethernet)
@@ -126,6 +128,7 @@ pub(super) fn to<F: Family>(
     if is_flooded {
         return Verdict::done(flooded());
     }
+
     if mark::is_spent(F::ttl(ip)) {
         return dropped(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
     }
@@ -135,6 +138,7 @@ pub(super) fn to<F: Family>(
     if hop.mac.octets == ethernet.src_addr {
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
     }
+
     count::sent(ctx, target.backend(), length(ctx, F::length(ip)));
     towards::<F>(ctx, ethernet, ip, hop, mark::entry(F::ttl(ip)))
 }

@@ -20,8 +20,8 @@ use crate::hook::Hook;
 use crate::maps::{self, Entries as _, FRAGS_REF};
 use crate::packet::Packet;
 
-stage!(remember[remember4, remember6, tc_remember4, tc_remember6] = raw(first));
-stage!(follow[follow4, follow6, tc_follow4, tc_follow6] = raw(later));
+stage!(remember[remember4, remember6, tc_remember4, tc_remember6] = raw(first_fragment));
+stage!(follow[follow4, follow6, tc_follow4, tc_follow6] = raw(later_fragment));
 
 /// Saves the fragment key before the first fragment is rewritten.
 #[inline(always)]
@@ -31,38 +31,40 @@ pub(super) fn begin<F: Family>(ip: &F::Header, id: u32) {
 
 /// Records a first fragment's packed verdict and rewritten headers.
 #[inline(always)]
-fn first<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
-    if written::<F>(packet, verdict).is_none()
+fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
+    if record_fate::<F>(packet, verdict).is_none()
         && let Some(key) = maps::kept_fragment()
     {
         // Remove any stale entry, so that later fragments do not follow an earlier packet with the same id.
         let _ = FRAGS_REF.remove(key);
     }
+
     budget::spend(Group::Fragments);
     verdict
 }
 
 #[inline(always)]
-fn written<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Option<()> {
+fn record_fate<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Option<()> {
     let key = maps::kept_fragment()?;
     let mut cursor = Cursor::new(packet);
     let link = cursor.take::<[Word; 3]>()?.map(u32::from_ne_bytes);
     cursor.take::<[u8; 2]>()?;
     let ip = cursor.take::<F::Header>()?;
-    let is_virtual =
-        |key: &FragmentKey| maps::vip(&key.destination).is_some_and(|vip| vip.flags & VIRTUAL != 0);
+
     // Record nothing for dropped, unrelated or rejected packets: later fragments must not trigger more errors.
-    let nothing = [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
-    if nothing.contains(&verdict) || Verdict::is_refusal(verdict) {
+    let unrecorded = [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
+    if unrecorded.contains(&verdict) || Verdict::is_refusal(verdict) {
         return None;
     }
+
     // Unmodified fragments to a host address pass anyway and need no entry.
     if verdict == Verdict::done(Action::Pass).pack()
         && F::bytes(&key.destination) == F::destination(ip)
-        && !is_virtual(key)
+        && maps::vip(&key.destination).is_none_or(|vip| vip.flags & VIRTUAL == 0)
     {
         return None;
     }
+
     let fate = Fate {
         verdict,
         source: F::address(F::source(ip)),
@@ -75,27 +77,30 @@ fn written<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Optio
 
 /// Applies the first fragment's rewrite and verdict to a later fragment.
 #[inline(always)]
-fn later<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    followed::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
+fn later_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
+    apply_fate::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
 }
 
 #[inline(always)]
-fn followed<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
-    let ctx = packet.context();
+fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     const PASS: u64 = Verdict::done(Action::Pass).pack();
     const NOT_OURS: u64 = Verdict::done(Action::Next).pack();
+
+    let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     if F::payload(ctx, ip, &mut cursor) != Payload::LaterFragment {
         return None;
     }
+
     let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
         return Some(NOT_OURS);
     };
     if is_for_other_host(ctx, ethernet) {
         return Some(PASS);
     }
+
     let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, ARRIVED);
     let Some(fate) = maps::fate(&FragmentKey::from_words(key)) else {
         // Unknown fragments to a host address or the service proxy are left for the kernel to reassemble.
@@ -113,16 +118,20 @@ fn followed<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
             return None;
         }
     }
+
     if fate.verdict != PASS {
         let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
-        let to = [a, b, c, d, e, f];
-        if to == ethernet.src_addr && mark_progress(F::ttl(ip).into(), fate.ttl) != FORWARD {
+        let next_mac = [a, b, c, d, e, f];
+        if next_mac == ethernet.src_addr && mark_progress(F::ttl(ip).into(), fate.ttl) != FORWARD {
             count::reason(Reason::BackToSender);
             return None;
         }
-        (ethernet.dst_addr, ethernet.src_addr) = (to, [g, h, i, j, k, l]);
+        ethernet.dst_addr = next_mac;
+        ethernet.src_addr = [g, h, i, j, k, l];
     }
-    let (source, destination) = (F::bytes(&fate.source), F::bytes(&fate.destination));
+
+    let source = F::bytes(&fate.source);
+    let destination = F::bytes(&fate.destination);
     if source != F::source(ip) {
         F::set_source(ctx, ip, source);
     }
@@ -133,6 +142,7 @@ fn followed<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     if ttl != F::ttl(ip) {
         F::set_ttl(ctx, ip, ttl);
     }
+
     count::reason(Reason::FragmentFollowed);
     Some(fate.verdict)
 }

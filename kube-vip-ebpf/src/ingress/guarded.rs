@@ -19,6 +19,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
         Some(false) => (Reason::PassedUp, Action::Pass),
         _ => (Reason::NotServed, Action::Drop),
     };
+
     count::reason(reason);
     Verdict::done(action).pack()
 }
@@ -30,6 +31,7 @@ fn begins<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
+
     match F::payload(ctx, ip, &mut cursor).protocol()? {
         protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens),
         // A datagram is a reply only if a connected socket matches it.

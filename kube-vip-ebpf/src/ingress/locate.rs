@@ -55,7 +55,9 @@ impl TransportOffset {
         packet: &'a mut Packet<'_, impl Hook>,
     ) -> Option<Headers<'a, F>> {
         let mut cursor = Cursor::new(packet);
-        let (ethernet, ip) = (cursor.take()?, cursor.take()?);
+        let ethernet = cursor.take()?;
+        let ip = cursor.take()?;
+
         cursor.skip(self.offset as usize);
         Some((ethernet, ip, transport::parse(&mut cursor, self.protocol)?))
     }
@@ -86,6 +88,7 @@ fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
+
     match F::payload(Shallow(ctx), ip, &mut cursor).protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             Some(TransportOffset::of::<F>(protocol, &cursor, ctx))

@@ -54,6 +54,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
         return word;
     };
+
     if !is_near_mark(F::ttl(ip)) || agent::is_from_peer::<F>(ethernet, ip) {
         return word;
     }

@@ -131,6 +131,7 @@ fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
     let Some(mut ethernet) = cursor.take::<EthHdr>() else {
         return Action::Next;
     };
+
     let mut tags = 0;
     if ethertype::is_tag(ethernet.ether_type) {
         tags = vlan::pop(packet);
@@ -139,11 +140,12 @@ fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
         }
         // Popping the tags invalidated the packet pointers.
         cursor = Cursor::new(packet);
-        let Some(again) = cursor.take::<EthHdr>() else {
+        let Some(untagged) = cursor.take::<EthHdr>() else {
             return Action::Drop;
         };
-        ethernet = again;
+        ethernet = untagged;
     }
+
     let action = match ethernet.ether_type {
         ethertype::IPV4 => finish::<V4>(packet, word),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
@@ -155,6 +157,7 @@ fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
         ethertype::ARP => Action::from_number(arp::run(packet)),
         _ => Action::Next,
     };
+
     trace::verdict(packet, action);
     capture::verdict(packet, action);
     if tags != 0 && action != Action::Drop {
@@ -188,5 +191,7 @@ fn flooded() -> Action {
 /// Swaps the source and destination MAC addresses.
 #[inline(always)]
 fn turn(ethernet: &mut EthHdr) {
-    (ethernet.src_addr, ethernet.dst_addr) = (ethernet.dst_addr, ethernet.src_addr);
+    let source = ethernet.src_addr;
+    ethernet.src_addr = ethernet.dst_addr;
+    ethernet.dst_addr = source;
 }

@@ -37,17 +37,19 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let is_ongoing = transport.is_tcp() && !transport.opens;
-    if let Some(to) = F::translation(&flow) {
-        if is_over::<F>(to, &transport) {
-            forget::<F>(&flow, to);
-        } else if is_ongoing && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), to) {
+
+    if let Some(entry) = F::translation(&flow) {
+        if is_over::<F>(entry, &transport) {
+            forget::<F>(&flow, entry);
+        } else if is_ongoing && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), entry) {
             return Some(chosen().refuse(Refusal::Closed(Reason::NoFlowReset)));
         } else if let Some(verdict) =
-            known::<F>(ctx, ethernet, ip, transport, &flow, to, Some(chosen()))
+            known::<F>(ctx, ethernet, ip, transport, &flow, entry, Some(chosen()))
         {
             return Some(verdict);
         }
     }
+
     let is_lost = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_ongoing;
     Some(if is_lost { Verdict::unestablished(chosen()) } else { Verdict::nat_open(chosen()) })
 }
@@ -59,26 +61,32 @@ fn is_backend_on_new_owner<F: Family>(
     ethernet: &EthHdr,
     ip: &F::Header,
     chosen: Chosen,
-    to: &F::Nat,
+    entry: &F::Nat,
 ) -> bool {
     chosen.is_second_chance()
-        && !to.is_reply()
-        && is_for(to.link().addresses, addresses(ethernet))
+        && !entry.is_reply()
+        && is_for(entry.link().addresses, addresses(ethernet))
         && !agent::owned::<F>(F::destination(ip))
 }
 
 /// Whether the NAT entry is stale, so that this packet starts a new flow.
 #[inline(always)]
-pub(super) fn is_over<F: Family>(to: &F::Nat, transport: &Transport<'_>) -> bool {
-    let NatState { state, seen } = to.tracking();
-    let tcp = transport.is_tcp();
+pub(super) fn is_over<F: Family>(entry: &F::Nat, transport: &Transport<'_>) -> bool {
+    let NatState { state, seen } = entry.tracking();
+    let is_tcp = transport.is_tcp();
+
     // Only a SYN replaces a TCP entry. UDP is checked on every packet.
-    if tcp && !transport.opens {
+    if is_tcp && !transport.opens {
         return false;
     }
-    tcp && nat::has_ended(state)
-        || nat::is_idle(seen, maps::clock(), state, tcp)
-        || !deliver::is_backend::<F>(to.backend(), to.destination(), to.ports(0).destination)
+
+    (is_tcp && nat::has_ended(state))
+        || nat::is_idle(seen, maps::clock(), state, is_tcp)
+        || !deliver::is_backend::<F>(
+            entry.backend(),
+            entry.destination(),
+            entry.ports(0).destination,
+        )
 }
 
 /// Translates a packet of an existing flow; `None` if the opposite entry is gone. `chosen` is `None` for replies.
@@ -89,14 +97,15 @@ pub(super) fn known<F: Family>(
     ip: &mut F::Header,
     transport: Transport<'_>,
     flow: &F::Tuple,
-    to: &F::Nat,
+    entry: &F::Nat,
     chosen: Option<Chosen>,
 ) -> Option<Verdict> {
-    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &to.link()) {
+    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &entry.link()) {
         return Some(verdict);
     }
-    let state = nat::next(to.tracking().state, to.is_reply(), transport.signs);
-    if (NatState { state, seen: maps::clock() }) != to.tracking() {
+
+    let state = nat::next(entry.tracking().state, entry.is_reply(), transport.signs);
+    if (NatState { state, seen: maps::clock() }) != entry.tracking() {
         let word = chosen.map_or(NOT_BALANCED, Chosen::pack);
         if chosen.is_some() {
             check_client_hop::<F>(ctx, ethernet, flow, word);
@@ -105,7 +114,8 @@ pub(super) fn known<F: Family>(
             return None;
         }
     }
-    Some(send::<F>(ctx, ethernet, ip, transport, to))
+
+    Some(send::<F>(ctx, ethernet, ip, transport, entry))
 }
 
 /// Sentinel passed instead of a packed [`Chosen`] for replies.
@@ -121,33 +131,43 @@ fn renew<F: Family>(
     word: u64,
     state: u32,
 ) -> bool {
-    let Some(to) = F::translation(flow) else { return false };
-    let other = reverse_tuple::<F>(to, flow);
-    if !F::nat_is_reverse(&other, flow) {
+    let Some(entry) = F::translation(flow) else { return false };
+    let reverse = reverse_tuple::<F>(entry, flow);
+    if !F::nat_is_reverse(&reverse, flow) {
         F::nat_remove(flow);
         return false;
     }
+
     let tracking = NatState { state: state as u16, seen: maps::clock() };
     // Timestamp-only updates are not replicated.
-    let steps = tracking.state != to.tracking().state;
-    if to.tracking().state & nat::ESTABLISHED == 0 {
-        let events = handshake::of_nat(to.tracking().state, tracking.state, to.is_reply());
-        handshake::count(to.backend(), events);
+    let has_new_state = tracking.state != entry.tracking().state;
+    if entry.tracking().state & nat::ESTABLISHED == 0 {
+        let events = handshake::of_nat(entry.tracking().state, tracking.state, entry.is_reply());
+        handshake::count(entry.backend(), events);
     }
-    let (mut there, mut back) = (Link::UNKNOWN, Link::UNKNOWN);
+
+    let mut to_backend = Link::UNKNOWN;
+    let mut to_client = Link::UNKNOWN;
     if word != NOT_BALANCED {
         let chosen = Chosen::unpack(word);
-        (there, back) = (hop::<F>(chosen, to.backend()), client_link(ctx, ethernet, chosen));
+        to_backend = hop::<F>(chosen, entry.backend());
+        to_client = client_link(ctx, ethernet, chosen);
         // Never overwrite a known next hop, or one spoofed packet could hijack the replies.
-        if F::translation(&other).is_some_and(|other| other.link().ifindex != 0) {
-            back = Link::UNKNOWN;
+        if F::translation(&reverse).is_some_and(|reverse| reverse.link().ifindex != 0) {
+            to_client = Link::UNKNOWN;
         }
     }
+
     // Only a client's packet checks the next hops, so replies must leave its entry due for a refresh.
-    let lag = u32::from(word == NOT_BALANCED && tracking.seen != to.tracking().seen);
-    F::nat_update(flow, tracking, there);
-    F::nat_update(&other, NatState { seen: tracking.seen.wrapping_sub(lag), ..tracking }, back);
-    if steps {
+    let lag = u32::from(word == NOT_BALANCED && tracking.seen != entry.tracking().seen);
+    F::nat_update(flow, tracking, to_backend);
+    F::nat_update(
+        &reverse,
+        NatState { seen: tracking.seen.wrapping_sub(lag), ..tracking },
+        to_client,
+    );
+
+    if has_new_state {
         record::replicate::<F>(flow);
     }
     true
@@ -157,11 +177,14 @@ fn renew<F: Family>(
 /// which is correct.
 #[inline(never)]
 fn check_client_hop<F: Family>(ctx: impl Hook, ethernet: &EthHdr, flow: &F::Tuple, word: u64) {
-    let Some(to) = F::translation(flow) else { return };
-    let Some(other) = F::translation(&reverse_tuple::<F>(to, flow)) else { return };
-    let (known, now) = (other.link(), client_link(ctx, ethernet, Chosen::unpack(word)));
-    if known.ifindex != 0 && now.ifindex != 0 && known != now {
-        event::client_elsewhere(ctx, F::address(F::tuple_parts(flow).0));
+    let Some(entry) = F::translation(flow) else { return };
+    let Some(reverse) = F::translation(&reverse_tuple::<F>(entry, flow)) else { return };
+    let known = reverse.link();
+    let current = client_link(ctx, ethernet, Chosen::unpack(word));
+
+    if known.ifindex != 0 && current.ifindex != 0 && known != current {
+        let (client, ..) = F::tuple_parts(flow);
+        event::client_elsewhere(ctx, F::address(client));
     }
 }
 
@@ -181,6 +204,7 @@ pub(super) fn drop_verdict<F: Family>(
     if is_flooded {
         return Some(Verdict::done(flooded()));
     }
+
     // Enforce the TTL like a router, to prevent loops (RFC 1812 §5.3.1).
     if F::ttl(ip) <= 1 {
         count::reason(Reason::NatTtlExceeded);
@@ -196,15 +220,16 @@ pub(super) fn send<F: Family>(
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     mut transport: Transport<'_>,
-    to: &F::Nat,
+    entry: &F::Nat,
 ) -> Verdict {
-    let change =
-        F::change(F::source(ip), to.source()).join(F::change(F::destination(ip), to.destination()));
-    let ports = to.ports(transport.ports.protocol);
+    let change = F::change(F::source(ip), entry.source())
+        .join(F::change(F::destination(ip), entry.destination()));
+    let ports = entry.ports(transport.ports.protocol);
     transport.translate(ctx, ports.source, ports.destination, change);
+
     let bytes = length(ctx, F::length(ip));
-    F::translate(ctx, ip, to.source(), to.destination(), next_ttl(F::ttl(ip)), change);
-    out::<F>(ctx, ethernet, to, bytes)
+    F::translate(ctx, ip, entry.source(), entry.destination(), next_ttl(F::ttl(ip)), change);
+    out::<F>(ctx, ethernet, entry, bytes)
 }
 
 /// Counts a translated packet and sends it to its next hop.
@@ -212,16 +237,18 @@ pub(super) fn send<F: Family>(
 pub(super) fn out<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
-    to: &F::Nat,
+    entry: &F::Nat,
     bytes: u64,
 ) -> Verdict {
-    let link = to.link();
+    let link = entry.link();
     set_addresses(ethernet, link.addresses);
-    if to.is_reply() {
-        count::replied(to.backend(), ctx.segments(), bytes);
+
+    if entry.is_reply() {
+        count::replied(entry.backend(), ctx.segments(), bytes);
     } else {
-        count::sent(ctx, to.backend(), bytes);
+        count::sent(ctx, entry.backend(), bytes);
     }
+
     if link.ifindex == ctx.ifindex() {
         return Verdict::done(Action::Transmit);
     }
@@ -237,15 +264,15 @@ pub(super) fn next_ttl(ttl: u8) -> u8 {
 
 /// The tuple of the other direction.
 #[inline(always)]
-fn reverse_tuple<F: Family>(to: &F::Nat, flow: &F::Tuple) -> F::Tuple {
+fn reverse_tuple<F: Family>(entry: &F::Nat, flow: &F::Tuple) -> F::Tuple {
     let (_, _, ports) = F::tuple_parts(flow);
-    F::tuple(to.destination(), to.source(), to.ports(ports.protocol).reversed())
+    F::tuple(entry.destination(), entry.source(), entry.ports(ports.protocol).reversed())
 }
 
 /// Deletes both entries of a NAT flow.
 #[inline(always)]
-pub(super) fn forget<F: Family>(flow: &F::Tuple, to: &F::Nat) {
-    F::nat_remove(&reverse_tuple::<F>(to, flow));
+pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
+    F::nat_remove(&reverse_tuple::<F>(entry, flow));
     F::nat_remove(flow);
 }
 

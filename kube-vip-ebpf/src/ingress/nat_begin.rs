@@ -34,15 +34,18 @@ fn handle<F: Family>(
     let (_, ip, transport) = locate::located::<F>(packet, offset)?;
     let ports = transport.ports;
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
+
     let state = nat::next(0, false, transport.signs);
-    let value = value::<F>(F::destination(ip), ports, chosen, port, state)?;
-    if !F::nat_insert(&flow, &value) {
-        forget::<F>(&flow, &value);
+    let forward_entry = forward_entry::<F>(F::destination(ip), ports, chosen, port, state)?;
+    if !F::nat_insert(&flow, &forward_entry) {
+        forget::<F>(&flow, &forward_entry);
         count::reason(Reason::FlowTableFull);
         return Some(Verdict::done(Action::Drop));
     }
-    handshake::count(value.backend(), handshake::OPENED);
+
+    handshake::count(forward_entry.backend(), handshake::OPENED);
     record::replicate::<F>(&flow);
+
     // Parsing again avoids keeping the header pointers on the stack.
     let (ethernet, ip, transport) = locate::located::<F>(packet, core::hint::black_box(offset))?;
     Some(send::<F>(ctx, ethernet, ip, transport, F::translation(&flow)?))
@@ -50,7 +53,7 @@ fn handle<F: Family>(
 
 /// Builds the forward NAT entry with source port `port`.
 #[inline(always)]
-fn value<F: Family>(
+fn forward_entry<F: Family>(
     vip: F::Bytes,
     ports: Ports,
     chosen: Chosen,
@@ -60,6 +63,7 @@ fn value<F: Family>(
     let id = chosen.slot.backend();
     let backend = BACKENDS.get(id)?;
     let (source, _) = source::<F>(vip, ports, chosen)?;
+
     Some(F::nat_value(&Translation {
         source,
         destination: F::bytes(&backend.address),
@@ -82,9 +86,11 @@ pub(super) fn source<F: Family>(
     if frontend.flags & FROM_NODE == 0 {
         return Some((vip, PortRange::OF_VIP));
     }
+
     // A NAT next hop has no address of its own, so that field can name this host's towards it.
     let hop = maps::node_index(chosen.slot);
     let has_source = F::of_node(NODES.get(hop)?) != F::bytes(&Address::default());
-    let here = F::of_node(NODES.get(if has_source { hop } else { THIS_NODE.into() })?);
+    let node = if has_source { hop } else { THIS_NODE.into() };
+    let here = F::of_node(NODES.get(node)?);
     Some((here, SETTINGS.get(0)?.nat_ports))
 }

@@ -29,6 +29,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if SETTINGS.get(0)?.flags & TRANSLATES == 0 {
         return None;
     }
+
     let IcmpError {
         ethernet,
         ip,
@@ -39,19 +40,22 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         destination,
         check,
         protocol,
-    } = error::quoting::<F>(packet)?;
+    } = error::parse::<F>(packet)?;
+
     // The error travels in the opposite direction to the quoted packet.
     let ports = Ports {
         source: u16::from_be_bytes(*destination),
         destination: u16::from_be_bytes(*source),
         protocol,
     };
-    let (from, to) = (F::destination(quoted), F::source(quoted));
-    let way = F::translation(&F::tuple(from, to, ports))?;
-    if way.is_reply() && handshake::is_unreachable::<F>(*type_and_code) {
-        handshake::count(way.backend(), handshake::REFUSED);
+    let from = F::destination(quoted);
+    let to = F::source(quoted);
+    let entry = F::translation(&F::tuple(from, to, ports))?;
+    if entry.is_reply() && handshake::is_unreachable::<F>(*type_and_code) {
+        handshake::count(entry.backend(), handshake::REFUSED);
     }
-    let link = way.link();
+
+    let link = entry.link();
     if link.ifindex == 0 {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
@@ -59,25 +63,31 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if let Some(verdict) = nat::drop_verdict::<F>(ctx, ethernet, ip, &link) {
         return Some(verdict);
     }
-    let back = way.ports(protocol);
-    let turned = [back.destination, back.source].map(u16::to_be_bytes);
-    let in_header = F::change(to, way.destination()).join(F::change(from, way.source()));
-    let in_ports = error::swapped(*source, turned[0]).join(error::swapped(*destination, turned[1]));
-    let in_check = error::follow(protocol, check, in_header.join(in_ports));
+
+    let new_ports = entry.ports(protocol);
+    let quoted_ports = [new_ports.destination, new_ports.source].map(u16::to_be_bytes);
+    let header_delta = F::change(to, entry.destination()).join(F::change(from, entry.source()));
+    let ports_delta = error::port_delta(*source, quoted_ports[0])
+        .join(error::port_delta(*destination, quoted_ports[1]));
+    let check_delta =
+        error::update_quoted_checksum(protocol, check, header_delta.join(ports_delta));
     // Both addresses change twice: in the outer header and in the quoted header.
-    let in_message = F::error_change(to, way.destination())
-        .join(F::error_change(from, way.source()))
-        .join(F::error_change(to, way.destination()))
-        .join(F::error_change(F::source(ip), way.source()));
+    let address_delta = F::error_change(to, entry.destination())
+        .join(F::error_change(from, entry.source()))
+        .join(F::error_change(to, entry.destination()))
+        .join(F::error_change(F::source(ip), entry.source()));
+
     // The error's checksum cancels out the changes of address below.
-    ctx.update_packet_sum(Sum::default().add(in_message.checksum().into()));
-    let sum = in_message.join(in_ports).join(in_check);
+    ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
+    let sum = address_delta.join(ports_delta).join(check_delta);
     *error = sum.update(u16::from_ne_bytes(*error)).to_ne_bytes();
-    [*source, *destination] = turned;
-    F::set_source(ctx, quoted, way.destination());
-    F::set_destination(ctx, quoted, way.source());
+
+    *source = quoted_ports[0];
+    *destination = quoted_ports[1];
+    F::set_source(ctx, quoted, entry.destination());
+    F::set_destination(ctx, quoted, entry.source());
     // Replace the source too: a router's address may be unroutable or filtered on the other side.
-    let outer = F::change(F::source(ip), way.source()).join(F::change(to, way.destination()));
-    F::translate(ctx, ip, way.source(), way.destination(), nat::next_ttl(F::ttl(ip)), outer);
-    Some(nat::out::<F>(ctx, ethernet, way, length(ctx, F::length(ip))))
+    let outer = F::change(F::source(ip), entry.source()).join(F::change(to, entry.destination()));
+    F::translate(ctx, ip, entry.source(), entry.destination(), nat::next_ttl(F::ttl(ip)), outer);
+    Some(nat::out::<F>(ctx, ethernet, entry, length(ctx, F::length(ip))))
 }

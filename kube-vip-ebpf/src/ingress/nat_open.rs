@@ -25,22 +25,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
     }
+
     let vip = maps::vip(&F::address(F::destination(ip)))?;
     if vip.owner != THIS_NODE.into() && vip.flags & ROUTED == 0 {
         return Some(hand_over::<F>(ctx, ethernet, ip, chosen, vip.owner));
     }
-    let there = link(F::hop(maps::node(chosen.slot)?));
-    if there.ifindex == 0 {
+
+    let to_backend = link(F::hop(maps::node(chosen.slot)?));
+    if to_backend.ifindex == 0 {
         return Some(dropped(ctx, Reason::NoNextHop, ethernet));
     }
-    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &there) {
+    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &to_backend) {
         return Some(verdict);
     }
+
     if chosen.restricted
         && let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
     {
         return Some(refusal);
     }
+
     Some(Verdict::nat_port(chosen, 0))
 }
 
@@ -56,6 +60,7 @@ fn hand_over<F: Family>(
     if chosen.from_agent() {
         return dropped(ctx, Reason::NatNotOwner, ethernet);
     }
+
     match NODES.get(owner).map(F::hop).filter(|hop| hop.ifindex != 0) {
         Some(hop) => {
             forward::to::<F>(ctx, ethernet, ip, hop, Target::via(owner as u16, chosen.slot))

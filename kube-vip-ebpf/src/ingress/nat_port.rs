@@ -19,9 +19,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let Some(port) = handle::<F>(packet, Chosen::unpack(word)) else {
         return Verdict::done(Action::Drop).pack();
     };
+
     // Unpacking again keeps the fields off the stack during the search.
     let word = core::hint::black_box(word);
-    let (chosen, turn) = (Chosen::unpack(word), Verdict::turn(word));
+    let chosen = Chosen::unpack(word);
+    let turn = Verdict::turn(word);
     let verdict = match port {
         0 if u32::from(turn) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, turn + 1),
         0 => exhausted(ctx, chosen),
@@ -49,8 +51,10 @@ pub(super) const MAX_ROUNDS: u32 = PORT_TRIES / TRIES_PER_ROUND;
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<u16> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
-    let (vip, ports) = (F::destination(ip), transport.ports);
-    let back = F::nat_value(&Translation {
+    let vip = F::destination(ip);
+    let ports = transport.ports;
+
+    let reply_entry = F::nat_value(&Translation {
         source: vip,
         destination: F::source(ip),
         ports: Ports {
@@ -63,32 +67,33 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         link: client_link(ctx, ethernet, chosen),
         tracking: NatState { state: nat::next(0, false, transport.signs), seen: maps::clock() },
     });
+
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (source, range) = source::<F>(vip, ports, chosen)?;
     let server =
         Ports { source: backend.port, destination: ports.source, protocol: ports.protocol };
-    Some(take::<F>(F::bytes(&backend.address), source, server, range, &back))
+    Some(reserve_port::<F>(F::bytes(&backend.address), source, server, range, &reply_entry))
 }
 
-/// Reserves a port by inserting the reply entry `back`; returns 0 if none was free. `ports` holds the server's port
+/// Reserves a port by inserting `reply_entry`; returns 0 if none was free. `ports` holds the server's port
 /// and the client's.
 ///
 /// The client's port is tried first, since it is random (RFC 6056) and usually free. Only the reply tuple must be
 /// unique, so each server has the full range.
 #[inline(always)]
-fn take<F: Family>(
+fn reserve_port<F: Family>(
     server: F::Bytes,
     source: F::Bytes,
     mut ports: Ports,
     range: PortRange,
-    back: &F::Nat,
+    reply_entry: &F::Nat,
 ) -> u16 {
-    let tcp = ports.protocol == protocol::TCP;
+    let is_tcp = ports.protocol == protocol::TCP;
     for _ in 0..TRIES_PER_ROUND {
         // Skip frontend ports, where replies would be balanced as client traffic.
         if range.contains(ports.destination) && !maps::is_frontend(F::frontend_key(source, ports)) {
             let reply = F::tuple(server, source, ports);
-            if is_free::<F>(&reply, tcp) && F::nat_insert(&reply, back) {
+            if reclaim::<F>(&reply, is_tcp) && F::nat_insert(&reply, reply_entry) {
                 return ports.destination;
             }
         }
@@ -99,13 +104,14 @@ fn take<F: Family>(
 
 /// Whether the reply tuple is available. Deletes an expired flow that holds it.
 #[inline(never)]
-fn is_free<F: Family>(reply: &F::Tuple, tcp: bool) -> bool {
+fn reclaim<F: Family>(reply: &F::Tuple, is_tcp: bool) -> bool {
     let Some(NatState { state, seen }) = F::nat_state(reply) else {
         return true;
     };
-    if !nat::is_idle(seen, maps::clock(), state, tcp) {
+    if !nat::is_idle(seen, maps::clock(), state, is_tcp) {
         return false;
     }
+
     if let Some(flow) = F::nat_other(reply) {
         F::nat_remove(&flow);
     }

@@ -30,16 +30,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if SETTINGS.get(0)?.flags & TRANSLATES == 0 {
         return None;
     }
+
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let Some(to) = F::translation(&flow).filter(|to| to.is_reply()) else {
+    let Some(entry) = F::translation(&flow).filter(|entry| entry.is_reply()) else {
         let vip = maps::vip(&F::address(F::destination(ip)));
         // nftables drops unknown packets to egress ports, so no RST can follow.
-        if vip.is_some_and(|it| it.flags & EGRESS != 0)
+        if vip.is_some_and(|vip| vip.flags & EGRESS != 0)
             && egress::is_usable(egress::block(transport.ports.destination))
         {
             return None;
         }
+
         let may_be_pending = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
         if !may_be_pending
             || transport.ports.destination < FIRST_PORT
@@ -47,11 +49,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         {
             return None;
         }
+
         // The entry may still be in replication. Drop, because the kernel would send an RST.
         count::reason(Reason::Unsettled);
         return Some(Verdict::done(Action::Drop));
     };
-    if to.link().ifindex == 0 {
+
+    if entry.link().ifindex == 0 {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
     }
@@ -61,23 +65,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     {
         return Some(Verdict::done(Action::Drop));
     }
-    nat::known::<F>(ctx, ethernet, ip, transport, &flow, to, None)
+
+    nat::known::<F>(ctx, ethernet, ip, transport, &flow, entry, None)
 }
 
 /// Returns whether a reset must be dropped. Its flow is then gone, so the next SYN selects a backend afresh.
 #[inline(never)]
 fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledges: u64) -> bool {
-    let Some(to) = F::translation(reply) else { return false };
-    if to.tracking().state & REPLIED != 0 || acknowledges == 0 {
+    let Some(entry) = F::translation(reply) else { return false };
+    if entry.tracking().state & REPLIED != 0 || acknowledges == 0 {
         return false;
     }
 
-    let frontend = F::frontend_key(to.source(), to.ports(protocol::TCP).reversed());
-    if !refusal::withhold(frontend, to.backend(), acknowledges as u32) {
+    let frontend = F::frontend_key(entry.source(), entry.ports(protocol::TCP).reversed());
+    if !refusal::withhold(frontend, entry.backend(), acknowledges as u32) {
         return false;
     }
 
-    handshake::count(to.backend(), handshake::REFUSED);
-    nat::forget::<F>(reply, to);
+    handshake::count(entry.backend(), handshake::REFUSED);
+    nat::forget::<F>(reply, entry);
     true
 }

@@ -56,6 +56,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let (Some(head), Some(target)) = (cursor.take::<[Word; 2]>(), cursor.take::<[u8; 16]>()) else {
         return Action::Next;
     };
+
     let kind = head[0][0];
     let accepts_all = abandoned::accepts_all_claims();
     // The link-layer address that the neighbours' caches would take.
@@ -64,6 +65,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         Some([a, b, mac @ ..]) if kind == SOLICITATION && [a, b] == SOURCE_LINK_LAYER => mac,
         _ => ethernet.src_addr,
     };
+
     let named = if kind == ADVERTISEMENT { Halves::of(target) } else { V6::source(ip) };
     if let Some(vip) = virtual_ip(named) {
         if accepts_all || is_legitimate(vip, claimed) {
@@ -72,6 +74,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         event::conflict(ctx, ND_CONFLICT, V6::address(named), claimed);
         return Action::Drop;
     }
+
     if kind == ADVERTISEMENT {
         return Action::Next;
     }
@@ -81,6 +84,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     if abandoned::defers_to_kernel(vip) {
         return Action::Next;
     }
+
     let own = maps::vip_mac(&V6::address(Halves::of(target)), ctx.ifindex());
     let owned = ownership::owned(vip);
     let requester = requester(packet.reborrow());
@@ -90,10 +94,12 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         }
         _ => None,
     };
+
     if answered.is_none() {
         count::reason(Reason::NdSwallowed);
         return Action::Drop;
     }
+
     count::reason(Reason::NdAnswered);
     ctx.mark_as_own();
     Action::Transmit
@@ -123,10 +129,12 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let ip = cursor.take::<Ipv6Hdr>()?;
     let head = *cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
+
     let length = u16::from_be_bytes(ip.payload_len);
     if ip.hop_limit != 255 || head[0][1] != 0 || length < 24 || length % 8 != 0 {
         return None;
     }
+
     let [t0, t1, t2, t3] = target.numbers();
     let mut sum = V6::pseudo(V6::source(ip), V6::destination(ip), protocol::ICMPV6, length)
         .add(u32::from_ne_bytes(head[0]))
@@ -135,35 +143,41 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
         .add(t1)
         .add(t2)
         .add(t3);
+
     let mut link_layer = None;
-    let mut inside = 0;
+    let mut remaining_units = 0;
     for unit in 0..MAX_OPTION_UNITS {
         if 24 + unit as u16 * 8 >= length {
             break;
         }
+
         let option = *cursor.take::<[u8; 8]>()?;
         let option = u64::from_ne_bytes(option);
         sum = sum.add(option as u32).add((option >> 32) as u32);
-        if inside > 0 {
-            inside -= 1;
+        if remaining_units > 0 {
+            remaining_units -= 1;
             continue;
         }
+
         let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
             link_layer = Some(PackedMac(option.to_be() << 16 >> 16));
         }
-        inside = units.checked_sub(1)?;
+        remaining_units = units.checked_sub(1)?;
     }
+
     let too_long = usize::from(length) > 24 + MAX_OPTION_UNITS * 8;
-    if too_long || inside != 0 || sum.checksum() != 0 {
+    if too_long || remaining_units != 0 || sum.checksum() != 0 {
         return None;
     }
+
     if V6::source(ip) == Halves::of(&UNSPECIFIED) {
         // Duplicate address detection (RFC 4862 §5.4) must use the solicited-node group and omit the link-layer
         // option.
         let to_group = ip.dst_addr.first_chunk() == Some(&SOLICITED_NODE);
         return (to_group && link_layer.is_none()).then_some(PackedMac::new(ALL_NODES_MAC));
     }
+
     Some(match link_layer {
         Some(link_layer) => link_layer,
         None => PackedMac::new(sender),
@@ -200,11 +214,13 @@ fn advertise(
 ) -> Option<()> {
     /// Length of an advertisement with one option.
     const LENGTH: usize = 32;
+
     let mut cursor = Cursor::new(&mut packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let source = V6::source(cursor.take::<Ipv6Hdr>()?);
     let _head = cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
+
     let unspecified = source == Halves::of(&UNSPECIFIED);
     let destination = if unspecified { Halves::of(&ALL_NODES) } else { source };
     let flags = if unspecified { OVERRIDE } else { SOLICITED | OVERRIDE };
@@ -214,13 +230,17 @@ fn advertise(
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<Ipv6Hdr>()?;
     let message = cursor.take::<[Word; LENGTH / 4]>()?;
-    (ethernet.dst_addr, ethernet.src_addr) = (requester.bytes(), own.bytes());
+
+    ethernet.dst_addr = requester.bytes();
+    ethernet.src_addr = own.bytes();
     V6::write(ip, target, destination, protocol::ICMPV6, LENGTH as u16);
     ip.hop_limit = 255;
+
     let [t0, t1, t2, t3] = target.numbers();
     let [kind, units] = TARGET_LINK_LAYER;
     let [a, b, c, d, e, f] = own.bytes();
-    let (head, tail) = ([flags, 0, 0, 0], ([kind, units, a, b], [c, d, e, f]));
+    let head = [flags, 0, 0, 0];
+    let option = [[kind, units, a, b], [c, d, e, f]];
     let sum = V6::pseudo(target, destination, protocol::ICMPV6, LENGTH as u16)
         .add(u32::from_ne_bytes([ADVERTISEMENT, 0, 0, 0]))
         .add(u32::from_ne_bytes(head))
@@ -228,10 +248,11 @@ fn advertise(
         .add(t1)
         .add(t2)
         .add(t3)
-        .add(u32::from_ne_bytes(tail.0))
-        .add(u32::from_ne_bytes(tail.1));
+        .add(u32::from_ne_bytes(option[0]))
+        .add(u32::from_ne_bytes(option[1]));
+
     let [c0, c1] = sum.checksum().to_ne_bytes();
     let [t0, t1, t2, t3] = [t0, t1, t2, t3].map(u32::to_ne_bytes);
-    *message = [[ADVERTISEMENT, 0, c0, c1], head, t0, t1, t2, t3, tail.0, tail.1];
+    *message = [[ADVERTISEMENT, 0, c0, c1], head, t0, t1, t2, t3, option[0], option[1]];
     Some(())
 }

@@ -20,6 +20,7 @@ stage!(run[open4, open6, tc_open4, tc_open6] = chosen(handle));
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
+
     let mut slot = chosen.slot;
     let has_visited = transport.is_udp() && chosen.is_second_chance();
     // A datagram that returns from a visit to an empty slot was not sent here for a local backend.
@@ -27,7 +28,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         slot = local::<F>(ip, transport.ports);
 
         // SCTP is not translated.
-        let stays = transport.is_sctp() || has_visited && slot.is_some();
+        let stays = transport.is_sctp() || (has_visited && slot.is_some());
         if !stays && needs_nat::<F>(ip, chosen.slot) {
             // The peer forwarded this packet to the VIP's owner for NAT.
             return Some(Verdict::nat(chosen));
@@ -39,14 +40,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     {
         return Some(refusal);
     }
+
     if !slot.is_some() {
         // The peer's table differs, and this host's may be the newer one.
-        let elsewhere = chosen.from_agent() && chosen.slot.is_some();
-        return Some(match elsewhere {
-            true => Verdict::unestablished(chosen),
-            false => chosen.refuse(no_backend::<F>(ip, &transport, chosen)),
-        });
+        if chosen.from_agent() && chosen.slot.is_some() {
+            return Some(Verdict::unestablished(chosen));
+        }
+        return Some(chosen.refuse(no_backend::<F>(ip, &transport, chosen)));
     }
+
     if rate_limit::exceeded::<F>(ip, transport.ports) {
         return Some(Verdict::done(Action::Drop));
     }
@@ -74,10 +76,14 @@ fn local<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
 fn no_backend<F: Family>(ip: &F::Header, transport: &Transport<'_>, chosen: Chosen) -> Refusal {
     let key = F::frontend_key(F::destination(ip), transport.ports);
     let silent = maps::frontend(key).is_some_and(|frontend| frontend.flags & SILENT != 0);
-    match (transport.is_tcp(), chosen.from_agent()) {
-        _ if silent => Refusal::Dropped(Reason::NoBackendDropped),
-        (true, false) => Refusal::Reset(Reason::NoBackendReset),
-        (true, true) => Refusal::Closed(Reason::NoBackendReset),
-        (false, _) => Refusal::Unreachable(Reason::NoBackendUnreachable),
+
+    if silent {
+        Refusal::Dropped(Reason::NoBackendDropped)
+    } else if !transport.is_tcp() {
+        Refusal::Unreachable(Reason::NoBackendUnreachable)
+    } else if chosen.from_agent() {
+        Refusal::Closed(Reason::NoBackendReset)
+    } else {
+        Refusal::Reset(Reason::NoBackendReset)
     }
 }

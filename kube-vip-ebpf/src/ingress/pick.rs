@@ -23,10 +23,12 @@ pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
         let table = expected!(TABLES.get(frontend.id));
         return Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index));
     }
+
     let index = hash.slot(frontend.slots);
     if let Some(pooled) = (Table { id: frontend.id, slots: frontend.slots }).pooled() {
         return Some(expected!(entry(pooled, index)).slot);
     }
+
     let table = expected!(TABLES_SIZED.get(frontend.id));
     Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index))
 }
@@ -67,7 +69,8 @@ pub(super) fn node(frontend: Frontend, hash: FlowHash) -> u16 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
-    let (table, index) = (Table { id, slots }, FlowHash::new(hash).slot(slots));
+    let table = Table { id, slots };
+    let index = FlowHash::new(hash).slot(slots);
     match table.pooled() {
         Some(pooled) => entry(pooled, index).map_or(0, |entry| entry.slot.to_bits()),
         None => table.word(1, index),
@@ -77,13 +80,13 @@ extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
-    let (table, hash) = (Table { id, slots }, FlowHash::new(hash));
+    let table = Table { id, slots };
+    let hash = FlowHash::new(hash);
     if let Some(pooled) = table.pooled() {
-        return pooled
-            .locals
-            .get(widened(hash.slot(pooled.local_count)))
-            .map_or(0, |slot| slot.to_bits());
+        let index = widened(hash.slot(pooled.local_count));
+        return pooled.locals.get(index).map_or(0, |slot| slot.to_bits());
     }
+
     match table.line(0).map(|first| Geometry::of(line::header(first))) {
         Some(geometry) if geometry.locals != 0 => {
             table.word(geometry.locals_start(), hash.slot(geometry.locals))
@@ -105,14 +108,18 @@ extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
-    let (table, index) = (Table { id, slots }, FlowHash::new(hash).slot(slots));
+    let table = Table { id, slots };
+    let index = FlowHash::new(hash).slot(slots);
     let word = match table.pooled() {
-        Some(pooled) => entry(pooled, index).map_or(0, |it| u32::from_ne_bytes(it.past.nodes)),
+        Some(pooled) => {
+            entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes))
+        }
         None => match table.line(0).map_or(0, |first| line::header(first).histories) {
             0 => 0,
             start => table.word(start, index),
         },
     };
+
     let History([a, b, c, d]) = Past { nodes: word.to_ne_bytes() }.into();
     u64::from(a) | u64::from(b) << 16 | u64::from(c) << 32 | u64::from(d) << 48
 }
@@ -147,7 +154,8 @@ impl Table {
     /// A word of the section that begins at line `start`, or 0.
     #[inline(always)]
     fn word(self, start: u32, index: u32) -> u32 {
-        self.line(start + index / SLOTS_PER_LINE).map_or(0, |at| line::slot(at, index).to_bits())
+        self.line(start + index / SLOTS_PER_LINE)
+            .map_or(0, |words| line::slot(words, index).to_bits())
     }
 }
 

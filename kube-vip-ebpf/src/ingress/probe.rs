@@ -38,15 +38,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let udp = F::payload(ctx, ip, &mut cursor) == Payload::Protocol(protocol::UDP);
+
+    let is_udp = F::payload(ctx, ip, &mut cursor) == Payload::Protocol(protocol::UDP);
     // Agents send no options and no extension headers.
-    if !udp || cursor.offset(ctx) != size_of::<EthHdr>() + size_of::<F::Header>() {
+    if !is_udp || cursor.offset(ctx) != size_of::<EthHdr>() + size_of::<F::Header>() {
         return None;
     }
+
     let udp = *cursor.take::<UdpHdr>()?;
     let request = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
-    let (own, claimed) = (F::destination(ip), F::length(ip));
-    let (settings, clock) = (SETTINGS.get(0)?, CLOCK.get(0)?);
+    let own = F::destination(ip);
+    let claimed = F::length(ip);
+    let settings = SETTINGS.get(0)?;
+    let clock = CLOCK.get(0)?;
+
     let requester = match request.kind {
         Kind::Question => F::source(ip),
         // Without the digest, any client could have answers sent to a peer.
@@ -56,11 +61,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         }),
         _ => return None,
     };
+
     let peer = maps::peer_at(&F::address(requester))? & !LINKED;
     let hop = match request.kind {
         Kind::PathProbe => Some(NODES.get(peer).map(F::hop).filter(|hop| hop.ifindex != 0)?),
         _ => None,
     };
+
     let now = (helpers::boot_time() / 1_000_000_000) as u32;
     let answer = Message {
         kind: Kind::Answer,
@@ -79,26 +86,38 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         count::reason(Reason::Malformed);
         return Some(Verdict::done(Action::Drop));
     }
+
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let head = cursor.take::<[Word; 2]>()?;
     let body = cursor.take::<[Word; WORDS]>()?;
+
     F::write(ip, own, requester, protocol::UDP, length);
     *body = answer.words();
-    let ([s0, s1], [d0, d1], [l0, l1]) = (udp.dst, udp.src, length.to_be_bytes());
+    let [s0, s1] = udp.dst;
+    let [d0, d1] = udp.src;
+    let [l0, l1] = length.to_be_bytes();
     *head = [[s0, s1, d0, d1], [l0, l1, 0, 0]];
-    let add = |sum: Sum, word: &Word| sum.add(u32::from_ne_bytes(*word));
+
     let pseudo = F::pseudo(own, requester, protocol::UDP, length);
-    let sum = body.iter().fold(head.iter().fold(pseudo, add), add);
+    let sum = head.iter().fold(pseudo, add_word);
+    let sum = body.iter().fold(sum, add_word);
     let [c0, c1] = checksum::udp(sum.checksum()).to_ne_bytes();
     *head = [[s0, s1, d0, d1], [l0, l1, c0, c1]];
     count::reason(Reason::ProbeAnswered);
+
     let Some(hop) = hop else {
         turn(ethernet);
         return Some(Verdict::done(Action::Transmit));
     };
+
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
     Some(forward::out(ctx, hop))
+}
+
+#[inline(always)]
+fn add_word(sum: Sum, word: &Word) -> Sum {
+    sum.add(u32::from_ne_bytes(*word))
 }

@@ -18,6 +18,7 @@ pub(super) fn exceeded<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     if frontend.interval == 0 {
         return false;
     }
+
     let client = Client { address: F::address(F::source(ip)), frontend: frontend.id, pad: 0 };
     let exceeded = !maps::admits(&client, frontend.interval);
     if exceeded {

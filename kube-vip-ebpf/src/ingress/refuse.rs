@@ -34,19 +34,19 @@ impl Refusal {
     /// Packs the kind (bits 0–7), the reason (bits 8–31) and the MTU (bits 32–47).
     #[inline(always)]
     pub const fn pack(self) -> u64 {
-        let (how, reason) = match self {
+        let (kind, reason) = match self {
             Self::TooBig(mtu) => (TOO_BIG | (mtu as u64) << 32, Reason::TooBig),
             Self::Reset(reason) => (RESET, reason),
-            Self::Unreachable(reason) => (UNRINTERVALABLE, reason),
+            Self::Unreachable(reason) => (UNREACHABLE, reason),
             Self::Closed(reason) => (CLOSED, reason),
             Self::Dropped(reason) => (DROPPED, reason),
         };
-        how | (reason as u64) << 8
+        kind | (reason as u64) << 8
     }
 }
 
 const RESET: u64 = 0;
-const UNRINTERVALABLE: u64 = 1;
+const UNREACHABLE: u64 = 1;
 const CLOSED: u64 = 2;
 const TOO_BIG: u64 = 3;
 const DROPPED: u64 = 4;
@@ -62,30 +62,33 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> u64 {
 fn may_send_error() -> bool {
     // The Linux default for `icmp_msgs_per_sec`.
     const INTERVAL: u32 = rate::interval(1000);
+
     // One global bucket, under an unused frontend id.
-    let all = Client { address: Address::default(), frontend: u32::MAX, pad: 0 };
-    maps::SETTINGS.get(0).is_none_or(|it| it.flags & LIMITS_ERRORS == 0)
-        || maps::admits(&all, INTERVAL)
+    let bucket = Client { address: Address::default(), frontend: u32::MAX, pad: 0 };
+    maps::SETTINGS.get(0).is_none_or(|settings| settings.flags & LIMITS_ERRORS == 0)
+        || maps::admits(&bucket, INTERVAL)
 }
 
 #[inline(always)]
 fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
     let ctx = packet.context();
-    if Cursor::new(packet).peek::<EthHdr>().is_none_or(|ethernet| is_for_other_host(ctx, &ethernet))
-    {
+    let ethernet = Cursor::new(packet).peek::<EthHdr>();
+    if ethernet.is_none_or(|ethernet| is_for_other_host(ctx, &ethernet)) {
         return flooded();
     }
+
     let answer = match refusal & 0xff {
         RESET => reset::answer::<F>(packet.reborrow()),
-        UNRINTERVALABLE if !may_send_error() => {
+        UNREACHABLE if !may_send_error() => {
             count::reason(Reason::ErrorLimited);
             return Action::Drop;
         }
-        UNRINTERVALABLE => unreachable::answer::<F>(packet.reborrow(), 0),
+        UNREACHABLE => unreachable::answer::<F>(packet.reborrow(), 0),
         TOO_BIG => unreachable::answer::<F>(packet.reborrow(), (refusal >> 32) as u16),
         DROPPED => Some(Action::Drop),
         _ => closed::answer::<F>(packet.reborrow()),
     };
+
     match answer {
         Some(action) => {
             count::numbered((refusal >> 8) as u32 & 0xff_ffff);

@@ -26,20 +26,24 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let Payload::Protocol(protocol::TCP) = F::payload(ctx, ip, &mut cursor) else {
         return None;
     };
+
     let headers = cursor.offset(ctx) - size_of::<EthHdr>();
     let tcp = *cursor.take::<TcpHdr>()?;
-    let (client, vip, claimed) = (F::source(ip), F::destination(ip), F::length(ip));
+    let client = F::source(ip);
+    let vip = F::destination(ip);
+    let claimed = F::length(ip);
     // An RST is never answered, else two hosts could reset each other for ever.
     if tcp.rst() != 0 || !is_unicast(ethernet) || !F::is_answerable(client) {
         return None;
     }
+
     let (sequence, acknowledgement, flags) = if tcp.ack() != 0 {
         (tcp.ack_seq, [0; 4], RST)
     } else {
         let headers = headers as u32 + u32::from(tcp.doff()) * 4;
-        let text = claimed.wrapping_sub(headers);
-        let marks = u32::from(tcp.syn()) + u32::from(tcp.fin());
-        let next = u32::from_be_bytes(tcp.seq).wrapping_add(text).wrapping_add(marks);
+        let payload = claimed.wrapping_sub(headers);
+        let control_bits = u32::from(tcp.syn()) + u32::from(tcp.fin());
+        let next = u32::from_be_bytes(tcp.seq).wrapping_add(payload).wrapping_add(control_bits);
         ([0; 4], next.to_be_bytes(), RST | ACK)
     };
 
@@ -49,14 +53,17 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let segment = cursor.take::<[Word; 5]>()?;
+
     turn(ethernet);
     let length = size_of::<TcpHdr>() as u16;
     F::write(ip, vip, client, protocol::TCP, length);
+
     let [d0, d1] = tcp.dest;
     let [s0, s1] = tcp.source;
     // Five words of header, no window, no urgent pointer.
     let offset_and_flags = [5 << 4, flags, 0, 0];
     let words = [[d0, d1, s0, s1], sequence, acknowledgement, offset_and_flags];
+
     let sum = words.into_iter().fold(F::pseudo(vip, client, protocol::TCP, length), |sum, word| {
         sum.add(u32::from_ne_bytes(word))
     });

@@ -26,7 +26,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     // If a peer has sent the datagram, a NAT entry here is only a replica.
     if !chosen.from_agent()
-        && F::translation(&flow).is_some_and(|to| !nat::is_over::<F>(to, &transport))
+        && F::translation(&flow).is_some_and(|entry| !nat::is_over::<F>(entry, &transport))
     {
         return Some(Verdict::stray(chosen));
     }
@@ -68,6 +68,7 @@ fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     if began != 0 && deliver::is_over(now, began) && deliver::is_over(now, origin.seen()) {
         return None;
     }
+
     let is_confirmed = origin.answer() != 0 || now.wrapping_sub(began) >= ONE_WAY_SECONDS;
     if is_confirmed && budget::spend_confirmed(F::FLOW_GROUP) {
         // The datagram is delivered even if the insert fails.

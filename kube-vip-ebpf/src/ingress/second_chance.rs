@@ -41,13 +41,16 @@ const RETURNED: u8 = mark::LAST - 1;
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
-    let (ports, begins) = (transport.ports, transport.begins());
+    let ports = transport.ports;
+    let begins = transport.begins();
+
     if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, chosen, begins) {
         return Some(verdict);
     }
     if !begins && let Some(verdict) = return_to_sender::<F>(ctx, ethernet, ip, chosen) {
         return Some(verdict);
     }
+
     Some(chosen.refuse(match chosen.from_agent() {
         // Drop instead of resetting, since a retransmission may succeed. A new flow gets here only while tables
         // differ.
@@ -82,10 +85,11 @@ fn return_to_sender<F: Family>(
 /// Whether flow state may be incomplete: after a table change or failover, or during an upgrade or partition.
 #[inline(always)]
 fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
-    let changes = maps::frontend(F::frontend_key(F::destination(ip), ports))
+    let has_new_table = maps::frontend(F::frontend_key(F::destination(ip), ports))
         .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
     let vip = maps::vip(&F::address(F::destination(ip)));
-    changes
+
+    has_new_table
         || vip.is_some_and(ownership::awaits_replication)
         || maps::takes_over()
         || maps::is_cut_off()
@@ -113,15 +117,17 @@ fn forward_to_next<F: Family>(
     if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
     }
+
     // Compare by rank, because one peer may have two `NODES` entries with different paths.
     let sender = match maps::peer(ethernet.src_addr) {
         Some(sender) => NODES.get(sender)?.rank,
         None => NO_RANK,
     };
-    let place = |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender);
+    let candidate_rank = |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender);
+
     // A packet directly from a client starts at the initial position.
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
-    let stray_node = if place(stray_node).is_some() { stray_node } else { NO_NODE };
+    let stray_node = if candidate_rank(stray_node).is_some() { stray_node } else { NO_NODE };
     let (node, position) = match history::to_reporter(position, stray_node) {
         Some(next) => {
             count::reason(Reason::StrayLed);
@@ -134,12 +140,13 @@ fn forward_to_next<F: Family>(
             let here = NODES.get(THIS_NODE.into())?.rank;
             // Ignore the affinity override: the client may have opened connections on its hashed slot.
             let own = pick::node(frontend, hash);
+
             // The tables differ, so the sender may still have a backend. Return the packet to it once.
-            let back = || {
+            let to_sender = || {
                 let is_there = begins && position == 0 && hop::<F>(ip, own).is_some();
                 is_there.then_some((own, mark::LAST))
             };
-            let next = history.next(position, here, own, place).or_else(back)?;
+            let next = history.next(position, here, own, candidate_rank).or_else(to_sender)?;
             count::reason(Reason::SecondChance);
             next
         }
@@ -158,6 +165,7 @@ extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_r
     let (Some(here), Some(next)) = (NODES.get(THIS_NODE.into()), NODES.get(node)) else {
         return position;
     };
+
     let skips_sender = sender_rank.wrapping_sub(here.rank) < next.rank.wrapping_sub(here.rank);
     position + u32::from(may_be_routed != 0 && skips_sender)
 }
@@ -223,8 +231,9 @@ pub(super) fn hop<F: Family>(ip: &F::Header, node: u16) -> Option<(&'static Hop,
 fn hop_for_client<F: Family>(client: F::Bytes, node: u16) -> Option<(&'static Hop, u32)> {
     let node = NODES.get(node.into())?;
     let hop = F::hop(node);
-    let reached = hop.ifindex != 0 && hop.way != NAT && !is_address_of::<F>(client, node);
-    reached.then_some((hop, node.rank))
+
+    let is_reachable = hop.ifindex != 0 && hop.way != NAT && !is_address_of::<F>(client, node);
+    is_reachable.then_some((hop, node.rank))
 }
 
 /// The rank that [`hop`] returns. It calls global functions, which the verifier checks once and not for each candidate.
@@ -252,5 +261,6 @@ fn rank_for_client<F: Family>(high: u64, low: u64, node: u32) -> u32 {
     let mut client = Address::default();
     client.octets[..8].copy_from_slice(&high.to_ne_bytes());
     client.octets[8..].copy_from_slice(&low.to_ne_bytes());
+
     hop_for_client::<F>(F::bytes(&client), node as u16).map_or(NO_RANK, |(_, rank)| rank)
 }

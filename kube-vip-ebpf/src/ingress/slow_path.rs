@@ -15,31 +15,35 @@ stage!(run[unusual4, unusual6, tc_unusual4, tc_unusual6] = raw(stage));
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    let mut first = 0;
-    let verdict = handle::<F>(packet, &mut first);
-    verdict.pack() | first
+    let mut fragment_flag = 0;
+    let verdict = handle::<F>(packet, &mut fragment_flag);
+    verdict.pack() | fragment_flag
 }
 
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, first: &mut u64) -> Verdict {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, fragment_flag: &mut u64) -> Verdict {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
         return Verdict::done(Action::Next);
     };
+
     let payload = F::payload(ctx, ip, &mut cursor);
     match payload {
         Payload::LaterFragment => return Verdict::FOLLOW,
-        Payload::Protocol(protocol) if protocol == F::ICMP && error::is_one::<F>(&cursor) => {
+        Payload::Protocol(protocol)
+            if protocol == F::ICMP && error::is_icmp_error::<F>(&cursor) =>
+        {
             return Verdict::ERROR;
         }
         // Fragments addressed to another host are not tracked.
         Payload::FirstFragment(_) if !is_for_other_host(ctx, ethernet) => {
             fragments::begin::<F>(ip, cursor.fragment);
-            *first = FIRST_FRAGMENT;
+            *fragment_flag = FIRST_FRAGMENT;
         }
         _ => {}
     }
+
     match payload.protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) => {
             Verdict::located(TransportOffset::of::<F>(protocol, &cursor, ctx))

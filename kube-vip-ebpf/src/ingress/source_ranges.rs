@@ -24,12 +24,14 @@ pub(super) fn refusal<F: Family>(
 ) -> Option<Verdict> {
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports))?;
     let client = numbers(&F::address(F::source(ip)).octets);
+
     // Recheck the flag: the agent clears it before deleting the ranges.
     if frontend.flags & RESTRICTED == 0
         || maps::may_use(frontend.id, client, source::bits(false, 128))
     {
         return None;
     }
+
     if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
     }

@@ -50,11 +50,14 @@ fn admit<F: Family>(
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
     let origin = maps::in_place(F::half(), &reply);
     let answer = origin.map_or(0, F::Endpoint::answer);
+
     // During an upgrade, the expected number may still be only in the old maps.
-    let uncopied = answer == 0 && maps::takes_over();
-    let declines = transport.signs.rst && !transport.signs.ack;
-    let proved = transport.acknowledges != 0 && (transport.acknowledges == answer || uncopied);
-    if proved {
+    let is_uncopied = answer == 0 && maps::takes_over();
+    let is_bare_reset = transport.signs.rst && !transport.signs.ack;
+    let is_confirmed =
+        transport.acknowledges != 0 && (transport.acknowledges == answer || is_uncopied);
+
+    if is_confirmed {
         if !budget::spend_confirmed(F::FLOW_GROUP) {
             count::reason(Reason::FlowTableGrowing);
             return Err(Verdict::done(Action::Drop));
@@ -62,7 +65,7 @@ fn admit<F: Family>(
         if !record::confirm::<F>(flow, endpoint, &reply, origin) {
             count::reason(Reason::FlowTableFull);
         }
-    } else if !declines && chosen.may_be_elsewhere() {
+    } else if !is_bare_reset && chosen.may_be_elsewhere() {
         return Err(Verdict::unknown(chosen));
     }
     Ok(())

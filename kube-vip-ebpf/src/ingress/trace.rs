@@ -37,7 +37,9 @@ fn write(packet: &mut Packet<'_, impl Hook>, action: u64) -> Option<()> {
     if !is_on() {
         return None;
     }
-    let (interface, mut cursor) = (packet.context().ifindex(), Cursor::new(packet));
+
+    let interface = packet.context().ifindex();
+    let mut cursor = Cursor::new(packet);
     match cursor.take::<EthHdr>()?.ether_type {
         ethertype::IPV4 => {
             let ip = cursor.take::<Ipv4Hdr>()?;

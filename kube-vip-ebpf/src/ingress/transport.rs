@@ -52,6 +52,7 @@ pub(super) fn headers<'a, F: Family>(
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
+
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
     let transport = parse(&mut cursor, protocol)?;
     Some((ethernet, ip, transport))
@@ -67,6 +68,7 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             true => sequence(u32::from_be_bytes(tcp.ack_seq)),
             false => 0,
         };
+
         let TcpHdr { source, dest, check, .. } = tcp;
         Some(Transport {
             ports: ports(*source, *dest, protocol),
@@ -84,6 +86,7 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
         let acknowledges = sequence(u32::from_be_bytes(*tag));
         let ports = ports(*source, *destination, protocol);
         let signs = TcpFlags::default();
+
         Some(Transport {
             ports,
             source,
@@ -130,9 +133,11 @@ impl<'a> Transport<'a> {
         let ([source, destination, _, udp, _, _, _, _, tcp, _], _) = header.as_chunks_mut() else {
             unreachable!("the header has 20 bytes")
         };
+
         let check = if ports.protocol == protocol::UDP { udp } else { tcp };
         let may_be_partial = ctx.may_be_partial(*check, pseudo_header);
         let signs = TcpFlags::default();
+
         Self {
             ports,
             source,
@@ -179,6 +184,7 @@ impl<'a> Transport<'a> {
             // SCTP ports are never rewritten, and its checksum does not cover addresses (RFC 9260 §6.8).
             return;
         }
+
         let new = port.to_be_bytes();
         let old = core::mem::replace(self.destination, new);
         self.update(ctx, change, Sum::default().remove(word(old)).add(word(new)));
@@ -187,16 +193,16 @@ impl<'a> Transport<'a> {
     /// Sets both ports. `change` is the checksum delta of the addresses.
     #[inline(always)]
     pub(super) fn translate(&mut self, ctx: impl Hook, source: u16, destination: u16, change: Sum) {
-        let (source, destination) = (source.to_be_bytes(), destination.to_be_bytes());
-        self.update(
-            ctx,
-            change,
-            Sum::default()
-                .remove(word(*self.source))
-                .add(word(source))
-                .remove(word(*self.destination))
-                .add(word(destination)),
-        );
+        let source = source.to_be_bytes();
+        let destination = destination.to_be_bytes();
+
+        let ports_delta = Sum::default()
+            .remove(word(*self.source))
+            .add(word(source))
+            .remove(word(*self.destination))
+            .add(word(destination));
+        self.update(ctx, change, ports_delta);
+
         *self.source = source;
         *self.destination = destination;
     }

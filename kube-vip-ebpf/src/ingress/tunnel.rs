@@ -40,30 +40,37 @@ fn handle<F: Family>(
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let (here, peer) = (NODES.get(THIS_NODE.into())?, NODES.get(target.node())?);
+
+    let here = NODES.get(THIS_NODE.into())?;
+    let peer = NODES.get(target.node())?;
     let hop = F::hop(peer);
     // Later fragments reuse the first one's verdict, but the path may have changed since.
     if hop.way == LINK || hop.ifindex == 0 {
         return Some(forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr));
     }
-    let (inner, room) = (F::length(ip), size_of::<F::Header>() as u32);
-    if wire_length::<F>(ctx, ip, cursor)? + room > hop.mtu {
+
+    let inner_length = F::length(ip);
+    let overhead = size_of::<F::Header>() as u32;
+    if wire_length::<F>(ctx, ip, cursor)? + overhead > hop.mtu {
         // Never fragment, even without DF; report the MTU to the sender instead (RFC 2003 §5.1, RFC 2473 §7.1).
-        return Some(Verdict::refuse(Refusal::TooBig(hop.mtu.saturating_sub(room) as u16)));
+        return Some(Verdict::refuse(Refusal::TooBig(hop.mtu.saturating_sub(overhead) as u16)));
     }
+
     let ether_type = ethernet.ether_type;
     F::set_ttl(ctx, ip, mark::ttl(position));
-    count::sent(ctx, target.backend(), length(ctx, inner));
+    count::sent(ctx, target.backend(), length(ctx, inner_length));
 
     packet.adjust_head(if F::IS_V4 { Headroom::Tunnel4 } else { Headroom::Tunnel6 })?;
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
+
     // Assign field by field: building the header on the stack would cause misaligned access.
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
     ethernet.ether_type = ether_type;
-    F::write(outer, F::of_node(here), F::of_node(peer), F::ENCAPSULATED, inner as u16);
+    F::write(outer, F::of_node(here), F::of_node(peer), F::ENCAPSULATED, inner_length as u16);
+
     count::reason(Reason::Tunnelled);
     Some(forward::out(ctx, hop))
 }
@@ -75,6 +82,7 @@ fn wire_length<F: Family>(ctx: impl Hook, ip: &F::Header, mut cursor: Cursor<'_>
     if payload == 0 {
         return Some(F::length(ip));
     }
+
     let transport = match F::payload(ctx, ip, &mut cursor).protocol()? {
         protocol::TCP => usize::from(cursor.peek::<TcpHdr>()?.doff()) * 4,
         _ => size_of::<UdpHdr>(),

@@ -30,6 +30,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
         return Verdict::done(Action::Next);
     };
+
     let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
         // A false positive of the filter.
         return Verdict::done(Action::Next);
@@ -37,6 +38,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     if is_for_other_host(ctx, ethernet) {
         return Verdict::done(Action::Pass);
     }
+
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     let mut is_direct = false;
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
@@ -48,15 +50,17 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         }
         is_direct = vip.flags & SERVED != 0 && is_backend::<F>(ip, transport.ports.destination);
     }
+
     let from_agent = agent::position::<F>(ethernet, ip).is_some();
-    let is_kernels = vip.flags & VIRTUAL == 0 && vip.flags & HELD != 0;
-    if from_agent && (!is_kernels || node::is_tunnelled(&ethernet.src_addr)) {
+    let is_host_address = vip.flags & VIRTUAL == 0 && vip.flags & HELD != 0;
+    if from_agent && (!is_host_address || node::is_tunnelled(&ethernet.src_addr)) {
         // The frontend is not known here yet. The kernel would route the packet in a loop, and an RST would kill a
         // valid connection. Dropping also keeps tunnels from reaching the host's own ports.
         count::reason(Reason::UnknownFromAgent);
         log::rare(ctx, Reason::UnknownFromAgent, ethernet.src_addr);
         return Verdict::done(Action::Drop);
     }
+
     if vip.flags & (VIRTUAL | GUARDED) == 0 {
         return if is_direct { Verdict::DIRECT } else { Verdict::done(Action::Next) };
     }
@@ -65,6 +69,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     {
         return Verdict::done(action);
     }
+
     if vip.flags & HELD == 0 {
         if may_return(vip) {
             count::reason(Reason::Unsettled);
@@ -75,6 +80,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     if vip.flags & GUARDED != 0 {
         return Verdict::GUARDED;
     }
+
     // The address is local, so the kernel handles its other ports.
     count::reason(Reason::PassedUp);
     Verdict::done(Action::Pass)
@@ -103,6 +109,7 @@ fn may_return(vip: &Vip) -> bool {
         ANYONE => false,
         owner => owner != THIS_NODE.into(),
     };
+
     vip.flags & (VIRTUAL | ROUTED) == VIRTUAL && !has_other_owner && !ownership::is_settled(vip)
 }
 
@@ -122,6 +129,7 @@ fn not_held<F: Family>(ethernet: &EthHdr, payload: Payload) -> Verdict {
         }
         _ => Reason::Unanswerable,
     };
+
     count::reason(reason);
     Verdict::done(Action::Drop)
 }

@@ -25,10 +25,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if !is_here || !maps::takes_over() {
         return None;
     }
+
     let (_, ip, transport) = transport::headers::<F>(packet)?;
     if transport.begins() {
         return None;
     }
+
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let endpoint = record::insert_established::<F>(&flow, chosen.slot.backend())?;
     let bytes = length(ctx, F::length(ip));

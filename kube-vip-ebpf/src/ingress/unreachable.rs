@@ -36,7 +36,10 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let ip = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
     let quoted = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + 2;
-    let (client, vip, claimed) = (F::source(ip), F::destination(ip), F::length(ip));
+    let client = F::source(ip);
+    let vip = F::destination(ip);
+    let claimed = F::length(ip);
+
     // A forwarded frame does not reveal the next hop to the client.
     let from_agent = agent::position::<F>(&ethernet, ip).is_some();
     if !is_unicast(&ethernet)
@@ -46,6 +49,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     {
         return None;
     }
+
     let kind = match (F::ICMP, protocol) {
         (protocol::ICMP, _) if mtu != 0 => TOO_BIG_V4,
         _ if mtu != 0 => TOO_BIG_V6,
@@ -61,16 +65,18 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     packet.adjust_head(Headroom::Bytes(room as i32))?;
 
     let mut cursor = Cursor::new(&mut packet);
-    let turned = cursor.take::<EthHdr>()?;
+    let reply = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let icmp = cursor.take::<[Word; HEADER]>()?;
-    *turned = EthHdr {
+
+    *reply = EthHdr {
         dst_addr: ethernet.src_addr,
         src_addr: ethernet.dst_addr,
         ether_type: ethernet.ether_type,
     };
     let length = ((HEADER + quoted) * 4) as u16;
     F::write(ip, vip, client, F::ICMP, length);
+
     // ICMPv6 covers the pseudo-header (RFC 4443 §2.3), ICMP does not.
     let mut sum = if F::ICMP == protocol::ICMPV6 {
         F::pseudo(vip, client, F::ICMP, length)
@@ -79,12 +85,13 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     };
     let [m0, m1] = mtu.to_be_bytes();
     sum = sum.add(u16::from_ne_bytes(kind).into()).add(u16::from_ne_bytes([m0, m1]).into());
-    for n in 0..MAX_QUOTED_WORDS {
-        if n == quoted {
+    for index in 0..MAX_QUOTED_WORDS {
+        if index == quoted {
             break;
         }
         sum = sum.add(u32::from_ne_bytes(*cursor.take::<Word>()?));
     }
+
     let [c0, c1] = sum.checksum().to_ne_bytes();
     // The 16-bit MTU field of ICMP coincides with the low half of the 32-bit field of ICMPv6.
     *icmp = [[kind[0], kind[1], c0, c1], [0, 0, m0, m1]];

@@ -202,8 +202,8 @@ impl Verdict {
 
     /// Encapsulate for a peer behind a router.
     #[inline(always)]
-    pub const fn tunnel(onward: TunnelTarget) -> Self {
-        Self::new(TUNNEL | onward.pack())
+    pub const fn tunnel(target: TunnelTarget) -> Self {
+        Self::new(TUNNEL | target.pack())
     }
 
     /// Reject the packet.

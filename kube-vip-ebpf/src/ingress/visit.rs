@@ -76,7 +76,8 @@ pub(super) const fn is_return(arrived: u8, next: u8) -> bool {
 /// `word` is the verdict that would start the flow. It stands if the datagram stays.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    handle::<F>(packet, Chosen::unpack(word), word & KIND == NAT_OPEN).map_or(word, Verdict::pack)
+    let needs_nat = word & KIND == NAT_OPEN;
+    handle::<F>(packet, Chosen::unpack(word), needs_nat).map_or(word, Verdict::pack)
 }
 
 #[inline(always)]
@@ -87,9 +88,10 @@ fn handle<F: Family>(
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
+
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
     let has_searched =
-        position >= LAST && position != SECOND_VISIT || needs_nat && chosen.from_agent();
+        (position >= LAST && position != SECOND_VISIT) || (needs_nat && chosen.from_agent());
     if !transport.is_udp() || has_searched {
         return None;
     }
@@ -163,6 +165,7 @@ fn next_visit<F: Family>(
     if !chosen.slot.has_history() || !searches_history(frontend, chosen, needs_nat) {
         return Step::STAY;
     }
+
     let History([a, b, c, d]) = pick::history(frontend, hash);
     // Session affinity may have overridden the hashed slot.
     let hashed = if needs_nat { NO_NODE } else { pick::node(frontend, hash) };
@@ -233,6 +236,7 @@ fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let Some(stray) = maps::in_place_mut(F::strays(), &flow) else {
         return NO_NODE;
     };
+
     stray.since = maps::clock();
     stray.node as u16
 }

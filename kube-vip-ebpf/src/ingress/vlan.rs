@@ -34,6 +34,7 @@ pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
     extern "C" fn pop_tags(ctx: *mut xdp_md) -> Tags {
         pop_from(&mut Packet::xdp(&mut XdpContext::new(ctx))).unwrap_or(0)
     }
+
     match packet.context().raw() {
         Raw::Xdp(ctx) => pop_tags(ctx),
         Raw::Tc(_) => 0,
@@ -45,6 +46,7 @@ fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
     let mut cursor = Cursor::new(packet);
     let addresses = *cursor.take::<Addresses>()?;
     let outer = u32::from_ne_bytes(*cursor.take::<Word>()?);
+
     let mut inner = 0;
     if let Some([a, b, c, d]) = cursor.peek::<Word>()
         && ethertype::is_tag(u16::from_ne_bytes([a, b]))
@@ -52,11 +54,12 @@ fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
         inner = u32::from_ne_bytes([a, b, c, d]);
         cursor.skip(size_of::<Word>());
     }
+
     let ether_type = u16::from_ne_bytes(*cursor.take::<[u8; 2]>()?);
-    let ours = is_ours(ether_type, &cursor, FILTER.get(ADDRESSES)?);
-    if !ours {
+    if !is_ours(ether_type, &cursor, FILTER.get(ADDRESSES)?) {
         return None;
     }
+
     packet.adjust_head(Headroom::Bytes(-length(inner)))?;
     *Cursor::new(packet).take::<Addresses>()? = addresses;
     Some(u64::from(outer) | u64::from(inner) << 32)
@@ -104,6 +107,7 @@ pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 
         count::reason(Reason::TagLost);
         Action::Drop as u32
     }
+
     match packet.context().raw() {
         Raw::Xdp(ctx) => push_tags(ctx, tags, action),
         Raw::Tc(_) => action,
@@ -113,8 +117,10 @@ pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 
 #[inline(always)]
 fn push_onto(packet: &mut Packet<'_, impl Hook>, tags: Tags) -> Option<()> {
     let addresses = *Cursor::new(packet).take::<Addresses>()?;
-    let (outer, inner) = (tags as u32, (tags >> 32) as u32);
+    let outer = tags as u32;
+    let inner = (tags >> 32) as u32;
     packet.adjust_head(Headroom::Bytes(length(inner)))?;
+
     let mut cursor = Cursor::new(packet);
     *cursor.take::<Addresses>()? = addresses;
     *cursor.take::<Word>()? = outer.to_ne_bytes();
