@@ -2,5 +2,5 @@
 
 #[deprecated = "renamed to `permissions`"]
 pub mod rights {
-    pub use crate::pools::permissions::*;
+    pub use crate::pools::permissions::without_nodes;
 }

@@ -2,5 +2,6 @@
 
 #[deprecated = "renamed to `messaging`"]
 pub mod post {
-    pub use crate::messaging::*;
+    #[expect(deprecated, reason = "released names")]
+    pub use crate::messaging::{Messenger, Post, Receiver};
 }

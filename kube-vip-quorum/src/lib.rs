@@ -30,4 +30,5 @@ pub mod time;
 pub mod transport;
 
 mod compat;
-pub use compat::*;
+#[expect(deprecated, reason = "released names")]
+pub use compat::post;

@@ -22,7 +22,10 @@ mod sources;
 mod status;
 mod tools;
 
-pub use compat::*;
+pub use compat::{
+    address, announce, cleanup, dataplane, dhcp, egress, explain, host, mirror, observe, peers,
+    preflight, proxy, publish, report, source, sublinks, upnp, wireguard,
+};
 pub use kube_vip_config::{config, file, manifest, settings};
 use kube_vip_config::{instance, text};
 pub use kube_vip_plan::{plan, view};

@@ -26,7 +26,8 @@ mod table;
 use std::path::Path;
 
 pub use arguments::{Flags, help, takes_next};
-pub use compat::*;
+#[expect(deprecated, reason = "released names")]
+pub use compat::{Agreement, Old, Unlinked};
 pub use file::File;
 pub use manager::{
     Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, ElectionBackend, HealthCheck, Kubernetes,

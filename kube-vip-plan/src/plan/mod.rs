@@ -45,7 +45,8 @@ mod vips;
 pub use self::announcements::{Announcement, Announcements};
 pub use self::changes::has_foreign_addresses;
 pub use self::checks::{check_results, checks, is_left_to_host, local_server, unready};
-pub use self::compat::*;
+#[expect(deprecated, reason = "released names")]
+pub use self::compat::{Detour, Last, Through, Way, Ways, sights, standings};
 pub use self::compose::{follow, plan, replan};
 #[doc(inline)]
 pub use self::features::egress;

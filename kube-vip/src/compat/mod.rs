@@ -7,14 +7,23 @@ pub use crate::features::{dhcp, egress, mirror, sublinks, upnp, wireguard};
 pub use crate::tools::{cleanup, explain};
 
 pub mod address {
-    pub use crate::drivers::addresses::*;
+    pub use crate::drivers::addresses::{AddressError, Addresses, FloatingVipFilter, Report};
 
     #[deprecated = "renamed to `FloatingVipFilter`"]
     pub type Moving = FloatingVipFilter;
 }
 
 pub mod dataplane {
-    pub use crate::drivers::dataplane::*;
+    #[expect(deprecated, reason = "released names")]
+    pub use crate::drivers::dataplane::{
+        Action, Attachment, Balancer, CapacityError, Changes, CleanupReport, ClockWriter, Driver,
+        DriverError, DryRun, DryRunError, Egress, Fence, FenceError, FenceMechanism, Flow,
+        FlowRecord, FrontendSnapshot, Hook, Ingress, Ipv6Upgrade, Key, LeaseError, Link, Live,
+        LoadError, Loaded, Loading, MapSnapshot, MapSync, Maps, NextHop, Object, Outcome,
+        PreloadTask, PreloadedPrograms, Put, Recorded, Records, ReplicationMaps, RunningAgent,
+        Session, Sessions, Sockets, SyncError, SysError, TableLookup, Term, Translation, Uplink,
+        Whole, counters, event, left_instances, living, poll, remove_left, server,
+    };
 
     #[deprecated = "renamed to `MapSync`"]
     pub type Mirror = MapSync;
@@ -54,7 +63,7 @@ pub mod observe {
 }
 
 pub mod peers {
-    pub use crate::drivers::peers::*;
+    pub use crate::drivers::peers::{Discovery, OwnerReadiness, Peers, Progress, Report};
 
     #[deprecated = "renamed to `OwnerReadiness`"]
     pub type Said = OwnerReadiness;
@@ -62,7 +71,7 @@ pub mod peers {
 
 pub mod preflight {
     pub use crate::features::mirror::check::mirror_error;
-    pub use crate::sources::preflight::*;
+    pub use crate::sources::preflight::{check_change, check_host, check_host_ports};
 }
 
 pub mod publish {
@@ -70,7 +79,20 @@ pub mod publish {
     pub use crate::features::egress::status::EgressStatus;
     pub use crate::features::upnp::status::UpnpStatus;
     pub use crate::features::wireguard::status::TunnelStatus;
-    pub use crate::status::*;
+    pub use crate::status::{
+        AgentHealth, AgentSocket, Answer, BackendPath, BackendState, BackendStatus, ClientsPath,
+        ClientsStatus, ConfigStatus, ConflictStatus, ConnectionStatus, DataPlaneKind,
+        DataPlaneStatus, EgressMode, FailoverStatus, FenceStatus, FenceStrength, Finding,
+        FrontendStatus, HandshakeStatus, HealthStatus, HttpQuery, HttpServer, InstanceLock,
+        KubernetesStatus, LeaseStatus, LockError, LongStatus, OutageRule, OutageStatus, Overview,
+        Parts, PeerPath, PeerStatus, ProcessStatus, ProxyBackendStatus, ProxyStatus,
+        QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
+        Reply, ReplyDeviceStatus, Request, RequestError, RequestStatus, RouteStatus, RouterStatus,
+        RoutingStatus, ServiceProblem, ServiceStatus, SessionState, Severity, SocketError, Status,
+        Style, TableStatus, Topic, TrackerStatus, UplinkStatus, VipLocks, VipStatus, VrrpStatus,
+        WatchStatus, XdpMode, copy_json, dump, fetch, fetch_findings, fetch_service, instances,
+        left_instances, metrics, order, remove_left, render, silence,
+    };
 
     #[deprecated = "renamed to `HttpServer`"]
     pub type Pages = HttpServer;
@@ -91,7 +113,7 @@ pub mod publish {
 }
 
 pub mod report {
-    pub use crate::status::api::*;
+    pub use crate::status::api::{PathEvents, Reporter};
 }
 
 pub mod source {
@@ -101,12 +123,12 @@ pub mod source {
     };
 
     pub mod egress {
-        pub use crate::features::egress::pods::*;
+        pub use crate::features::egress::pods::follow;
     }
 
     #[deprecated = "renamed to `dns`"]
     pub mod names {
-        pub use super::dns::*;
+        pub use super::dns::{Names, Resolution, Wanted, follow};
     }
 }
 
