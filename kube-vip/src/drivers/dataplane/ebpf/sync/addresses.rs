@@ -15,7 +15,7 @@ use kube_vip_common::vip::{
 };
 
 use super::leases::NO_LEASE;
-use super::{MapSync, SyncError, ignore_missing, map_error};
+use super::{MapSync, SyncError, flag_if, ignore_missing, map_error};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::drivers::dataplane::ebpf::sys;
@@ -32,6 +32,47 @@ pub(super) struct VipInputs {
     sources: Vec<IpAddr>,
     probe_port: u16,
     proxy_flags: BTreeMap<IpAddr, u32>,
+}
+
+impl VipInputs {
+    fn equals_apart_from_vips(&self, other: &Self) -> bool {
+        *self == Self { vips: self.vips.clone(), ..other.clone() }
+    }
+
+    /// The value of [`Vip::flags`] that follows from a VIP's plan.
+    fn flags(&self, address: IpAddr, vip: &plan::Vip) -> u32 {
+        // As in Go kube-vip, the kernel handles a routed VIP that is configured locally.
+        let is_left_to_kernel = vip.host_address || (vip.routed && vip.held);
+        let mut flags = flag_if(VIRTUAL, !is_left_to_kernel)
+            | flag_if(ROUTED, vip.routed)
+            | flag_if(HELD, vip.held)
+            | flag_if(GUARDED, vip.guarded)
+            | flag_if(VIRTUAL_MAC, vip.has_virtual_mac)
+            | flag_if(EGRESS, vip.egress)
+            | flag_if(CONFINED, vip.is_confined);
+
+        if vip.held || vip.routed {
+            flags |= self.proxy_flags.get(&address).unwrap_or(&0);
+        }
+        flags
+    }
+
+    /// The value of [`Vip::owner`].
+    fn owner_id(&self, vip: &plan::Vip) -> u32 {
+        if vip.host_address {
+            return if vip.held { THIS_NODE.into() } else { 0 };
+        }
+        if vip.routed || (vip.has_virtual_mac && vip.grant.is_none()) {
+            return ANYONE;
+        }
+
+        match vip.owner {
+            // Accept any peer until the owner's MAC address is known.
+            Some(owner) => self.owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
+            None if self.unlisted_owners => ANYONE,
+            None => 0,
+        }
+    }
 }
 
 /// Marks an entry whose state is unknown after a failed batch. It differs from every desired value.
@@ -53,51 +94,72 @@ impl MapSync {
         changed: &[IpAddr],
         served: impl Iterator<Item = TransportAddr>,
     ) -> Result<(usize, Vec<IpAddr>), SyncError> {
-        let served: Vec<TransportAddr> = served.filter(|it| self.served.insert(*it)).collect();
-        let origin = self.origin(desired);
-        let has_same_rest =
-            |it: &VipInputs| *it == VipInputs { vips: it.vips.clone(), ..origin.clone() };
+        let mut newly_served = Vec::new();
+        for backend in served {
+            if self.served.insert(backend) {
+                newly_served.push(backend);
+            }
+        }
+
+        let inputs = self.vip_inputs(desired);
         // Programs that yielded to a successor have also marked entries of `VIPS`.
         let has_yielded = self.has_lost_filters(maps);
-        let is_whole = has_yielded || !self.vips_from.as_ref().is_some_and(has_same_rest);
-        let mut addresses: Vec<IpAddr> = match is_whole {
-            true => {
-                let known = self.vips.keys().chain(desired.vips.keys()).chain(&origin.own);
-                known.chain(self.served.iter().map(|it| &it.0)).copied().collect()
-            }
-            false => changed.iter().chain(served.iter().map(|it| &it.0)).copied().collect(),
+        let is_incremental = !has_yielded
+            && self.applied_vips.as_ref().is_some_and(|old| old.equals_apart_from_vips(&inputs));
+        let addresses = if is_incremental {
+            distinct_addresses(changed, &newly_served)
+        } else {
+            let all = self.vips.keys().chain(desired.vips.keys()).chain(&inputs.own);
+            distinct_addresses(all, &self.served)
         };
-        addresses.sort_unstable();
-        addresses.dedup();
-        let (mut new, mut unwanted) = (BTreeMap::new(), Vec::new());
+
+        let mut updates = BTreeMap::new();
+        let mut unwanted = Vec::new();
         for address in addresses {
-            match (self.vips.get(&address), self.vip_of(address, desired, &origin)) {
-                (Some(_), None) => unwanted.push(address),
-                (known, Some(vip)) if has_yielded || known != Some(&vip) => {
-                    new.insert(address, vip);
+            let current = self.vips.get(&address);
+            match self.vip_entry(address, &inputs) {
+                Some(entry) if has_yielded || current != Some(&entry) => {
+                    updates.insert(address, entry);
                 }
+                None if current.is_some() => unwanted.push(address),
                 _ => {}
             }
         }
-        let (planned, gone): (Vec<IpAddr>, Vec<IpAddr>) =
-            changed.iter().partition(|it| desired.vips.contains_key(it));
-        if is_whole {
-            self.write_filters(maps, &self.vips.iter().chain(&new), desired)?;
+
+        let (planned, removed): (Vec<IpAddr>, Vec<IpAddr>) =
+            changed.iter().partition(|address| desired.vips.contains_key(address));
+        if !is_incremental {
+            self.write_filters(maps, &self.vips.iter().chain(&updates), desired)?;
             self.stale_bits = usize::MAX;
-        } else if !planned.is_empty() || !served.is_empty() {
-            extend_filters(maps, &planned, &served)?;
+        } else if !planned.is_empty() || !newly_served.is_empty() {
+            extend_filters(maps, &planned, &newly_served)?;
         }
-        self.stale_bits = self.stale_bits.saturating_add(gone.len());
-        let keys: Vec<Address> = new.keys().map(|address| Address::from(*address)).collect();
-        let values: Vec<Vip> = new.values().copied().collect();
-        let written = sys::update_batch(maps.vips_fd.as_fd(), "VIPS", &keys, &values);
-        if written.is_err() {
+        self.stale_bits = self.stale_bits.saturating_add(removed.len());
+
+        self.applied_vips = Some(inputs);
+        let written = self.write_vips(maps, updates)?;
+        Ok((written, unwanted))
+    }
+
+    /// Returns the number of written entries.
+    fn write_vips(
+        &mut self,
+        maps: &Maps,
+        entries: BTreeMap<IpAddr, Vip>,
+    ) -> Result<usize, SyncError> {
+        let keys: Vec<Address> = entries.keys().copied().map(Address::from).collect();
+        let values: Vec<Vip> = entries.values().copied().collect();
+
+        if let Err(error) = sys::update_batch(maps.vips_fd.as_fd(), "VIPS", &keys, &values) {
             // The batch may be partly applied, so the next update must rewrite or remove all its entries.
-            new.values_mut().for_each(|vip| *vip = UNKNOWN_ENTRY);
+            for address in entries.into_keys() {
+                self.vips.insert(address, UNKNOWN_ENTRY);
+            }
+            return Err(error.into());
         }
-        self.vips.extend(new);
-        self.vips_from = Some(origin);
-        Ok(written.map(|()| (keys.len(), unwanted))?)
+
+        self.vips.extend(entries);
+        Ok(keys.len())
     }
 
     /// Whether the programs have cleared `FILTER` because they considered the agent dead.
@@ -119,21 +181,23 @@ impl MapSync {
             ignore_missing(removed).map_err(map_error("VIPS"))?;
             self.vips.remove(address);
         }
-        if self.vips.len() < ALWAYS_REBUILD_BELOW || self.stale_bits > self.vips.len() / STALE_RATIO
-        {
+
+        let is_small = self.vips.len() < ALWAYS_REBUILD_BELOW;
+        let is_stale = self.stale_bits > self.vips.len() / STALE_RATIO;
+        if is_small || is_stale {
             self.write_filters(maps, &self.vips.iter(), desired)?;
             self.stale_bits = 0;
         }
         Ok(())
     }
 
-    fn origin(&self, desired: &DataPlane) -> VipInputs {
+    fn vip_inputs(&self, desired: &DataPlane) -> VipInputs {
         VipInputs {
             vips: desired.vips.clone(),
             owners: self.owners(desired),
             unlisted_owners: desired.unlisted_owners,
-            own: own_addresses(desired).collect(),
-            sources: nat_sources(desired).collect(),
+            own: own_addresses(desired),
+            sources: nat_sources(desired),
             probe_port: desired.probe_port,
             proxy_flags: proxy_flags(desired),
         }
@@ -141,43 +205,38 @@ impl MapSync {
 
     /// The node id of each host; `None` until its next hop is known.
     fn owners(&self, desired: &DataPlane) -> BTreeMap<Symbol, Option<u32>> {
-        let number = |name: &String| self.node_id(desired, name);
-        let hosts = desired.nodes.keys();
-        let known = hosts.map(|it| (it.into(), number(it).filter(|_| is_reachable(desired, it))));
-        known.collect()
+        let mut owners = BTreeMap::new();
+        for (name, node) in &desired.nodes {
+            let is_reachable = node.local || node.hop4.is_some() || node.hop6.is_some();
+            let id = if is_reachable { self.node_id(desired, name) } else { None };
+            owners.insert(name.into(), id);
+        }
+        owners
     }
 
     /// The desired `VIPS` entry for a VIP, a node address or a local backend's address; `None` for any other address.
-    fn vip_of(&self, address: IpAddr, desired: &DataPlane, origin: &VipInputs) -> Option<Vip> {
-        let planned = desired.vips.get(&address).map(|vip| {
-            // As in Go kube-vip, the kernel handles a routed VIP that is configured locally.
-            let mut flags = if vip.host_address || vip.routed && vip.held { 0 } else { VIRTUAL };
-            flags |= if vip.routed { ROUTED } else { 0 };
-            flags |= if vip.held { HELD } else { 0 };
-            flags |= if vip.guarded { GUARDED } else { 0 };
-            flags |= if vip.has_virtual_mac { VIRTUAL_MAC } else { 0 };
-            flags |= if vip.egress { EGRESS } else { 0 };
-            flags |= if vip.is_confined { CONFINED } else { 0 };
-            if vip.held || vip.routed {
-                flags |= origin.proxy_flags.get(&address).unwrap_or(&0);
+    fn vip_entry(&self, address: IpAddr, inputs: &VipInputs) -> Option<Vip> {
+        let local_flags = flag_if(OWN, inputs.own.contains(&address))
+            | flag_if(SERVED, self.has_local_backend_at(address));
+
+        let Some(vip) = inputs.vips.get(&address) else {
+            if local_flags == 0 {
+                return None;
             }
-            let owner = match vip.owner {
-                _ if vip.host_address && vip.held => THIS_NODE.into(),
-                _ if vip.host_address => 0,
-                _ if vip.routed || vip.has_virtual_mac && vip.grant.is_none() => ANYONE,
-                // Accept any peer until the owner's MAC address is known.
-                Some(owner) => origin.owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
-                None if desired.unlisted_owners => ANYONE,
-                None => 0,
-            };
-            let lease = self.leases.get(&address).filter(|_| !vip.routed).unwrap_or(NO_LEASE);
-            Vip { flags, lease, owner }
-        });
-        let next_served = self.served.range((address, 0, Protocol::Tcp)..).next();
-        let more = if origin.own.contains(&address) { OWN } else { 0 }
-            | if next_served.is_some_and(|it| it.0 == address) { SERVED } else { 0 };
-        let plain = (more != 0).then_some(Vip { flags: HELD, lease: NO_LEASE, owner: 0 });
-        planned.or(plain).map(|vip| Vip { flags: vip.flags | more, ..vip })
+            return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: 0 });
+        };
+
+        let lease = if vip.routed { None } else { self.leases.get(&address) };
+        Some(Vip {
+            flags: inputs.flags(address, vip) | local_flags,
+            lease: lease.unwrap_or(NO_LEASE),
+            owner: inputs.owner_id(vip),
+        })
+    }
+
+    fn has_local_backend_at(&self, address: IpAddr) -> bool {
+        let next = self.served.range((address, 0, Protocol::Tcp)..).next();
+        next.is_some_and(|(ip, ..)| *ip == address)
     }
 
     /// Rebuilds `FILTER` from `vips`, the desired state, and the frontends and backends still in the maps.
@@ -187,36 +246,52 @@ impl MapSync {
         vips: &(impl Iterator<Item = (&'a IpAddr, &'a Vip)> + Clone),
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let sources: Vec<IpAddr> = nat_sources(desired).collect();
-        let mut write = |index, fill: &mut dyn FnMut(&mut Filter)| {
-            let mut filter = Box::new(Filter::EMPTY);
-            fill(&mut filter);
-            maps.filter.set(index, *filter, 0).map_err(map_error("FILTER"))
-        };
-        let served = |filter: &mut Filter| self.served.iter().for_each(|it| bit(it).set(filter));
-        write(filter::ADDRESSES, &mut |filter| {
-            let addresses = vips.clone().map(|(ip, _)| ip).chain(&sources);
-            addresses.for_each(|ip| Bit::of_ip(*ip).set(filter));
-        })?;
-        write(filter::TRANSPORT, &mut |filter| {
-            let with = |flag| vips.clone().filter(move |(_, vip)| vip.flags & flag != 0);
-            let balanced = self.ports.keys().map(|(ip, ..)| ip);
-            let whole = with(VIRTUAL).map(|(ip, _)| ip).chain(desired.vips.keys());
-            whole.chain(balanced).chain(&sources).for_each(|ip| Bit::of_ip(*ip).set(filter));
-            let probed = with(OWN).filter(|_| desired.probe_port != 0);
-            let probed = probed.map(|(ip, _)| Bit::of_ip(*ip).with_port(desired.probe_port));
-            probed.for_each(|bit| bit.set(filter));
-            served(filter);
-        })?;
-        write(filter::BACKENDS, &mut |filter| served(filter))
+        let sources = nat_sources(desired);
+
+        let mut addresses = Box::new(Filter::EMPTY);
+        set_address_bits(&mut addresses, vips.clone().map(|(ip, _)| ip));
+        set_address_bits(&mut addresses, &sources);
+        write_filter(maps, filter::ADDRESSES, &addresses)?;
+
+        let mut transport = Box::new(Filter::EMPTY);
+        for (ip, vip) in vips.clone() {
+            if vip.flags & VIRTUAL != 0 {
+                Bit::of_ip(*ip).set(&mut transport);
+            }
+            if vip.flags & OWN != 0 && desired.probe_port != 0 {
+                Bit::of_ip(*ip).with_port(desired.probe_port).set(&mut transport);
+            }
+        }
+        set_address_bits(&mut transport, desired.vips.keys());
+        set_address_bits(&mut transport, self.ports.keys().map(|(ip, ..)| ip));
+        set_address_bits(&mut transport, &sources);
+        set_port_bits(&mut transport, &self.served);
+        write_filter(maps, filter::TRANSPORT, &transport)?;
+
+        let mut backends = Box::new(Filter::EMPTY);
+        set_port_bits(&mut backends, &self.served);
+        write_filter(maps, filter::BACKENDS, &backends)
     }
+}
+
+/// Merges `addresses` with those of `backends`, in ascending order.
+fn distinct_addresses<'a>(
+    addresses: impl IntoIterator<Item = &'a IpAddr>,
+    backends: impl IntoIterator<Item = &'a TransportAddr>,
+) -> Vec<IpAddr> {
+    let mut merged: Vec<IpAddr> = addresses.into_iter().copied().collect();
+    merged.extend(backends.into_iter().map(|(ip, ..)| *ip));
+    merged.sort_unstable();
+    merged.dedup();
+    merged
 }
 
 /// The flags that let packets through to the service proxy, for the addresses that need any.
 fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
     let mut all = BTreeMap::new();
     for port in &desired.service_proxy_ports {
-        let flags = all.entry(port.0).or_insert(PROXIED);
+        let (address, ..) = *port;
+        let flags = all.entry(address).or_insert(PROXIED);
         if !desired.frontends.contains_key(port) {
             *flags |= HELD;
         }
@@ -230,45 +305,71 @@ fn extend_filters(
     vips: &[IpAddr],
     served: &[TransportAddr],
 ) -> Result<(), SyncError> {
-    for index in [filter::ADDRESSES, filter::TRANSPORT, filter::BACKENDS] {
-        let mut filter = Box::new(maps.filter.get(&index, 0).map_err(map_error("FILTER"))?);
-        let vips = vips.iter().filter(|_| index != filter::BACKENDS).map(|it| Bit::of_ip(*it));
-        let served = served.iter().map(|it| match index {
-            filter::ADDRESSES => Bit::of_ip(it.0),
-            _ => bit(it),
-        });
-        vips.chain(served).for_each(|bit| bit.set(&mut filter));
-        maps.filter.set(index, *filter, 0).map_err(map_error("FILTER"))?;
-    }
-    Ok(())
+    let mut addresses = read_filter(maps, filter::ADDRESSES)?;
+    set_address_bits(&mut addresses, vips);
+    set_address_bits(&mut addresses, served.iter().map(|(ip, ..)| ip));
+    write_filter(maps, filter::ADDRESSES, &addresses)?;
+
+    let mut transport = read_filter(maps, filter::TRANSPORT)?;
+    set_address_bits(&mut transport, vips);
+    set_port_bits(&mut transport, served);
+    write_filter(maps, filter::TRANSPORT, &transport)?;
+
+    let mut backends = read_filter(maps, filter::BACKENDS)?;
+    set_port_bits(&mut backends, served);
+    write_filter(maps, filter::BACKENDS, &backends)
 }
 
-fn bit((address, port, _): &TransportAddr) -> Bit {
-    Bit::of_ip(*address).with_port(*port)
+fn read_filter(maps: &Maps, index: u32) -> Result<Box<Filter>, SyncError> {
+    let filter = maps.filter.get(&index, 0).map_err(map_error("FILTER"))?;
+    Ok(Box::new(filter))
+}
+
+fn write_filter(maps: &mut Maps, index: u32, filter: &Filter) -> Result<(), SyncError> {
+    maps.filter.set(index, filter, 0).map_err(map_error("FILTER"))
+}
+
+fn set_address_bits<'a>(filter: &mut Filter, addresses: impl IntoIterator<Item = &'a IpAddr>) {
+    for address in addresses {
+        Bit::of_ip(*address).set(filter);
+    }
+}
+
+fn set_port_bits<'a>(filter: &mut Filter, ports: impl IntoIterator<Item = &'a TransportAddr>) {
+    for (address, port, _) in ports {
+        Bit::of_ip(*address).with_port(*port).set(filter);
+    }
 }
 
 /// The closed port on each node address, to which segments are redirected to be reset.
 pub(super) fn closed_ports(desired: &DataPlane, port: u16) -> impl Iterator<Item = TransportAddr> {
-    let local = desired.nodes.values().find(|node| node.local && port != 0);
-    let addresses = local.map(|node| node.addresses.as_slice()).unwrap_or_default();
+    let addresses = match desired.nodes.values().find(|node| node.local) {
+        Some(node) if port != 0 => node.addresses.as_slice(),
+        _ => &[],
+    };
     addresses.iter().map(move |ip| (*ip, port, Protocol::Tcp))
 }
 
 /// The node addresses used as NAT sources.
-fn nat_sources(desired: &DataPlane) -> impl Iterator<Item = IpAddr> {
-    let local = desired.nodes.values().filter(|node| node.local && !desired.nat_ports.is_empty());
-    local.flat_map(|node| &node.addresses).chain(desired.hop_sources.values().flatten()).copied()
+fn nat_sources(desired: &DataPlane) -> Vec<IpAddr> {
+    let mut sources = Vec::new();
+    if !desired.nat_ports.is_empty() {
+        sources.extend(local_addresses(desired));
+    }
+    sources.extend(desired.hop_sources.values().flatten());
+    sources
 }
 
 /// The node addresses that peers use; empty if there are no peers.
-fn own_addresses(desired: &DataPlane) -> impl Iterator<Item = IpAddr> {
-    let others = desired.nodes.values().any(|node| !node.local);
-    let local = desired.nodes.values().filter(move |node| node.local && others);
-    local.flat_map(|node| node.addresses.iter().copied())
+fn own_addresses(desired: &DataPlane) -> Vec<IpAddr> {
+    let has_peers = desired.nodes.values().any(|node| !node.local);
+    if !has_peers {
+        return Vec::new();
+    }
+    local_addresses(desired).collect()
 }
 
-/// Whether a node is local or has a known next hop.
-fn is_reachable(desired: &DataPlane, node: &str) -> bool {
-    let node = desired.nodes.get(node);
-    node.is_some_and(|it| it.local || it.hop(true).or(it.hop(false)).is_some())
+fn local_addresses(desired: &DataPlane) -> impl Iterator<Item = IpAddr> {
+    let local_nodes = desired.nodes.values().filter(|node| node.local);
+    local_nodes.flat_map(|node| node.addresses.iter().copied())
 }

@@ -50,8 +50,8 @@ impl Adoption {
         new_ports: impl Iterator<Item = TransportAddr>,
         removed: &RemovedPorts,
     ) -> Result<(), SysError> {
-        let is_starting =
-            self.first_update.get_or_insert_with(Instant::now).elapsed() < STARTUP_TIME;
+        let first_update = self.first_update.get_or_insert_with(Instant::now);
+        let is_starting = first_update.elapsed() < STARTUP_TIME;
         let has_service_proxy = desired.clients.leaves_udp;
         if !has_service_proxy {
             return Ok(());
@@ -63,13 +63,17 @@ impl Adoption {
             self.spent = Duration::ZERO;
         }
 
-        // A later UDP port's entries may lead to a deleted Service's Pods.
         let has_time = self.spent < BUDGET;
-        let ports = new_ports.filter(|port| {
-            let is_worth_reading = has_time || self.in_use.contains(port);
-            is_starting || removed.was_deleted(port) || is_worth_reading && port.2 == Protocol::Tcp
-        });
-        let ports = ports.collect();
+        let mut ports = BTreeSet::new();
+        for port in new_ports {
+            // A later UDP port's entries may lead to a deleted Service's Pods.
+            let is_tcp = matches!(port, (_, _, Protocol::Tcp));
+            let is_worth_reading = is_tcp && (has_time || self.in_use.contains(&port));
+            if is_starting || removed.was_deleted(&port) || is_worth_reading {
+                ports.insert(port);
+            }
+        }
+
         self.ports = adopt(tables, desired, &ports, &mut self.in_use)?;
         self.spent += now.elapsed();
         Ok(())
@@ -81,7 +85,8 @@ impl Adoption {
         tables: &FlowTables,
         desired: &DataPlane,
     ) -> Result<(), SysError> {
-        let ports = adopt(tables, desired, &std::mem::take(&mut self.ports), &mut self.in_use)?;
+        let pending = std::mem::take(&mut self.ports);
+        let ports = adopt(tables, desired, &pending, &mut self.in_use)?;
         if !ports.is_empty() {
             info!(ports = ports.len(), "keeping the service proxy's open connections");
         }
@@ -104,7 +109,8 @@ fn adopt(
     for flow in proxied_flows(ports, in_use) {
         // A former owner's entry would draw the session away from its present Pod.
         let is_held = desired.vips.get(&flow.vip.ip()).is_some_and(|vip| vip.held);
-        if is_local(desired, flow.client.ip()) || flow.is_udp() && !is_held {
+        let may_be_stale = flow.is_udp() && !is_held;
+        if is_local(desired, flow.client.ip()) || may_be_stale {
             continue;
         }
 
@@ -163,13 +169,11 @@ fn record<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> 
     let unchanged = V::endpoint(flow.vip, stamp);
 
     tables.reserve(V::FLOWS, 1);
-    if tables
-        .established::<V>()
-        .insert(&V::tuple(flow.client, flow.vip, flow.protocol), &unchanged)?
-    {
-        tables
-            .replies::<V>()
-            .insert(&V::tuple(flow.vip, flow.client, flow.protocol), &unchanged)?;
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    let is_new = tables.established::<V>().insert(&key, &unchanged)?;
+    if is_new {
+        let reply_key = V::tuple(flow.vip, flow.client, flow.protocol);
+        tables.replies::<V>().insert(&reply_key, &unchanged)?;
     }
     Ok(())
 }

@@ -6,11 +6,9 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use kube_vip_common::affinity::{Affinity, CLIENTS};
-use kube_vip_common::backend::Backend;
 use kube_vip_common::frontend;
 use kube_vip_common::rate::Client;
 use kube_vip_common::settings::HAS_AFFINITIES;
-use kube_vip_common::table::TableSize;
 use tracing::warn;
 
 use super::delta::Delta;
@@ -52,32 +50,23 @@ impl MapSync {
     /// Restores a previous agent's sessions. Its frontends must be recovered first.
     pub(super) fn recover_affinities(&mut self, maps: &Maps) -> Result<(), SyncError> {
         let ports: BTreeMap<u32, TransportAddr> =
-            self.ports.iter().map(|(port, it)| (it.id, *port)).collect();
-        let mut all = Vec::new();
-        sys::read_batches(
-            maps.affinities.as_fd(),
-            MAP_NAME,
-            |clients: &[Client], to: &[Affinity]| {
-                all.extend(clients.iter().copied().zip(to.iter().copied()));
-            },
-        )?;
-        for (client, affinity) in all {
+            self.ports.iter().map(|(port, frontend)| (frontend.id, *port)).collect();
+
+        for (key, affinity) in read_entries(maps)? {
             let backend = maps.backends.get(&affinity.slot.backend(), 0).unwrap_or_default();
-            let Backend { address, port: at, protocol, .. } = backend;
-            let port = ports.get(&client.frontend);
-            let Some(port) = port.filter(|port| port.2 == protocol_of(protocol.into())) else {
-                sys::remove(maps.affinities.as_fd(), MAP_NAME, &client)?;
+            let backend_protocol = protocol_of(backend.protocol.into());
+            let port = ports.get(&key.frontend).copied();
+            let Some(port) = port.filter(|(.., protocol)| *protocol == backend_protocol) else {
+                sys::remove(maps.affinities.as_fd(), MAP_NAME, &key)?;
                 continue;
             };
-            let (client, id) = (client.address.to_ip(), client.frontend);
-            let server = (address.to_ip(), at).into();
-            self.affinities.sessions.adopt(Session {
-                port: *port,
-                client,
-                server,
-                seen: affinity.seen,
-            });
-            self.affinities.written.entry((*port, id)).or_default().insert(client, affinity);
+
+            let client = key.address.to_ip();
+            let server = (backend.address.to_ip(), backend.port).into();
+            self.affinities.sessions.adopt(Session { port, client, server, seen: affinity.seen });
+
+            let written = self.affinities.written.entry((port, key.frontend)).or_default();
+            written.insert(client, affinity);
             self.affinities.in_use = true;
         }
         Ok(())
@@ -89,49 +78,64 @@ impl MapSync {
         &mut self,
         maps: &mut Maps,
         delta: &Delta,
-        recipes: &[(TransportAddr, Arc<TableSpec>)],
+        specs: &[(TransportAddr, Arc<TableSpec>)],
     ) -> Result<Vec<Entries>, SyncError> {
-        delta.gone.iter().for_each(|port| self.affinities.sessions.remove_frontend(port));
-        for ((port, frontend), (_, recipe)) in delta.changed.iter().zip(recipes) {
-            let sessions = &self.affinities.sessions;
+        let sessions = &self.affinities.sessions;
+        for port in &delta.gone {
+            sessions.remove_frontend(port);
+        }
+        for ((port, frontend), (_, spec)) in delta.changed.iter().zip(specs) {
             match frontend.affinity {
                 frontend::Affinity::ClientIp => {
-                    sessions.configure_frontend(*port, frontend.affinity_timeout, recipe);
+                    sessions.configure_frontend(*port, frontend.affinity_timeout, spec);
                 }
                 frontend::Affinity::None => sessions.remove_frontend(port),
             }
         }
-        if self.affinities.sessions.are_due()
-            && let Err(error) = self.affinities.sessions.look()
+
+        if sessions.are_due()
+            && let Err(error) = sessions.look()
         {
             warn!(%error, "failed to scan the flow maps; recent clients may lose session affinity");
         }
-        let due = self.affinities.sessions.due();
-        let result = due.iter().try_for_each(|entries| self.add_entries(maps, entries));
-        if result.is_err() {
-            self.affinities.sessions.mark_due(due.iter().map(|it| it.port));
+
+        let due = sessions.due();
+        for entries in &due {
+            if let Err(error) = self.add_entries(maps, entries) {
+                self.affinities.sessions.mark_due(due.iter().map(|entries| entries.port));
+                return Err(error);
+            }
         }
-        result.map(|()| due)
+        Ok(due)
     }
 
-    fn add_entries(
-        &mut self,
-        maps: &mut Maps,
-        Entries { port, size, by_client }: &Entries,
-    ) -> Result<(), SyncError> {
-        let (Some(size), false) = (size, by_client.is_empty()) else { return Ok(()) };
-        let id = self.frontends.get_or_take(&(*port, *size), "frontends")?;
-        let count: usize = self.affinities.written.values().map(BTreeMap::len).sum();
-        let known = self.affinities.written.entry((*port, id)).or_default();
-        let is_new =
-            |(client, affinity): &(&IpAddr, &Affinity)| known.get(client) != Some(affinity);
-        let new = by_client.iter().filter(is_new).take(CLIENTS.saturating_sub(count));
-        let new: Vec<(IpAddr, Affinity)> = new.map(|(client, it)| (*client, *it)).collect();
+    fn add_entries(&mut self, maps: &mut Maps, entries: &Entries) -> Result<(), SyncError> {
+        let Some(size) = entries.size else { return Ok(()) };
+        if entries.by_client.is_empty() {
+            return Ok(());
+        }
+
+        let id = self.frontends.get_or_take(&(entries.port, size), "frontends")?;
+        let used: usize = self.affinities.written.values().map(BTreeMap::len).sum();
+        let written = self.affinities.written.entry((entries.port, id)).or_default();
+
+        let mut new = Vec::new();
+        for (client, affinity) in &entries.by_client {
+            if used + new.len() >= CLIENTS {
+                break;
+            }
+            if written.get(client) != Some(affinity) {
+                new.push((*client, *affinity));
+            }
+        }
+
         let keys: Vec<_> = new.iter().map(|(client, _)| key(*client, id)).collect();
         let values: Vec<_> = new.iter().map(|(_, affinity)| *affinity).collect();
         sys::update_batch(maps.affinities.as_fd(), MAP_NAME, &keys, &values)?;
-        known.extend(new);
-        if !std::mem::replace(&mut self.affinities.in_use, true) {
+        written.extend(new);
+
+        if !self.affinities.in_use {
+            self.affinities.in_use = true;
             let mut settings = maps.settings.get(&0, 0).map_err(map_error("SETTINGS"))?;
             settings.flags |= HAS_AFFINITIES;
             maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
@@ -146,22 +150,39 @@ impl MapSync {
         due: Vec<Entries>,
     ) -> Result<(), SyncError> {
         for Entries { port, size, by_client } in due {
-            let current = size.and_then(|size: TableSize| self.frontends.get(&(port, size)));
+            let current_id = size.and_then(|size| self.frontends.get(&(port, size)));
             let written = self.affinities.written.range_mut((port, 0)..=(port, u32::MAX));
             for ((_, id), known) in written {
-                let stays =
-                    |client: &IpAddr| current == Some(*id) && by_client.contains_key(client);
-                let gone: Vec<_> = known.keys().filter(|client| !stays(client)).copied().collect();
-                for client in gone {
+                let mut stale: Vec<IpAddr> = known.keys().copied().collect();
+                if current_id == Some(*id) {
+                    stale.retain(|client| !by_client.contains_key(client));
+                }
+
+                for client in stale {
                     sys::remove(maps.affinities.as_fd(), MAP_NAME, &key(client, *id))?;
                     known.remove(&client);
                 }
             }
         }
+
         self.affinities.written.retain(|_, known| !known.is_empty());
         self.affinities.in_use = !self.affinities.written.is_empty();
         Ok(())
     }
+}
+
+fn read_entries(maps: &Maps) -> Result<Vec<(Client, Affinity)>, SyncError> {
+    let mut entries = Vec::new();
+    sys::read_batches(
+        maps.affinities.as_fd(),
+        MAP_NAME,
+        |keys: &[Client], values: &[Affinity]| {
+            for (key, value) in keys.iter().zip(values) {
+                entries.push((*key, *value));
+            }
+        },
+    )?;
+    Ok(entries)
 }
 
 fn key(client: IpAddr, frontend: u32) -> Client {

@@ -60,41 +60,53 @@ pub(super) struct Touched {
 }
 
 impl MapSync {
-    /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `besides`.
-    pub(super) fn count_uses(
+    /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `additional`.
+    pub(super) fn update_ref_counts(
         &mut self,
         changed: &[(TransportAddr, Arc<TableSpec>)],
         gone: &[TransportAddr],
-        besides: Vec<TransportAddr>,
+        additional: Vec<TransportAddr>,
     ) -> Vec<Touched> {
-        let mut touched = besides;
-        let mut left = Vec::new();
-        for (port, recipe) in changed {
-            for entry in recipe.entries() {
-                let index = entry.backend as usize;
-                if self.uses.len() <= index {
-                    self.uses.resize(index + 1, RefCounts::default());
-                }
-                self.uses[index].add(&entry);
-                touched.push((entry.address, entry.port, port.2));
+        let mut touched = additional;
+        let mut outdated = Vec::new();
+        for (port, spec) in changed {
+            let (.., protocol) = *port;
+            for entry in spec.entries() {
+                self.ref_counts_mut(entry.backend).add(&entry);
+                touched.push((entry.address, entry.port, protocol));
             }
-            left.extend(self.counted.insert(*port, Arc::clone(recipe)).map(|old| (port.2, old)));
+            if let Some(old) = self.counted.insert(*port, Arc::clone(spec)) {
+                outdated.push((*port, old));
+            }
         }
-        left.extend(gone.iter().filter_map(|it| Some((it.2, self.counted.remove(it)?))));
-        for (protocol, recipe) in &left {
-            for entry in recipe.entries() {
+        for port in gone {
+            outdated.extend(self.counted.remove_entry(port));
+        }
+
+        for ((.., protocol), spec) in &outdated {
+            for entry in spec.entries() {
                 self.uses[entry.backend as usize].remove(&entry);
                 touched.push((entry.address, entry.port, *protocol));
             }
         }
+
         // With up to 100,000 backends, sorting once is faster than inserting into a set.
         touched.sort_unstable();
         touched.dedup();
-        let look_up = |server: TransportAddr| {
-            let id = self.backends.get(&server);
-            let uses = id.and_then(|id| self.uses.get(id as usize)).copied();
-            Touched { server, id, uses: uses.unwrap_or_default() }
-        };
-        touched.into_iter().map(look_up).collect()
+        touched.into_iter().map(|server| self.look_up_backend(server)).collect()
+    }
+
+    fn ref_counts_mut(&mut self, backend: u32) -> &mut RefCounts {
+        let index = backend as usize;
+        if self.uses.len() <= index {
+            self.uses.resize(index + 1, RefCounts::default());
+        }
+        &mut self.uses[index]
+    }
+
+    fn look_up_backend(&self, server: TransportAddr) -> Touched {
+        let id = self.backends.get(&server);
+        let uses = id.and_then(|id| self.uses.get(id as usize));
+        Touched { server, id, uses: uses.copied().unwrap_or_default() }
     }
 }

@@ -21,28 +21,33 @@ pub(super) struct Delta {
 }
 
 impl MapSync {
-    /// Compares `desired` with the last plan. Unless that was fully applied (`sure`), also looks for stale frontends
-    /// in the maps.
+    /// Compares `desired` with the last plan. Unless that was fully applied (`was_synced`), also looks for stale
+    /// frontends in the maps.
     pub(super) fn delta(
         &self,
         desired: &DataPlane,
         expired: Vec<TransportAddr>,
-        sure: bool,
+        was_synced: bool,
     ) -> Delta {
         let mut delta = Delta { expired: expired.into_iter().collect(), ..Delta::default() };
-        for change in self.frontends_from.changes(&desired.frontends) {
-            delta.restricted |= change.values().any(|it| it.sources.is_some());
+        for change in self.applied_frontends.changes(&desired.frontends) {
+            delta.restricted |= change.values().any(|frontend| frontend.sources.is_some());
             match change.new {
                 Some(new) => delta.changed.push((*change.key, Arc::clone(new))),
                 None => delta.gone.push(*change.key),
             }
         }
+
+        // These frontends need a new table even if their plan is unchanged.
         for port in self.partial.union(&delta.expired) {
-            let same =
-                desired.frontends.get(port).filter(|it| self.frontends_from.get(port) == Some(it));
-            delta.changed.extend(same.map(|it| (*port, Arc::clone(it))));
+            if let Some(frontend) = desired.frontends.get(port)
+                && self.applied_frontends.get(port) == Some(frontend)
+            {
+                delta.changed.push((*port, Arc::clone(frontend)));
+            }
         }
-        if !sure {
+
+        if !was_synced {
             let known = self.ports.keys().copied();
             delta.gone = known.filter(|port| !desired.frontends.contains_key(port)).collect();
         }

@@ -5,44 +5,50 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
-use kube_vip_common::growth::Group;
 
 use super::backend_refs::Touched;
 use super::frontends::protocol_of;
 use crate::config::TransportAddr;
-use crate::drivers::dataplane::ebpf::flow_tables::FlowTable;
 use crate::drivers::dataplane::ebpf::maps::Maps;
+use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6};
 use crate::drivers::dataplane::ebpf::sys::SysError;
 use crate::plan::DataPlane;
 
-/// When each local backend began to drain; `None` once its flows have been ended.
 #[derive(Debug, Default)]
-pub(super) struct Drains(BTreeMap<TransportAddr, Option<Instant>>);
+pub(super) struct Drains {
+    /// When each local backend began to drain; `None` once its flows have been ended.
+    started: BTreeMap<TransportAddr, Option<Instant>>,
+}
 
 /// Lists the backends that have flows, including those that a previous agent removed.
 pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
-    let [v4, v6] = [Group::Flows4, Group::Flows6].map(|group| &maps.flow_tables.of(group)[0]);
-    let mut here = BTreeSet::new();
-    v4.read_batches(|keys: &[Tuple4], values: &[Endpoint4]| {
-        let pairs = keys.iter().zip(values);
-        here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
-    })?;
-    v6.read_batches(|keys: &[Tuple6], values: &[Endpoint6]| {
-        let pairs = keys.iter().zip(values);
-        here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
-    })?;
-    Ok(here)
+    let mut backends = BTreeSet::new();
+    maps.flow_tables.established::<V4>().read_batches(
+        |keys: &[Tuple4], values: &[Endpoint4]| {
+            for (tuple, endpoint) in keys.iter().zip(values) {
+                backends.insert(server(tuple.protocol, endpoint.address.into(), endpoint.port));
+            }
+        },
+    )?;
+    maps.flow_tables.established::<V6>().read_batches(
+        |keys: &[Tuple6], values: &[Endpoint6]| {
+            for (tuple, endpoint) in keys.iter().zip(values) {
+                backends.insert(server(tuple.protocol, endpoint.address.into(), endpoint.port));
+            }
+        },
+    )?;
+    Ok(backends)
 }
 
 impl Drains {
     /// Starts or cancels the drain timers of the local backends in `touched`.
-    pub(super) fn update_timers(&mut self, here: &BTreeSet<TransportAddr>, touched: &[Touched]) {
+    pub(super) fn update_timers(&mut self, local: &BTreeSet<TransportAddr>, touched: &[Touched]) {
         let now = Instant::now();
         for Touched { server, uses, .. } in touched {
             if uses.serves() {
-                self.0.remove(server);
-            } else if here.contains(server) {
-                self.0.entry(*server).or_insert(Some(now));
+                self.started.remove(server);
+            } else if local.contains(server) {
+                self.started.entry(*server).or_insert(Some(now));
             }
         }
     }
@@ -52,31 +58,39 @@ impl Drains {
         let Some(limit) = desired.drain_timeout else {
             return Ok(());
         };
+
         let now = Instant::now();
-        let over = |since: &Option<Instant>| since.is_some_and(|since| now - since >= limit);
-        let ended: BTreeSet<_> =
-            self.0.iter().filter(|(_, since)| over(since)).map(|(server, _)| *server).collect();
+        let mut ended = BTreeSet::new();
+        for (server, start) in &self.started {
+            if start.is_some_and(|start| now - start >= limit) {
+                ended.insert(*server);
+            }
+        }
         if ended.is_empty() {
             return Ok(());
         }
-        for map in forward_tables(maps, Group::Flows4) {
-            map.remove_if(|tuple: &Tuple4, endpoint: &Endpoint4| {
-                ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
-            })?;
+
+        remove_flows(maps, &ended)?;
+        for server in ended {
+            self.started.insert(server, None);
         }
-        for map in forward_tables(maps, Group::Flows6) {
-            map.remove_if(|tuple: &Tuple6, endpoint: &Endpoint6| {
-                ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
-            })?;
-        }
-        self.0.extend(ended.into_iter().map(|server| (server, None)));
         Ok(())
     }
 }
 
-/// The tables of established and of half-open flows.
-fn forward_tables(maps: &Maps, group: Group) -> [&FlowTable; 2] {
-    [0, 2].map(|index| &maps.flow_tables.of(group)[index])
+fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), SysError> {
+    let tables = &maps.flow_tables;
+    for table in [tables.established::<V4>(), tables.half_open::<V4>()] {
+        table.remove_if(|tuple: &Tuple4, endpoint: &Endpoint4| {
+            backends.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
+        })?;
+    }
+    for table in [tables.established::<V6>(), tables.half_open::<V6>()] {
+        table.remove_if(|tuple: &Tuple6, endpoint: &Endpoint6| {
+            backends.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
+        })?;
+    }
+    Ok(())
 }
 
 fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {

@@ -16,7 +16,8 @@ impl MapSync {
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let (mut near, mut far) = (HashMap::new(), HashMap::new());
+        let mut near = HashMap::new();
+        let mut far = HashMap::new();
         for (vip, claims) in &desired.egress_tunnels {
             let mut nodes = [0; 256];
             for (node, blocks) in claims {
@@ -25,11 +26,13 @@ impl MapSync {
                     nodes[usize::from(*block)] = id;
                 }
             }
+
             near.insert((*vip).into(), Tunnels { nodes: nodes.map(|id| id.min(FAR) as u8) });
             if nodes.iter().any(|id| *id >= FAR) {
                 far.insert((*vip).into(), nodes);
             }
         }
+
         replace(&mut maps.far_tunnels, "FAR_TUNNELS", &far)?;
         replace(&mut maps.egress_tunnels, "EGRESS_TUNNELS", &near)
     }

@@ -16,7 +16,9 @@ const MAP_NAME: &str = "FAR_NODES";
 
 /// The map's contents by backend id, up to the last entry that was ever set.
 #[derive(Default)]
-pub(super) struct FarNodes(Vec<u16>);
+pub(super) struct FarNodes {
+    nodes: Vec<u16>,
+}
 
 /// Entries by backend id. Zero clears one.
 type Updates = BTreeMap<u32, u16>;
@@ -24,8 +26,11 @@ type Updates = BTreeMap<u32, u16>;
 impl FarNodes {
     pub(super) fn recover(&mut self, maps: &Maps) -> Result<(), SysError> {
         sys::read_batches(maps.far_nodes.as_fd(), MAP_NAME, |backends: &[u32], nodes: &[u32]| {
-            let used = backends.iter().zip(nodes).filter(|(_, node)| **node != 0);
-            used.for_each(|(backend, node)| self.set(*backend, *node as u16));
+            for (&backend, &node) in backends.iter().zip(nodes) {
+                if node != 0 {
+                    self.set(backend, node as u16);
+                }
+            }
         })
     }
 
@@ -41,35 +46,57 @@ impl FarNodes {
         maps: &Maps,
         tables: &[(TransportAddr, Arc<TableSpec>)],
     ) -> Result<Updates, SysError> {
-        let entries = tables.iter().flat_map(|(_, table)| table.entries());
-        // Another table may still refer to the entry of a backend that is no longer far, so it stays.
-        let far = entries.filter(|it| it.node >= FAR && it.node != self.get(it.backend));
-        let (new, changed) =
-            far.map(|it| (it.backend, it.node)).partition(|(backend, _)| self.get(*backend) == 0);
+        let mut new = Updates::new();
+        let mut changed = Updates::new();
+        for entry in tables.iter().flat_map(|(_, table)| table.entries()) {
+            // Another table may still refer to the entry of a backend that is no longer far, so it stays.
+            if entry.node < FAR {
+                continue;
+            }
+
+            let current = self.get(entry.backend);
+            if current == 0 {
+                new.insert(entry.backend, entry.node);
+            } else if current != entry.node {
+                changed.insert(entry.backend, entry.node);
+            }
+        }
+
         self.write(maps, &new)?;
         Ok(changed)
     }
 
     /// Clears the entries of backend ids that no table refers to.
     pub(super) fn release(&mut self, maps: &Maps, backends: &[u32]) -> Result<(), SysError> {
-        let used = backends.iter().filter(|backend| self.get(**backend) != 0);
-        self.write(maps, &used.map(|backend| (*backend, 0)).collect())
+        let mut updates = Updates::new();
+        for &backend in backends {
+            if self.get(backend) != 0 {
+                updates.insert(backend, 0);
+            }
+        }
+        self.write(maps, &updates)
     }
 
     pub(super) fn write(&mut self, maps: &Maps, updates: &Updates) -> Result<(), SysError> {
-        let (backends, nodes): (Vec<u32>, Vec<u32>) =
-            updates.iter().map(|(backend, node)| (*backend, u32::from(*node))).unzip();
+        let backends: Vec<u32> = updates.keys().copied().collect();
+        let nodes: Vec<u32> = updates.values().copied().map(u32::from).collect();
         sys::update_batch(maps.far_nodes.as_fd(), MAP_NAME, &backends, &nodes)?;
-        updates.iter().for_each(|(backend, node)| self.set(*backend, *node));
+
+        for (&backend, &node) in updates {
+            self.set(backend, node);
+        }
         Ok(())
     }
 
     fn get(&self, backend: u32) -> u16 {
-        self.0.get(backend as usize).copied().unwrap_or(0)
+        self.nodes.get(backend as usize).copied().unwrap_or(0)
     }
 
     fn set(&mut self, backend: u32, node: u16) {
-        self.0.resize(self.0.len().max(backend as usize + 1), 0);
-        self.0[backend as usize] = node;
+        let index = backend as usize;
+        if self.nodes.len() <= index {
+            self.nodes.resize(index + 1, 0);
+        }
+        self.nodes[index] = node;
     }
 }

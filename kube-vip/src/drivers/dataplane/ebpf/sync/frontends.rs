@@ -17,14 +17,14 @@ use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, Slot, TableSize};
 use super::absent_nodes::AbsentNodes;
 use super::delta::Delta;
 use super::inherited_flows::{UsedSlots, used_slots};
-use super::{MapSync, SyncError, ignore_missing, map_error};
+use super::{MapSync, SyncError, flag_if, ignore_missing, map_error};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::history::{PreviousTable, Words};
 use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::drivers::dataplane::ebpf::sys::{self, Length};
 use crate::drivers::dataplane::ebpf::tables::TableSpec;
 use crate::drivers::dataplane::ebpf::{clock, counters};
-use crate::plan::DataPlane;
+use crate::plan::{self, DataPlane};
 
 /// Tables installed per system call. A batch takes as long as a single update, but needs a descriptor per table.
 const BATCH_SIZE: usize = 512;
@@ -41,14 +41,14 @@ struct TableRequest<'a> {
     port: TransportAddr,
     /// The frontend id.
     id: u32,
-    recipe: &'a Arc<TableSpec>,
+    spec: &'a Arc<TableSpec>,
 }
 
 /// A table that is not installed yet.
-struct Filled {
+struct BuiltTable {
     /// The frontend id.
     id: u32,
-    recipe: Arc<TableSpec>,
+    spec: Arc<TableSpec>,
     storage: Storage,
 }
 
@@ -57,16 +57,11 @@ enum Storage {
     Map {
         table: OwnedFd,
         /// The table has a temporary pin, which must replace the old one after installation.
-        succeeds: bool,
+        has_temporary_pin: bool,
     },
 }
 
-impl Filled {
-    fn own_map(&self) -> Option<(u32, u32)> {
-        let Storage::Map { table, .. } = &self.storage else { return None };
-        Some((self.id, sys::fd_number(table.as_fd())))
-    }
-
+impl BuiltTable {
     fn pooled(&self) -> Option<&PooledTable> {
         let Storage::Pooled(table) = &self.storage else { return None };
         Some(table)
@@ -97,7 +92,7 @@ impl MapSync {
         maps: &Maps,
         desired: &DataPlane,
         delta: &Delta,
-        mut recipes: Vec<(TransportAddr, Arc<TableSpec>)>,
+        mut specs: Vec<(TransportAddr, Arc<TableSpec>)>,
         kept: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
         let absent = AbsentNodes::new(&self.open_flows, &self.nodes);
@@ -108,7 +103,7 @@ impl MapSync {
         } else {
             used_slots(&maps.flow_tables, &self.ports)?
         };
-        let known = HistoryInputs {
+        let inputs = HistoryInputs {
             desired,
             kept,
             absent: &absent,
@@ -116,23 +111,27 @@ impl MapSync {
             rehashed: self.rehashed(delta),
             inherited_slots,
         };
-        if !known.all_kept {
-            self.add_unchanged(&mut recipes);
+
+        if !inputs.all_kept {
+            self.add_unchanged(&mut specs);
         }
         self.remembered.extend(kept);
-        let mut numbered = Vec::with_capacity(recipes.len());
-        for (port, recipe) in &recipes {
-            let id = self.frontends.get_or_take(&(*port, recipe.size), "frontends")?;
-            numbered.push(TableRequest { port: *port, id, recipe });
+
+        let mut requests = Vec::with_capacity(specs.len());
+        for (port, spec) in &specs {
+            let id = self.frontends.get_or_take(&(*port, spec.size), "frontends")?;
+            requests.push(TableRequest { port: *port, id, spec });
         }
-        let mut placed = Vec::new();
-        let result = self.replace_tables(maps, &numbered, &known, &mut placed);
-        let count = placed.len();
-        for (id, recipe) in placed {
+
+        let mut installed = Vec::new();
+        let result = self.replace_tables(maps, &requests, &inputs, &mut installed);
+        let count = installed.len();
+        for (id, spec) in installed {
             self.leftover_tables.remove(&id);
-            self.recipes.insert(id, recipe);
+            self.specs.insert(id, spec);
         }
         result?;
+
         self.remembered.clone_from(kept);
         self.absent_nodes = absent;
         Ok(count)
@@ -154,28 +153,29 @@ impl MapSync {
         rehashed
     }
 
-    /// Builds and installs tables, and appends them to `placed`. Installing is slow, so the next batch is built
+    /// Builds and installs tables, and appends them to `installed`. Installing is slow, so the next batch is built
     /// meanwhile.
     fn replace_tables(
         &self,
         maps: &Maps,
-        recipes: &[TableRequest<'_>],
-        known: &HistoryInputs<'_>,
-        placed: &mut Vec<(u32, Arc<TableSpec>)>,
+        requests: &[TableRequest<'_>],
+        inputs: &HistoryInputs<'_>,
+        installed: &mut Vec<(u32, Arc<TableSpec>)>,
     ) -> Result<(), SyncError> {
         thread::scope(|scope| {
-            let mut under_way: Option<ScopedJoinHandle<'_, _>> = None;
-            let mut parts = recipes.chunks(BATCH_SIZE).peekable();
-            while let Some(some) = parts.next() {
-                let filled = self.fill_all(maps, some, known);
-                if let Some(before) = under_way.take() {
-                    placed.extend(join_thread(before)?);
+            let mut installer: Option<ScopedJoinHandle<'_, _>> = None;
+            let mut batches = requests.chunks(BATCH_SIZE).peekable();
+            while let Some(batch) = batches.next() {
+                let built = self.build_tables_in_parallel(maps, batch, inputs);
+                if let Some(previous) = installer.take() {
+                    installed.extend(join_thread(previous)?);
                 }
-                let filled = filled?;
-                if parts.peek().is_some() {
-                    under_way = Some(scope.spawn(|| self.install_tables(maps, filled)));
+
+                let built = built?;
+                if batches.peek().is_some() {
+                    installer = Some(scope.spawn(|| self.install_tables(maps, built)));
                 } else {
-                    placed.extend(self.install_tables(maps, filled)?);
+                    installed.extend(self.install_tables(maps, built)?);
                 }
                 (self.progress)();
             }
@@ -187,138 +187,213 @@ impl MapSync {
     fn install_tables(
         &self,
         maps: &Maps,
-        filled: Vec<Filled>,
+        built: Vec<BuiltTable>,
     ) -> Result<Vec<(u32, Arc<TableSpec>)>, SyncError> {
-        for usual in [true, false] {
-            let (map, name) = outer(maps, usual);
-            let tables = filled.iter().filter(|it| it.recipe.size.is_usual() == usual);
-            let (ids, fds): (Vec<u32>, Vec<u32>) = tables.filter_map(Filled::own_map).unzip();
+        for is_default_size in [true, false] {
+            let mut ids = Vec::new();
+            let mut fds = Vec::new();
+            for BuiltTable { id, spec, storage } in &built {
+                if spec.size.is_usual() == is_default_size
+                    && let Storage::Map { table, .. } = storage
+                {
+                    ids.push(*id);
+                    fds.push(sys::fd_number(table.as_fd()));
+                }
+            }
+            let (map, name) = outer_map(maps, is_default_size);
             sys::update_batch(map, name, &ids, &fds)?;
         }
-        let successors =
-            filled.iter().filter(|it| matches!(it.storage, Storage::Map { succeeds: true, .. }));
-        successors.for_each(|it| self.table_pins.replace(it.id));
-        let tables: Vec<_> = filled.iter().map(|it| (it.id, it.pooled())).collect();
-        self.pool.write().unwrap_or_else(PoisonError::into_inner).set(
-            maps,
-            &self.table_pins,
-            &tables,
-        )?;
-        Ok(filled.into_iter().map(|it| (it.id, it.recipe)).collect())
+
+        for table in &built {
+            if matches!(table.storage, Storage::Map { has_temporary_pin: true, .. }) {
+                self.table_pins.replace(table.id);
+            }
+        }
+
+        let pooled: Vec<_> = built.iter().map(|table| (table.id, table.pooled())).collect();
+        let mut pool = self.pool.write().unwrap_or_else(PoisonError::into_inner);
+        pool.set(maps, &self.table_pins, &pooled)?;
+        drop(pool);
+
+        Ok(built.into_iter().map(|table| (table.id, table.spec)).collect())
     }
 
     /// Builds replacements for outdated tables. Large batches use all CPUs, because clients wait for them at startup.
-    fn fill_all(
+    fn build_tables_in_parallel(
         &self,
         maps: &Maps,
-        recipes: &[TableRequest<'_>],
-        known: &HistoryInputs<'_>,
-    ) -> Result<Vec<Filled>, SyncError> {
-        let fill = |some: &[TableRequest<'_>]| -> Result<Vec<Filled>, SyncError> {
-            let filled = some.iter().map(|request| self.fill(maps, request, known));
-            filled.filter_map(Result::transpose).collect()
-        };
-        if recipes.len() <= MIN_TABLES_PER_THREAD {
-            return fill(recipes);
+        requests: &[TableRequest<'_>],
+        inputs: &HistoryInputs<'_>,
+    ) -> Result<Vec<BuiltTable>, SyncError> {
+        if requests.len() <= MIN_TABLES_PER_THREAD {
+            return self.build_tables(maps, requests, inputs);
         }
+
         let processors = available_parallelism().map_or(1, usize::from);
+        let per_thread = requests.len().div_ceil(processors).max(MIN_TABLES_PER_THREAD);
         thread::scope(|scope| {
-            let each = recipes.len().div_ceil(processors).max(MIN_TABLES_PER_THREAD);
-            let parts = recipes.chunks(each);
-            let parts: Vec<_> = parts.map(|some| scope.spawn(move || fill(some))).collect();
-            let mut filled = Vec::with_capacity(recipes.len());
-            for part in parts {
-                filled.extend(join_thread(part)?);
+            let mut threads = Vec::new();
+            for chunk in requests.chunks(per_thread) {
+                threads.push(scope.spawn(move || self.build_tables(maps, chunk, inputs)));
             }
-            Ok(filled)
+
+            let mut tables = Vec::with_capacity(requests.len());
+            for thread in threads {
+                tables.extend(join_thread(thread)?);
+            }
+            Ok(tables)
         })
     }
 
-    /// Builds a frontend's new table; `None` if the current one is up to date.
-    fn fill(
+    fn build_tables(
         &self,
         maps: &Maps,
-        &TableRequest { port, id, recipe }: &TableRequest<'_>,
+        requests: &[TableRequest<'_>],
         inputs: &HistoryInputs<'_>,
-    ) -> Result<Option<Filled>, SyncError> {
-        let rehashed = inputs.rehashed.get(&port);
-        let same = rehashed.is_none() && self.recipes.get(&id) == Some(recipe);
-        if same && inputs.all_kept {
+    ) -> Result<Vec<BuiltTable>, SyncError> {
+        let mut tables = Vec::new();
+        for request in requests {
+            if let Some(table) = self.build_table(maps, request, inputs)? {
+                tables.push(table);
+            }
+        }
+        Ok(tables)
+    }
+
+    /// Builds a frontend's new table; `None` if the current one is up to date.
+    fn build_table(
+        &self,
+        maps: &Maps,
+        request: &TableRequest<'_>,
+        inputs: &HistoryInputs<'_>,
+    ) -> Result<Option<BuiltTable>, SyncError> {
+        let TableRequest { port, id, spec } = *request;
+        let is_unchanged =
+            !inputs.rehashed.contains_key(&port) && self.specs.get(&id) == Some(spec);
+        if is_unchanged && inputs.all_kept {
             return Ok(None);
         }
 
-        let udp_hosts =
-            self.session_hosts(inputs.desired, &port, recipe, &inputs.absent.unattended);
-        let kept = |node: u16| {
+        let udp_hosts = self.session_hosts(inputs.desired, &port, spec, &inputs.absent.unattended);
+        let is_kept = |node: u16| {
             let node = u32::from(node);
             inputs.kept.contains(&node)
                 && !inputs.absent.is_lost(&port, node)
                 && udp_hosts.as_ref().is_none_or(|hosts| hosts.contains(&node))
         };
-        let before = match rehashed {
-            Some(&(old_id, old_size)) => self
-                .read_previous_table(maps, old_id, old_size)?
-                .map(|old| old.rehashed(recipe.size.slots(), |node| self.is_hop(node.into()))),
-            None => self.read_previous_table(maps, id, recipe.size)?,
-        };
-        if same && before.as_ref().is_none_or(|before| !before.references_removed_host(kept)) {
+        let previous = self.read_history(maps, request, inputs)?;
+        if is_unchanged && previous.as_ref().is_none_or(|old| !old.references_removed_host(is_kept))
+        {
             return Ok(None);
         }
 
-        let has_returned = before.is_none() && self.removed_ports.was_deleted(&port);
-        let mut new = recipe.table();
-        let standbys = recipe.without_this_host().map(|others| others.table().nodes);
-        let mut before =
-            before.unwrap_or_else(|| PreviousTable::of(standbys.as_ref().unwrap_or(&new.nodes)));
+        let mut table = spec.table();
+        let history =
+            self.complete_history(previous, &table.nodes, request, inputs, udp_hosts.as_ref());
+        let pasts = history.carry_over(&mut table, is_kept, |node| self.is_hop(node.into()));
+
+        // A table resets nothing just after a change, but the clients of a lost host have waited long enough.
+        let resets_at_once = is_unchanged && inputs.absent.lost.contains_key(&port);
+        let changed_at = if resets_at_once { 0 } else { clock::seconds() };
+
+        let storage = if id >= FIRST_POOLED_ID
+            && let Some(pooled) = PooledTable::new(&table.slots, &table.locals, &pasts, changed_at)
+        {
+            Storage::Pooled(Box::new(pooled))
+        } else {
+            self.create_table_map(id, spec.size, &table.lines(&pasts, changed_at))?
+        };
+        Ok(Some(BuiltTable { id, spec: Arc::clone(spec), storage }))
+    }
+
+    /// Reads the slot histories that a new table inherits.
+    fn read_history(
+        &self,
+        maps: &Maps,
+        request: &TableRequest<'_>,
+        inputs: &HistoryInputs<'_>,
+    ) -> Result<Option<PreviousTable>, SyncError> {
+        let size = request.spec.size;
+        let Some(&(old_id, old_size)) = inputs.rehashed.get(&request.port) else {
+            return self.read_previous_table(maps, request.id, size);
+        };
+
+        let Some(old) = self.read_previous_table(maps, old_id, old_size)? else { return Ok(None) };
+        Ok(Some(old.rehashed(size.slots(), |node| self.is_hop(node.into()))))
+    }
+
+    /// Adds the hosts that may have flows although `previous` does not name them. `nodes` are those of the new slots.
+    fn complete_history(
+        &self,
+        previous: Option<PreviousTable>,
+        nodes: &[u16],
+        request: &TableRequest<'_>,
+        inputs: &HistoryInputs<'_>,
+        udp_hosts: Option<&BTreeSet<u32>>,
+    ) -> PreviousTable {
+        let TableRequest { port, id, spec } = *request;
+        let has_returned = previous.is_none() && self.removed_ports.was_deleted(&port);
+        let standbys = spec.without_this_host().map(|others| others.table().nodes);
+        let mut history =
+            previous.unwrap_or_else(|| PreviousTable::of(standbys.as_deref().unwrap_or(nodes)));
+
         if let Some(standbys) = &standbys {
-            before.add_standbys(&new.nodes, standbys);
+            history.add_standbys(nodes, standbys);
         }
         if has_returned || self.adoption.ports.contains(&port) {
-            before.add_this_host();
+            history.add_this_host();
         }
         if let Some(slots) = inputs.inherited_slots.get(&id) {
-            before.add_this_host_to(slots);
+            history.add_this_host_to(slots);
         }
 
         // Peers notice an absent agent at different times, and one that still forwards starts sessions on any host.
         // An inherited table has missed the changes of that time.
-        if let Some(hosts) = &udp_hosts
-            && (!hosts.is_disjoint(&inputs.absent.unattended) || self.leftover_tables.contains(&id))
-        {
-            before.add_hosts(&new.nodes, hosts);
+        if let Some(hosts) = udp_hosts {
+            let has_absent_agent = !hosts.is_disjoint(&inputs.absent.unattended);
+            if has_absent_agent || self.leftover_tables.contains(&id) {
+                history.add_hosts(nodes, hosts);
+            }
         }
-        let pasts = before.carry_over(&mut new, kept, |node| self.is_hop(node.into()));
+        history
+    }
 
-        // A table resets nothing just after a change, but these clients have waited long enough.
-        let changed_at =
-            if same && inputs.absent.lost.contains_key(&port) { 0 } else { clock::seconds() };
-        let filled = |storage| Ok(Some(Filled { id, recipe: Arc::clone(recipe), storage }));
-        if id >= FIRST_POOLED_ID
-            && let Some(table) = PooledTable::new(&new.slots, &new.locals, &pasts, changed_at)
-        {
-            return filled(Storage::Pooled(Box::new(table)));
-        }
-        let lines = new.lines(&pasts, changed_at);
+    fn create_table_map(
+        &self,
+        id: u32,
+        size: TableSize,
+        lines: &[Line],
+    ) -> Result<Storage, SyncError> {
         // Default-size tables have a fixed length, and their unused lines stay empty.
-        let (entries, length) = match recipe.size.is_usual() {
-            true => (DEFAULT_TABLE_LINES, Length::One),
-            false => (lines.len() as u32, Length::Any),
+        let table = if size.is_usual() {
+            self.table_template.create(DEFAULT_TABLE_LINES, Length::One)?
+        } else {
+            self.table_template.create(lines.len() as u32, Length::Any)?
         };
-        let table = self.pattern.create(entries, length)?;
+
         let keys: Vec<u32> = (0..lines.len() as u32).collect();
-        sys::update_batch::<u32, Line>(table.as_fd(), "a table", &keys, &lines)?;
-        let is_first = !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id);
-        let succeeds = self.table_pins.prepare(id, table.as_fd(), is_first);
-        filled(Storage::Map { table, succeeds })
+        sys::update_batch(table.as_fd(), "a table", &keys, lines)?;
+
+        let is_first = !self.has_table(id);
+        let has_temporary_pin = self.table_pins.prepare(id, table.as_fd(), is_first);
+        Ok(Storage::Map { table, has_temporary_pin })
+    }
+
+    /// Whether this agent or an earlier one has installed a table for a frontend id.
+    fn has_table(&self, id: u32) -> bool {
+        self.specs.contains_key(&id) || self.leftover_tables.contains(&id)
     }
 
     /// Appends the table inputs of all unchanged frontends.
-    fn add_unchanged(&self, recipes: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
-        let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
-        let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
-        let known =
-            others.filter_map(|(port, it)| Some((*port, Arc::clone(self.recipes.get(&it.id)?))));
-        recipes.extend(known);
+    fn add_unchanged(&self, specs: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
+        let changed: BTreeSet<TransportAddr> = specs.iter().map(|(port, _)| *port).collect();
+        for (port, frontend) in &self.ports {
+            if !changed.contains(port)
+                && let Some(spec) = self.specs.get(&frontend.id)
+            {
+                specs.push((*port, Arc::clone(spec)));
+            }
+        }
     }
 
     /// Reads the frontend's current table from the kernel.
@@ -328,97 +403,116 @@ impl MapSync {
         id: u32,
         size: TableSize,
     ) -> Result<Option<PreviousTable>, SyncError> {
-        if !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id) {
+        if !self.has_table(id) {
             return Ok(None);
         }
+
         let node_of = |slot: Slot| self.far_nodes.node_of(slot);
         if let Some(table) =
             self.pool.read().unwrap_or_else(PoisonError::into_inner).get(maps, id)?
         {
             return Ok(Some(PreviousTable::pooled(&table, size.slots(), node_of)));
         }
-        let (map, name) = outer(maps, size.is_usual());
-        let Some(number) = sys::inner_id(map, name, id)? else {
+
+        let (map, name) = outer_map(maps, size.is_usual());
+        let Some(map_id) = sys::inner_id(map, name, id)? else {
             return Ok(None);
         };
-        let opened = self.table_pins.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
-        let Ok(table) = opened else {
+        let pinned = self.table_pins.get(id, map_id);
+        let Some(table) = pinned.or_else(|| sys::map_by_id(map_id).ok()) else {
             // An unpinned table needs `CAP_SYS_ADMIN` to open. Recompute its slots, without their histories.
-            return Ok(self
-                .recipes
-                .get(&id)
-                .map(|recipe| PreviousTable::of(&recipe.table().nodes)));
+            let spec = self.specs.get(&id);
+            return Ok(spec.map(|spec| PreviousTable::of(&spec.table().nodes)));
         };
+
         let mut lines = Vec::new();
-        sys::read_batches(table.as_fd(), "a table", |_: &[u32], some: &[Words]| {
-            lines.extend_from_slice(some);
+        sys::read_batches(table.as_fd(), "a table", |_: &[u32], batch: &[Words]| {
+            lines.extend_from_slice(batch);
         })?;
         Ok(PreviousTable::read(&lines, size.slots(), node_of))
     }
 
+    /// Updates `FRONTENDS` and its cache. Returns the number of changed entries.
     pub(super) fn switch_frontends(
         &mut self,
         maps: &mut Maps,
         Delta { changed, gone, .. }: &Delta,
     ) -> Result<usize, SyncError> {
-        let (mut keys, mut values, mut old) = (Vec::new(), Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
+        let mut outdated = Vec::new();
         for (port, frontend) in changed {
             let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
-            let affinity = frontend.affinity == Affinity::ClientIp;
-            // The service proxy may have connections that were never recorded here, or were evicted.
-            let is_shared = frontend.host_address || frontend.delegated.is_some();
-            let leaves_pods =
-                !self.options.redirects_pods && self.removed_ports.is_service_port(port);
-            let has_spare = port.2 == Protocol::Tcp
-                && frontend.delegated.is_none()
-                && !frontend.all_down
-                && self.recipes.get(&id).is_some_and(|recipe| recipe.has_spare_backend());
-
-            let flags = if affinity { CLIENT_AFFINITY } else { 0 }
-                | if has_spare { HAS_SPARE_BACKEND } else { 0 }
-                | if is_shared { HOST_ADDRESS } else { 0 }
-                | if frontend.from_node { FROM_NODE } else { 0 }
-                | if frontend.sources.is_some() { RESTRICTED } else { 0 }
-                | if leaves_pods { PROXY_SERVES_PODS } else { 0 }
-                | if frontend.silent { SILENT } else { 0 };
-            let (seed, slots) = (frontend.seed, frontend.size.slots());
-            let interval = frontend.rate_limit.map_or(0, rate::interval);
-            let value = Frontend { seed, id, slots, flags, interval };
-            let before = self.ports.get(port).copied();
-            if before == Some(value) {
+            let value = self.frontend_entry(port, frontend, id);
+            let previous = self.ports.get(port).copied();
+            if previous == Some(value) {
                 continue;
             }
-            if before.is_none_or(|before| before.id != id) && self.frontends.take_reused(id) {
+
+            let has_new_id = previous.is_none_or(|previous| previous.id != id);
+            if has_new_id && self.frontends.take_reused(id) {
                 counters::clear(&mut maps.frontend_stats, id);
+            }
+            if has_new_id && let Some(previous) = previous {
+                outdated.push((*port, previous));
             }
             keys.push(key(port));
             values.push(value);
-            old.extend(before.and_then(|before| {
-                let size = TableSize::from_slots(before.slots)?;
-                (before.id != id).then_some((*port, size))
-            }));
         }
+
         sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
         for (key, value) in keys.iter().zip(&values) {
             self.ports.insert(port(key), *value);
         }
+
         for port in gone {
             ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
             self.partial.remove(port);
             self.removed_ports.note_deleted(*port);
-            let size = self.ports.remove(port).map(|it| it.slots);
-            old.extend(size.and_then(TableSize::from_slots).map(|size| (*port, size)));
+            outdated.extend(self.ports.remove_entry(port));
         }
+
         self.update_cache(maps, &keys, gone)?;
-        for identity in old {
-            if let Some(id) = self.frontends.release(&identity) {
-                self.recipes.remove(&id);
-                self.leftover_tables.remove(&id);
-                // The outer map keeps the old table until the id is reused, because each removal waits for an RCU
-                // grace period.
-            }
+        for (port, entry) in outdated {
+            self.release_frontend_id(port, &entry);
         }
         Ok(keys.len() + gone.len())
+    }
+
+    fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
+        // The service proxy may have connections that were never recorded here, or were evicted.
+        let is_shared = frontend.host_address || frontend.delegated.is_some();
+        let leaves_pods = !self.options.redirects_pods && self.removed_ports.is_service_port(port);
+        let has_spare = matches!(port, (_, _, Protocol::Tcp))
+            && frontend.delegated.is_none()
+            && !frontend.all_down
+            && self.specs.get(&id).is_some_and(|spec| spec.has_spare_backend());
+
+        let flags = flag_if(CLIENT_AFFINITY, frontend.affinity == Affinity::ClientIp)
+            | flag_if(HAS_SPARE_BACKEND, has_spare)
+            | flag_if(HOST_ADDRESS, is_shared)
+            | flag_if(FROM_NODE, frontend.from_node)
+            | flag_if(RESTRICTED, frontend.sources.is_some())
+            | flag_if(PROXY_SERVES_PODS, leaves_pods)
+            | flag_if(SILENT, frontend.silent);
+
+        Frontend {
+            seed: frontend.seed,
+            id,
+            slots: frontend.size.slots(),
+            flags,
+            interval: frontend.rate_limit.map_or(0, rate::interval),
+        }
+    }
+
+    /// The outer map keeps the old table until the id is reused, because each removal waits for an RCU grace period.
+    fn release_frontend_id(&mut self, port: TransportAddr, entry: &Frontend) {
+        if let Some(size) = TableSize::from_slots(entry.slots)
+            && let Some(id) = self.frontends.release(&(port, size))
+        {
+            self.specs.remove(&id);
+            self.leftover_tables.remove(&id);
+        }
     }
 
     pub(super) fn update_cache(
@@ -427,13 +521,19 @@ impl MapSync {
         changed: &[FrontendKey],
         gone: &[TransportAddr],
     ) -> Result<(), SyncError> {
-        let changed: Vec<_> = if self.places.are_unknown() {
-            self.ports.iter().map(|(port, it)| (key(port), *it)).collect()
+        let mut entries = Vec::new();
+        if self.frontend_cache.are_unknown() {
+            entries.extend(self.ports.iter().map(|(port, frontend)| (key(port), *frontend)));
         } else {
-            changed.iter().filter_map(|key| Some((*key, *self.ports.get(&port(key))?))).collect()
-        };
+            for key in changed {
+                if let Some(frontend) = self.ports.get(&port(key)) {
+                    entries.push((*key, *frontend));
+                }
+            }
+        }
+
         let gone: Vec<_> = gone.iter().map(key).collect();
-        Ok(self.places.update(maps, &changed, &gone)?)
+        Ok(self.frontend_cache.update(maps, &entries, &gone)?)
     }
 }
 
@@ -441,11 +541,12 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The outer map for default-size tables if `usual`, otherwise that for other sizes.
-fn outer(maps: &Maps, usual: bool) -> Outer<'_> {
-    let (map, name) =
-        if usual { (&maps.tables, "TABLES") } else { (&maps.tables_sized, "TABLES_SIZED") };
-    (map.fd().as_fd(), name)
+fn outer_map(maps: &Maps, is_default_size: bool) -> Outer<'_> {
+    if is_default_size {
+        (maps.tables.fd().as_fd(), "TABLES")
+    } else {
+        (maps.tables_sized.fd().as_fd(), "TABLES_SIZED")
+    }
 }
 
 pub(crate) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {

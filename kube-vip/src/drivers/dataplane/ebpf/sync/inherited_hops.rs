@@ -12,30 +12,33 @@ const LIFETIME: Duration = Duration::from_secs(15);
 
 /// The previous agent's entries in `NODES`, and when they expire.
 #[derive(Default)]
-pub(super) struct InheritedHops(BTreeMap<u32, (Node, Instant)>);
+pub(super) struct InheritedHops {
+    entries: BTreeMap<u32, (Node, Instant)>,
+}
 
 impl InheritedHops {
     pub(super) fn insert(&mut self, id: u32, node: Node, now: Instant) {
-        self.0.insert(id, (node, now + LIFETIME));
+        self.entries.insert(id, (node, now + LIFETIME));
     }
 
     /// Gives a host without a next hop its inherited ones.
     pub(super) fn complete(&mut self, id: u32, node: &mut Node) {
-        let Some((old, _)) = self.0.get(&id) else { return };
+        let Some((old, _)) = self.entries.get(&id) else { return };
         let is_same_host = old.v4 == node.v4 && old.v6 == node.v6;
-        if is_same_host && node.hop4.ifindex == 0 && node.hop6.ifindex == 0 {
+        let is_unresolved = node.hop4.ifindex == 0 && node.hop6.ifindex == 0;
+        if is_same_host && is_unresolved {
             node.hop4 = old.hop4;
             node.hop6 = old.hop6;
         } else {
-            self.0.remove(&id);
+            self.entries.remove(&id);
         }
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, (_, deadline)| now < *deadline);
+        self.entries.retain(|_, (_, deadline)| now < *deadline);
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().map(|(_, deadline)| *deadline).min()
+        self.entries.values().map(|(_, deadline)| *deadline).min()
     }
 }

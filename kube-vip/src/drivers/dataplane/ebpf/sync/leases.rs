@@ -37,20 +37,30 @@ impl MapSync {
                 self.leftover_leases.insert(vip, index);
             }
         }
-        let leases = addresses.iter().filter_map(|vip| Some((vip, desired.vips.get(vip)?)));
-        let leases = leases.filter(|(_, planned)| !planned.host_address);
-        leases
-            .map(|(vip, it)| Ok((self.leases.get_or_take(vip, "VIPs")?, *vip, it.grant)))
-            .collect()
+
+        let mut leases = Vec::new();
+        for address in addresses {
+            if let Some(vip) = desired.vips.get(address)
+                && !vip.host_address
+            {
+                let index = self.leases.get_or_take(address, "VIPs")?;
+                leases.push((index, *address, vip.grant));
+            }
+        }
+        Ok(leases)
     }
 
     /// The sorted addresses whose plan may differ from the maps.
     pub(crate) fn changed_vips(&self, desired: &DataPlane) -> Vec<IpAddr> {
-        if let Some(origin) = self.vips_from.as_ref().filter(|_| self.is_synced) {
-            return origin.vips.changes(&desired.vips).map(|it| *it.key).collect();
+        if self.is_synced
+            && let Some(applied) = &self.applied_vips
+        {
+            return applied.vips.changes(&desired.vips).map(|change| *change.key).collect();
         }
-        let all = self.leases.iter().map(|(vip, _)| vip).chain(desired.vips.keys());
-        all.copied().collect::<BTreeSet<_>>().into_iter().collect()
+
+        let leased = self.leases.iter().map(|(vip, _)| vip);
+        let all: BTreeSet<IpAddr> = leased.chain(desired.vips.keys()).copied().collect();
+        all.into_iter().collect()
     }
 
     /// The given addresses that no longer have a lease, with their old indices.
@@ -59,7 +69,14 @@ impl MapSync {
         addresses: &[IpAddr],
         desired: &DataPlane,
     ) -> Vec<(IpAddr, u32)> {
-        let lost = addresses.iter().filter(|vip| !desired.has_lease(vip));
-        lost.filter_map(|vip| Some((*vip, self.leases.get(vip)?))).collect()
+        let mut lost = Vec::new();
+        for vip in addresses {
+            if !desired.has_lease(vip)
+                && let Some(index) = self.leases.get(vip)
+            {
+                lost.push((*vip, index));
+            }
+        }
+        lost
     }
 }

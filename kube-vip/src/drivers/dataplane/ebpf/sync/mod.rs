@@ -120,7 +120,7 @@ pub struct MapSync {
     /// The contents of `FRONTENDS`.
     ports: BTreeMap<TransportAddr, Frontend>,
     /// The last applied frontends; empty after a restart or a failed update.
-    frontends_from: CowMap<TransportAddr, Arc<plan::Frontend>>,
+    applied_frontends: CowMap<TransportAddr, Arc<plan::Frontend>>,
     /// The applied frontends with their tables, for snapshots.
     balanced: CowMap<TransportAddr, FrontendSnapshot>,
     /// The frontends with a backend on a node that is not known yet.
@@ -129,8 +129,8 @@ pub struct MapSync {
     is_synced: bool,
     /// The contents of `SOURCE_RANGES`.
     sources: BTreeSet<source_ranges::Range>,
-    places: FrontendCache,
-    recipes: BTreeMap<u32, Arc<TableSpec>>,
+    frontend_cache: FrontendCache,
+    specs: BTreeMap<u32, Arc<TableSpec>>,
     /// Hosts that histories in the tables may name.
     remembered: BTreeSet<u32>,
     /// The input of the next update.
@@ -141,7 +141,7 @@ pub struct MapSync {
     leftover_tables: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
     /// The inputs from which `vips` was last written.
-    vips_from: Option<VipInputs>,
+    applied_vips: Option<VipInputs>,
     /// The number of addresses removed since `FILTER` was rebuilt, whose bits are still set.
     stale_bits: usize,
     leases: Ids<IpAddr>,
@@ -159,7 +159,7 @@ pub struct MapSync {
     table_pins: TablePins,
     /// Tables are built and installed on several threads.
     pool: RwLock<TablePool>,
-    pattern: MapTemplate,
+    table_template: MapTemplate,
     /// As in [`Settings::namespace`].
     namespace: u64,
     /// Called after each batch of tables.
@@ -201,6 +201,10 @@ fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
     move |source| SyncError::Map { map, source }
 }
 
+fn flag_if(flag: u32, condition: bool) -> u32 {
+    if condition { flag } else { 0 }
+}
+
 impl MapSync {
     pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
         [("frontends", self.frontends.usage()), ("backends", self.backends.usage())]
@@ -228,19 +232,19 @@ impl MapSync {
             down: BTreeSet::new(),
             frontends: Ids::new(0, limits.frontends),
             ports: BTreeMap::new(),
-            frontends_from: CowMap::new(),
+            applied_frontends: CowMap::new(),
             balanced: CowMap::new(),
             partial: BTreeSet::new(),
             is_synced: false,
             sources: BTreeSet::new(),
-            places: FrontendCache::default(),
-            recipes: BTreeMap::new(),
+            frontend_cache: FrontendCache::default(),
+            specs: BTreeMap::new(),
             remembered: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
             leftover_tables: BTreeSet::new(),
             vips: BTreeMap::new(),
-            vips_from: None,
+            applied_vips: None,
             stale_bits: 0,
             leases: Ids::new(0, LEASES as u32),
             leftover_leases: BTreeMap::new(),
@@ -253,7 +257,7 @@ impl MapSync {
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
             pool: RwLock::new(TablePool::new(maps)?),
-            pattern: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
+            table_template: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
             namespace: network_namespace().unwrap_or(0),
             progress: Box::new(|| {}),
         })
@@ -267,7 +271,7 @@ impl MapSync {
     /// Takes effect with the next [`apply`](Self::apply).
     pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         self.open_flows = flows;
-        self.removed_ports.follow(&view.ports, &self.frontends_from, Instant::now());
+        self.removed_ports.follow(&view.ports, &self.applied_frontends, Instant::now());
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
@@ -282,7 +286,7 @@ impl MapSync {
 
     /// A frontend's index into `FRONTEND_STATS`.
     pub fn frontend_id(&self, port: &TransportAddr) -> Option<u32> {
-        self.ports.get(port).map(|it| it.id)
+        self.ports.get(port).map(|frontend| frontend.id)
     }
 
     /// A backend's index into `BACKEND_STATS`.
@@ -319,16 +323,18 @@ impl MapSync {
         let desired = extended.as_ref().unwrap_or(desired);
 
         let addresses = self.changed_vips(desired);
-        let sure = std::mem::replace(&mut self.is_synced, false);
-        if !sure {
+        let was_synced = std::mem::replace(&mut self.is_synced, false);
+        if !was_synced {
             // The maps may hold a partial update, so resynchronise everything.
-            (self.frontends_from, self.balanced) = Default::default();
+            self.applied_frontends = CowMap::default();
+            self.balanced = CowMap::default();
             self.uses.clear();
             self.counted.clear();
-            self.vips_from = None;
+            self.applied_vips = None;
         }
-        let changes = self.change(maps, desired, &addresses, closed, sure)?;
-        self.frontends_from = desired.frontends.clone();
+
+        let changes = self.write_changes(maps, desired, &addresses, closed, was_synced)?;
+        self.applied_frontends = desired.frontends.clone();
         self.is_synced = true;
         if changes.frontends > COMPACTION_THRESHOLD {
             self.pack();
@@ -343,15 +349,16 @@ impl MapSync {
             self.removed_ports.next_deadline(),
             self.inherited_hops.next_deadline(),
         ];
-        Some(deadlines.into_iter().flatten().min()?.saturating_duration_since(Instant::now()))
+        let earliest = deadlines.into_iter().flatten().min()?;
+        Some(earliest.saturating_duration_since(Instant::now()))
     }
 
     /// Releases spare memory after a bulk update.
     fn pack(&mut self) {
-        self.places.pack();
+        self.frontend_cache.pack();
         pack(&mut self.counted);
         pack(&mut self.ports);
-        pack(&mut self.recipes);
+        pack(&mut self.specs);
         pack(&mut self.vips);
         pack(&mut self.served);
         self.uses.shrink_to_fit();
@@ -368,34 +375,37 @@ impl MapSync {
     }
 
     /// Writes the changes. `addresses` lists the VIPs whose plan may differ.
-    fn change(
+    fn write_changes(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         addresses: &[IpAddr],
         closed: u16,
-        sure: bool,
+        was_synced: bool,
     ) -> Result<Changes, SyncError> {
         let settings = self.settings(desired, closed);
         maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
         self.add_nodes(maps, desired)?;
         self.write_egress_tunnels(maps, desired)?;
+
         let expired = self.replaced.expire(Instant::now());
-        let delta = self.delta(desired, expired, sure);
-        let recipes = self.add_backends(maps, desired, &delta.changed)?;
+        let delta = self.delta(desired, expired, was_synced);
+        let specs = self.add_backends(maps, desired, &delta.changed)?;
 
         let changed = delta.changed.iter().map(|(port, _)| *port);
         let new_ports = changed.filter(|port| !self.ports.contains_key(port));
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.removed_ports)?;
 
-        let mut here = local_backends(&delta.changed);
-        here.extend(&self.adoption.ports);
+        let mut local = local_backends(&delta.changed);
+        local.extend(&self.adoption.ports);
         self.assign_lease_indices(addresses, desired)?;
-        let served = here.into_iter().chain(closed_ports(desired, closed));
+        let served = local.into_iter().chain(closed_ports(desired, closed));
         let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
-        let changes = self.change_ports(maps, desired, &delta, &recipes, sure)?;
+
+        let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
         self.adoption.finish(&maps.flow_tables, desired)?;
         self.update_snapshot_frontends(&delta);
+
         // The remaining steps only remove unreferenced entries.
         self.remove_vips(maps, desired, &unwanted)?;
         self.release_nodes(maps, desired)?;
@@ -406,65 +416,74 @@ impl MapSync {
     }
 
     /// Updates the frontends and their tables, then releases unused backends.
-    fn change_ports(
+    fn update_frontends(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         delta: &Delta,
-        recipes: &[(TransportAddr, Arc<TableSpec>)],
-        sure: bool,
+        specs: &[(TransportAddr, Arc<TableSpec>)],
+        was_synced: bool,
     ) -> Result<Changes, SyncError> {
-        let moved_backends = self.far_nodes.add(maps, recipes)?;
-        let clients = self.add_affinities(maps, delta, recipes)?;
-        let stopped = desired.stopped.iter().filter_map(|name| self.node_id(desired, name));
-        let kept = &self.kept_nodes(desired) - &stopped.collect();
-        if !sure || !self.remembered.is_subset(&kept) {
+        let moved_backends = self.far_nodes.add(maps, specs)?;
+        let clients = self.add_affinities(maps, delta, specs)?;
+
+        let kept = self.running_nodes(desired);
+        if !was_synced || !self.remembered.is_subset(&kept) {
             udp_flows::retain_hosts(maps, &kept)?;
         }
-        let tables = self.swap_tables(maps, desired, delta, recipes.to_vec(), &kept)?;
+
+        let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &kept)?;
         self.far_nodes.write(maps, &moved_backends)?;
-        let besides = match sure {
-            true => Vec::new(),
-            false => self.backends.iter().map(|(it, _)| it).chain(&self.served).copied().collect(),
-        };
-        let touched = self.count_uses(recipes, &delta.gone, besides);
+
+        let mut additional = Vec::new();
+        if !was_synced {
+            additional.extend(self.backends.iter().map(|(server, _)| *server));
+            additional.extend(&self.served);
+        }
+        let touched = self.update_ref_counts(specs, &delta.gone, additional);
         self.mark_down(maps, &touched)?;
-        let ranges_change = !sure || delta.restricted;
-        let sources = ranges_change.then(|| self.add_sources(maps, desired)).transpose()?;
+
+        let ranges_change = !was_synced || delta.restricted;
+        let sources = if ranges_change { Some(self.add_sources(maps, desired)?) } else { None };
         let frontends = self.switch_frontends(maps, delta)?;
         self.remove_affinities(maps, clients)?;
         if let Some(sources) = sources {
             self.remove_sources(maps, sources)?;
         }
-        self.end_udp_flows(maps, desired, delta, sure)?;
+
+        self.end_udp_flows(maps, desired, delta, was_synced)?;
         self.drains.update_timers(&self.served, &touched);
         self.release_backends(maps, &touched)?;
         self.drains.expire(maps, desired)?;
         Ok(Changes { tables, frontends, vips: 0 })
     }
 
-    fn settings(&self, desired: &DataPlane, closed: u16) -> Settings {
+    fn settings_flags(&self, desired: &DataPlane) -> u32 {
         let local = desired.local().map(|(name, _)| Symbol::from(name));
-        let owns = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
-        let mut flags = LIMITS_ERRORS | if desired.logging { LOG } else { 0 };
-        flags |= if desired.clients.whose == LocalClients::All { ALL_CLIENTS } else { 0 };
-        flags |= if desired.clients.leaves_udp { SKIP_UDP_SOCKETS } else { 0 };
+        let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
         // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
-        flags |= if owns || desired.replicates { TRANSLATES } else { 0 };
-        flags |= if desired.replicates { REPLICATES } else { 0 };
-        flags |= if self.open_flows.unattended.is_empty() { 0 } else { HAS_UNATTENDED_PEER };
-        flags |= self.affinities.flag();
-        flags |= if desired.vips.values().any(|vip| vip.held) { REDIRECT_WITHOUT_AGENT } else { 0 };
-        flags |= if desired.addresses_expire { ADDRESSES_EXPIRE } else { 0 };
-        flags |= if desired.vips.values().any(|vip| vip.routed) { ROUTED_VIPS } else { 0 };
-        flags |= if desired.routes_expire { ROUTES_EXPIRE } else { 0 };
-        flags |= if desired.cut_off { PARTITIONED } else { 0 };
-        if self.options.outlier_detection && (self.options.has_peers || owns) {
-            flags |= EXCLUDES_BACKENDS;
-        }
+        let translates = owns_vip || desired.replicates;
+        let can_exclude = self.options.has_peers || owns_vip;
 
+        LIMITS_ERRORS
+            | self.affinities.flag()
+            | flag_if(LOG, desired.logging)
+            | flag_if(ALL_CLIENTS, desired.clients.whose == LocalClients::All)
+            | flag_if(SKIP_UDP_SOCKETS, desired.clients.leaves_udp)
+            | flag_if(TRANSLATES, translates)
+            | flag_if(REPLICATES, desired.replicates)
+            | flag_if(HAS_UNATTENDED_PEER, !self.open_flows.unattended.is_empty())
+            | flag_if(REDIRECT_WITHOUT_AGENT, desired.vips.values().any(|vip| vip.held))
+            | flag_if(ADDRESSES_EXPIRE, desired.addresses_expire)
+            | flag_if(ROUTED_VIPS, desired.vips.values().any(|vip| vip.routed))
+            | flag_if(ROUTES_EXPIRE, desired.routes_expire)
+            | flag_if(PARTITIONED, desired.cut_off)
+            | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude)
+    }
+
+    fn settings(&self, desired: &DataPlane, closed: u16) -> Settings {
         Settings {
-            flags,
+            flags: self.settings_flags(desired),
             closed_port: closed,
             probe_port: desired.probe_port,
             digest: desired.digest,

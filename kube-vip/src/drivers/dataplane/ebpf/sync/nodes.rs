@@ -14,6 +14,34 @@ use kube_vip_common::node::{
 use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::plan::{self, DataPlane, HopKind, NextHop};
+use crate::view::Mac;
+
+/// Converts planned next hops to their form in `NODES`.
+struct HopEncoder<'a> {
+    desired: &'a DataPlane,
+    /// The source address on an interface that is no uplink.
+    default_source: Mac,
+}
+
+impl<'a> HopEncoder<'a> {
+    fn new(desired: &'a DataPlane) -> Self {
+        let local_node = desired.nodes.values().find(|node| node.local);
+        let local_hop = local_node.and_then(|node| node.hop4.as_ref());
+        Self { desired, default_source: local_hop.map(|hop| hop.mac).unwrap_or_default() }
+    }
+
+    fn encode(&self, hop: Option<&NextHop>) -> Hop {
+        let Some(hop) = hop else { return Hop::default() };
+        let source = uplink_mac(self.desired, hop).unwrap_or(self.default_source);
+        Hop {
+            mac: mac_address(hop.mac),
+            source_mac: mac_address(source),
+            ifindex: hop.interface,
+            way: hop_kind(hop),
+            mtu: hop.mtu,
+        }
+    }
+}
 
 impl MapSync {
     pub(super) fn node_id(&self, desired: &DataPlane, name: &str) -> Option<u32> {
@@ -25,13 +53,24 @@ impl MapSync {
 
     /// Maps source MAC addresses to node ids.
     fn senders(&self, desired: &DataPlane) -> BTreeMap<MacAddress, u32> {
-        let known = desired.senders.iter();
-        let known = known
-            .filter_map(|(mac, name)| Some((MacAddress::new(mac.0), self.node_id(desired, name)?)));
-        let nodes = desired.nodes.iter();
-        let nodes = nodes.filter_map(|(name, node)| Some((node, self.node_id(desired, name)?)));
-        let hops = nodes.flat_map(|(node, id)| macs(node, id).map(move |mac| (mac, id)));
-        known.chain(hops).collect()
+        let mut senders = BTreeMap::new();
+        for (mac, name) in &desired.senders {
+            if let Some(id) = self.node_id(desired, name) {
+                senders.insert(mac_address(*mac), id);
+            }
+        }
+
+        for (name, node) in &desired.nodes {
+            let Some(id) = self.node_id(desired, name) else { continue };
+            if let Some(mac) = on_link_mac(node) {
+                senders.insert(mac, id);
+            }
+            // Decapsulated frames get a synthetic source address.
+            if !node.local {
+                senders.insert(tunnelled(id), id);
+            }
+        }
+        senders
     }
 
     pub(super) fn add_nodes(
@@ -39,62 +78,68 @@ impl MapSync {
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let own = desired.nodes.values().find(|node| node.local).and_then(|node| node.hop(true));
-        let source = |ifindex: u32| {
-            let uplink = desired.uplinks.values().find(|uplink| uplink.index == ifindex);
-            let mac = uplink.map(|uplink| uplink.mac).or(own.map(|own| own.mac));
-            MacAddress::new(mac.unwrap_or_default().0)
-        };
+        let encoder = HopEncoder::new(desired);
         self.adopt_nodes(desired);
         self.inherited_hops.expire(Instant::now());
         self.omitted_paths = 0;
+
         // Ranks follow name order, on which all hosts agree.
         for (rank, (name, node)) in (0..).zip(&desired.nodes) {
             let id = if node.local { Some(THIS_NODE.into()) } else { self.take_node_id(name) };
             let Some(id) = id else { continue };
-            let hop = |v4| {
-                let hop = node.hop(v4)?;
-                Some(value(hop, node.local, source(hop.interface)))
-            };
-            let mut value = Node {
-                hop4: hop(true).unwrap_or_default(),
-                hop6: hop(false).unwrap_or_default(),
-                v4: first_address(node, true),
-                v6: first_address(node, false),
-                rank,
-                ..pods(node)
-            };
-            self.inherited_hops.complete(id, &mut value);
-            self.write_node(maps, id, value)?;
-            let peer = Peer { node: if node.linked { id | LINKED } else { id } };
-            for address in addresses(node) {
-                if self.peer_ips.get(&address) != Some(&peer.node)
-                    && self.check_inserted(
-                        "PEER_IPS",
-                        maps.peer_ips.insert(Address::from(address), peer, 0),
-                    )?
-                {
-                    self.peer_ips.insert(address, peer.node);
-                }
+
+            let mut entry = Node { rank, ..host_entry(node, &encoder) };
+            self.inherited_hops.complete(id, &mut entry);
+            self.write_node(maps, id, entry)?;
+            self.add_peer_ips(maps, node, id)?;
+        }
+
+        self.add_peer_macs(maps, desired)?;
+        self.add_alternate_paths(maps, desired, &encoder)?;
+        self.add_hops(maps, desired, &encoder)
+    }
+
+    fn add_peer_ips(
+        &mut self,
+        maps: &mut Maps,
+        node: &plan::Node,
+        id: u32,
+    ) -> Result<(), SyncError> {
+        let peer = Peer { node: if node.linked { id | LINKED } else { id } };
+        for &address in peer_addresses(node) {
+            if self.peer_ips.get(&address) == Some(&peer.node) {
+                continue;
+            }
+
+            let result = maps.peer_ips.insert(Address::from(address), peer, 0);
+            if self.check_inserted("PEER_IPS", result)? {
+                self.peer_ips.insert(address, peer.node);
             }
         }
+        Ok(())
+    }
+
+    fn add_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
         for (mac, id) in self.senders(desired) {
-            if self.peers.get(&mac) != Some(&id)
-                && self.check_inserted(
-                    "PEERS",
-                    maps.peers.insert(PeerKey::new(mac.octets), Peer { node: id }, 0),
-                )?
-            {
+            if self.peers.get(&mac) == Some(&id) {
+                continue;
+            }
+
+            let result = maps.peers.insert(PeerKey::new(mac.octets), Peer { node: id }, 0);
+            if self.check_inserted("PEERS", result)? {
                 self.peers.insert(mac, id);
             }
         }
-        self.add_alternate_paths(maps, desired, source)?;
-        self.add_hops(maps, desired, source)
+        Ok(())
     }
 
     /// Without an id, only the backends on that path are left out. Each update tries again.
     fn take_node_id(&mut self, name: &String) -> Option<u32> {
-        self.nodes.get_or_take(name, "nodes").inspect_err(|_| self.omitted_paths += 1).ok()
+        let id = self.nodes.get_or_take(name, "nodes").ok();
+        if id.is_none() {
+            self.omitted_paths += 1;
+        }
+        id
     }
 
     /// Whether an insertion has found room.
@@ -104,25 +149,28 @@ impl MapSync {
         result: Result<(), MapError>,
     ) -> Result<bool, SyncError> {
         match result {
+            Ok(()) => Ok(true),
             Err(MapError::SyscallError(error))
                 if error.io_error.raw_os_error() == Some(libc::E2BIG) =>
             {
                 self.omitted_paths += 1;
                 Ok(false)
             }
-            result => result.map(|()| true).map_err(map_error(map)),
+            Err(source) => Err(SyncError::Map { map, source }),
         }
     }
 
     pub(crate) fn capacity_warning(&self) -> Option<String> {
-        (self.omitted_paths > 0).then(|| {
-            format!(
-                "{} paths to hosts exceed the limit of {}, and their backends get no connections; put \
-                 backends without an agent behind a router, which counts once",
-                self.omitted_paths,
-                self.nodes.usage().1
-            )
-        })
+        if self.omitted_paths == 0 {
+            return None;
+        }
+
+        let (_, limit) = self.nodes.usage();
+        Some(format!(
+            "{} paths to hosts exceed the limit of {limit}, and their backends get no connections; put \
+             backends without an agent behind a router, which counts once",
+            self.omitted_paths
+        ))
     }
 
     /// Whether a node id denotes a NAT next hop instead of a host.
@@ -143,18 +191,17 @@ impl MapSync {
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        source: impl Fn(u32) -> MacAddress,
+        encoder: &HopEncoder<'_>,
     ) -> Result<(), SyncError> {
         for (name, alternate) in &desired.detours {
-            let peer =
-                self.node_id(desired, &alternate.peer).and_then(|id| self.node_values.get(&id));
-            let Some(peer) = peer.copied() else { continue };
-            let hop = |v4| alternate.hop(v4).map(|hop| value(hop, false, source(hop.interface)));
+            let Some(peer_id) = self.node_id(desired, &alternate.peer) else { continue };
+            let Some(&peer) = self.node_values.get(&peer_id) else { continue };
             let value = Node {
-                hop4: hop(true).unwrap_or_default(),
-                hop6: hop(false).unwrap_or_default(),
+                hop4: encoder.encode(alternate.hop4.as_ref()),
+                hop6: encoder.encode(alternate.hop6.as_ref()),
                 ..peer
             };
+
             let Some(id) = self.take_node_id(name) else { continue };
             self.write_node(maps, id, value)?;
         }
@@ -166,24 +213,20 @@ impl MapSync {
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        source: impl Fn(u32) -> MacAddress,
+        encoder: &HopEncoder<'_>,
     ) -> Result<(), SyncError> {
         for (name, hop) in &desired.hops {
-            let hop = value(hop, false, source(hop.interface));
-            let [v4, v6] = [true, false].map(|v4| {
-                let mut sources = desired.hop_sources.get(name).into_iter().flatten();
-                sources
-                    .find(|it| it.is_ipv4() == v4)
-                    .copied()
-                    .map(Address::from)
-                    .unwrap_or_default()
-            });
+            let hop = encoder.encode(Some(hop));
+            let sources = desired.hop_sources.get(name).into_iter().flatten();
+            let (v4, v6) = first_addresses(sources);
             let value = Node { hop4: hop, hop6: hop, v4, v6, ..Node::default() };
-            let left = self.leftover_nodes.iter().find(|(_, old)| **old == value);
-            if let Some(id) = left.map(|(id, _)| *id) {
+
+            let leftover = self.leftover_nodes.iter().find(|(_, old)| **old == value);
+            if let Some((&id, _)) = leftover {
                 self.leftover_nodes.remove(&id);
                 self.nodes.adopt(name.clone(), id);
             }
+
             let Some(id) = self.take_node_id(name) else { continue };
             self.write_node(maps, id, value)?;
         }
@@ -192,18 +235,25 @@ impl MapSync {
 
     /// Restores the node ids of a previous agent. Unmatched ids stay reserved until nothing references them.
     fn adopt_nodes(&mut self, desired: &DataPlane) {
-        let (hops, hosts): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            std::mem::take(&mut self.leftover_nodes)
-                .into_iter()
-                .partition(|(_, node)| node.hop4.way == NAT);
-        self.leftover_nodes = hops;
-        let remote = desired.nodes.iter().filter(|(_, node)| !hosts.is_empty() && !node.local);
-        let by_address: BTreeMap<_, _> =
-            remote.map(|it| ([true, false].map(|v4| first_address(it.1, v4).octets), it)).collect();
+        // `add_hops` adopts the NAT next hops.
+        let hosts: Vec<_> =
+            self.leftover_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
+        if hosts.is_empty() {
+            return;
+        }
+
+        let mut by_address = BTreeMap::new();
+        for (name, node) in &desired.nodes {
+            if !node.local {
+                let (v4, v6) = first_addresses(&node.addresses);
+                by_address.insert([v4.octets, v6.octets], (name, node));
+            }
+        }
+
         for (id, old) in hosts {
             self.inherited_hops.insert(id, old, Instant::now());
-            let met = by_address.get(&[old.v4.octets, old.v6.octets]).copied();
-            let name = met.and_then(|(name, node)| self.matching_path(desired, (name, node), &old));
+            let host = by_address.get(&[old.v4.octets, old.v6.octets]);
+            let name = host.and_then(|(name, node)| self.matching_path(desired, name, node, &old));
             // This placeholder cannot collide with a host id, which never contains a newline.
             self.nodes.adopt(name.unwrap_or_else(|| format!("\n{id}")), id);
         }
@@ -213,25 +263,40 @@ impl MapSync {
     fn matching_path(
         &self,
         desired: &DataPlane,
-        (name, node): (&String, &plan::Node),
+        host: &String,
+        node: &plan::Node,
         old: &Node,
     ) -> Option<String> {
-        let alternate_paths =
-            desired.detours.iter().filter(|(_, alternate)| alternate.peer == *name);
-        let alternate_paths =
-            alternate_paths.map(|(name, alternate)| (name, alternate.hop4.as_ref()));
-        let ways = std::iter::once((name, node.hop4.as_ref())).chain(alternate_paths);
-        let free: Vec<_> = ways.filter(|(name, _)| self.nodes.get(name).is_none()).collect();
-        let is_same =
-            |hop: &NextHop| (hop.interface, hop_kind(hop)) == (old.hop4.ifindex, old.hop4.way);
-        let same = free.iter().find(|(_, hop)| hop.is_some_and(is_same));
-        same.or(free.first()).map(|(name, _)| (*name).clone())
+        let mut paths = vec![(host, node.hop4.as_ref())];
+        for (name, alternate) in &desired.detours {
+            if alternate.peer == *host {
+                paths.push((name, alternate.hop4.as_ref()));
+            }
+        }
+        paths.retain(|(name, _)| self.nodes.get(name).is_none());
+
+        for &(name, hop) in &paths {
+            if let Some(hop) = hop
+                && hop.interface == old.hop4.ifindex
+                && hop_kind(hop) == old.hop4.way
+            {
+                return Some(name.clone());
+            }
+        }
+        paths.first().map(|&(name, _)| name.clone())
     }
 
-    /// The ids of all desired nodes and detours.
-    pub(super) fn kept_nodes(&self, desired: &DataPlane) -> BTreeSet<u32> {
+    /// The ids of all desired nodes and detours, except stopped ones.
+    pub(super) fn running_nodes(&self, desired: &DataPlane) -> BTreeSet<u32> {
         let names = desired.nodes.keys().chain(desired.detours.keys());
-        names.filter_map(|name| self.node_id(desired, name)).collect()
+        let mut ids: BTreeSet<u32> = names.filter_map(|name| self.node_id(desired, name)).collect();
+
+        for name in &desired.stopped {
+            if let Some(id) = self.node_id(desired, name) {
+                ids.remove(&id);
+            }
+        }
+        ids
     }
 
     pub(super) fn release_nodes(
@@ -239,29 +304,12 @@ impl MapSync {
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let current = self.senders(desired);
-        let stale: Vec<_> =
-            self.peers.keys().filter(|mac| !current.contains_key(mac)).copied().collect();
-        for mac in stale {
-            ignore_missing(maps.peers.remove(&PeerKey::new(mac.octets)))
-                .map_err(map_error("PEERS"))?;
-            self.peers.remove(&mac);
-        }
-        let current: BTreeSet<_> = desired.nodes.values().flat_map(addresses).collect();
-        let stale: Vec<_> =
-            self.peer_ips.keys().filter(|ip| !current.contains(ip)).copied().collect();
-        for address in stale {
-            ignore_missing(maps.peer_ips.remove(&Address::from(address)))
-                .map_err(map_error("PEER_IPS"))?;
-            self.peer_ips.remove(&address);
-        }
-        let left = |name: &String| {
-            desired.nodes.get(name).is_none_or(|node| node.local)
-                && !desired.hops.contains_key(name)
-                && !desired.detours.contains_key(name)
-        };
-        let gone: Vec<_> = self.nodes.iter().map(|(n, _)| n).filter(|n| left(n)).cloned().collect();
-        for name in gone {
+        self.remove_peer_macs(maps, desired)?;
+        self.remove_peer_ips(maps, desired)?;
+
+        let names = self.nodes.iter().map(|(name, _)| name);
+        let unused: Vec<_> = names.filter(|name| !needs_node_id(desired, name)).cloned().collect();
+        for name in unused {
             if let Some(id) = self.nodes.release(&name) {
                 maps.nodes.set(id, Node::default(), 0).map_err(map_error("NODES"))?;
                 self.node_values.remove(&id);
@@ -269,42 +317,82 @@ impl MapSync {
         }
         Ok(())
     }
+
+    fn remove_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
+        let current = self.senders(desired);
+        let stale: Vec<_> =
+            self.peers.keys().filter(|mac| !current.contains_key(mac)).copied().collect();
+
+        for mac in stale {
+            let removed = maps.peers.remove(&PeerKey::new(mac.octets));
+            ignore_missing(removed).map_err(map_error("PEERS"))?;
+            self.peers.remove(&mac);
+        }
+        Ok(())
+    }
+
+    fn remove_peer_ips(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
+        let current: BTreeSet<_> = desired.nodes.values().flat_map(peer_addresses).collect();
+        let stale: Vec<_> =
+            self.peer_ips.keys().filter(|ip| !current.contains(ip)).copied().collect();
+
+        for address in stale {
+            let removed = maps.peer_ips.remove(&Address::from(address));
+            ignore_missing(removed).map_err(map_error("PEER_IPS"))?;
+            self.peer_ips.remove(&address);
+        }
+        Ok(())
+    }
 }
 
-/// The node's first IPv4 or IPv6 address.
-fn first_address(node: &plan::Node, v4: bool) -> Address {
-    let mut family = node.addresses.iter().filter(|ip| ip.is_ipv4() == v4);
-    family.next().copied().map(Address::from).unwrap_or_default()
+fn needs_node_id(desired: &DataPlane, name: &str) -> bool {
+    let is_peer = desired.nodes.get(name).is_some_and(|node| !node.local);
+    is_peer || desired.hops.contains_key(name) || desired.detours.contains_key(name)
+}
+
+/// A host's entry in `NODES`, without its rank.
+fn host_entry(node: &plan::Node, encoder: &HopEncoder<'_>) -> Node {
+    let mut hop4 = encoder.encode(node.hop4.as_ref());
+    let mut hop6 = encoder.encode(node.hop6.as_ref());
+    if node.local {
+        // Nothing is forwarded to this host.
+        hop4.ifindex = 0;
+        hop6.ifindex = 0;
+    }
+
+    let (v4, v6) = first_addresses(&node.addresses);
+    Node { hop4, hop6, v4, v6, ..pod_ranges(node) }
+}
+
+/// The first IPv4 and the first IPv6 address. A missing one is all zeros.
+fn first_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> (Address, Address) {
+    let mut v4 = None;
+    let mut v6 = None;
+    for address in addresses {
+        let first = if address.is_ipv4() { &mut v4 } else { &mut v6 };
+        first.get_or_insert(Address::from(*address));
+    }
+    (v4.unwrap_or_default(), v6.unwrap_or_default())
 }
 
 /// A `Node` with only the Pod CIDRs set.
-fn pods(node: &plan::Node) -> Node {
+fn pod_ranges(node: &plan::Node) -> Node {
     let mut value = Node::default();
     for net in &node.pods {
         match net {
             IpNet::V4(net) => {
-                let (network, mask) = (net.network().octets(), net.netmask().octets());
+                let network = net.network().octets();
+                let mask = net.netmask().octets();
                 value.pods4 = Range4 { network, mask };
             }
             IpNet::V6(net) => {
-                let [network, mask] = [net.network(), net.netmask()].map(|ip| ip.octets());
-                let [network, mask] = [network, mask].map(Address::from_v6);
+                let network = Address::from_v6(net.network().octets());
+                let mask = Address::from_v6(net.netmask().octets());
                 value.pods6 = Range6 { network, mask };
             }
         }
     }
     value
-}
-
-fn value(hop: &NextHop, local: bool, source_mac: MacAddress) -> Hop {
-    Hop {
-        mac: MacAddress::new(hop.mac.0),
-        source_mac,
-        // Nothing is forwarded to this host.
-        ifindex: if local { 0 } else { hop.interface },
-        way: hop_kind(hop),
-        mtu: hop.mtu,
-    }
 }
 
 fn hop_kind(hop: &NextHop) -> u32 {
@@ -316,15 +404,22 @@ fn hop_kind(hop: &NextHop) -> u32 {
 }
 
 /// The source addresses of a peer's tunnel packets and probes.
-fn addresses(node: &plan::Node) -> impl Iterator<Item = IpAddr> {
-    node.addresses.iter().filter(|_| !node.local).copied()
+fn peer_addresses(node: &plan::Node) -> &[IpAddr] {
+    if node.local { &[] } else { &node.addresses }
 }
 
-/// The source MAC addresses of a host's frames: its real one if it is on-link, and the synthetic one that
-/// decapsulated frames get.
-fn macs(node: &plan::Node, id: u32) -> impl Iterator<Item = MacAddress> {
-    let hops = [node.hop4.as_ref(), node.hop6.as_ref()].into_iter().flatten();
-    let links = hops.filter(|hop| hop.through == HopKind::Link);
-    let own = links.map(|hop| MacAddress::new(hop.mac.0)).next();
-    own.into_iter().chain((!node.local).then(|| tunnelled(id)))
+/// A host's MAC address; `None` unless it is on-link.
+fn on_link_mac(node: &plan::Node) -> Option<MacAddress> {
+    let hop = node.hop4.iter().chain(&node.hop6).find(|hop| hop.through == HopKind::Link)?;
+    Some(mac_address(hop.mac))
+}
+
+/// The MAC address of a next hop's outgoing interface.
+pub(super) fn uplink_mac(desired: &DataPlane, hop: &NextHop) -> Option<Mac> {
+    let uplink = desired.uplinks.values().find(|uplink| uplink.index == hop.interface)?;
+    Some(uplink.mac)
+}
+
+fn mac_address(Mac(octets): Mac) -> MacAddress {
+    MacAddress::new(octets)
 }

@@ -71,7 +71,7 @@ impl RemovedPorts {
     }
 
     pub(super) fn note_deleted(&mut self, port: TransportAddr) {
-        if port.2 == Protocol::Tcp {
+        if matches!(port, (_, _, Protocol::Tcp)) {
             self.deleted.push_front(port);
             self.deleted.truncate(MAX_PORTS);
         }

@@ -16,7 +16,9 @@ const CONVERGENCE_TIME: Duration = Duration::from_secs(2);
 
 /// The kept backends of each frontend, with their deadline.
 #[derive(Default)]
-pub(super) struct Replaced(BTreeMap<TransportAddr, (Vec<Entry>, Instant)>);
+pub(super) struct Replaced {
+    backends: BTreeMap<TransportAddr, (Vec<Entry>, Instant)>,
+}
 
 impl Replaced {
     /// The backends to add to a table that changes from `previous` to `entries`.
@@ -29,35 +31,40 @@ impl Replaced {
     ) -> Vec<Entry> {
         let is_elsewhere =
             !entries.is_empty() && entries.iter().all(|entry| entry.node != THIS_NODE);
-        if let Some((kept, _)) = self.0.get_mut(&port) {
+        if let Some((kept, _)) = self.backends.get_mut(&port) {
             // A backend that has left the table has lost its id.
             kept.retain(|entry| is_elsewhere && previous.entries().any(|old| old == *entry));
             return kept.clone();
         }
 
-        let is_on_new_host = |new: &Entry| previous.entries().all(|old| old.node != new.node);
-        let had_local_pod = || previous.entries().any(|old| old.node == THIS_NODE);
-        if !is_elsewhere || !had_local_pod() || !entries.iter().any(is_on_new_host) {
+        let lost_local_pods = is_elsewhere && has_backend_on(previous, THIS_NODE);
+        let moved_to_new_host =
+            lost_local_pods && entries.iter().any(|entry| !has_backend_on(previous, entry.node));
+        if !moved_to_new_host {
             return Vec::new();
         }
 
         let local = previous.entries().filter(|entry| entry.node == THIS_NODE && entry.weight > 0);
         let kept: Vec<_> = local.map(|entry| Entry { weight: 0, ..entry }).collect();
         if !kept.is_empty() {
-            self.0.insert(port, (kept.clone(), now + CONVERGENCE_TIME));
+            self.backends.insert(port, (kept.clone(), now + CONVERGENCE_TIME));
         }
         kept
     }
 
     /// Forgets the backends whose time is over, and returns their frontends.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<TransportAddr> {
-        let expired = self.0.extract_if(.., |_, (_, deadline)| *deadline <= now);
+        let expired = self.backends.extract_if(.., |_, (_, deadline)| *deadline <= now);
         expired.map(|(port, _)| port).collect()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().map(|(_, deadline)| *deadline).min()
+        self.backends.values().map(|(_, deadline)| *deadline).min()
     }
+}
+
+fn has_backend_on(table: &TableSpec, node: u16) -> bool {
+    table.entries().any(|entry| entry.node == node)
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ impl MapSync {
             let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
             wanted.extend(sources.iter().map(|range| element(id, range)));
         }
+
         let new: Vec<Range> = wanted.difference(&self.sources).copied().collect();
         for range in new {
             maps.source_ranges.insert(&key(range), 0, 0).map_err(map_error(NAME))?;
@@ -60,7 +61,8 @@ pub(super) fn recover(maps: &Maps) -> BTreeSet<Range> {
 
 fn element(frontend: u32, range: &IpNet) -> Range {
     let address = Address::from(range.network()).octets;
-    (bits(range.addr().is_ipv4(), range.prefix_len().into()), Source { frontend, address })
+    let prefix_len = bits(range.addr().is_ipv4(), range.prefix_len().into());
+    (prefix_len, Source { frontend, address })
 }
 
 fn key((bits, source): Range) -> Key<Source> {

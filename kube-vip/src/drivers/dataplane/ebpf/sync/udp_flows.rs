@@ -32,7 +32,9 @@ struct Members {
 }
 
 /// The UDP frontends that may have outdated flows.
-struct Affected(BTreeMap<SocketAddr, Members>);
+struct Affected {
+    frontends: BTreeMap<SocketAddr, Members>,
+}
 
 impl MapSync {
     /// Call this after switching the tables, so that the flows select their backends from the new ones.
@@ -41,54 +43,70 @@ impl MapSync {
         maps: &Maps,
         desired: &DataPlane,
         delta: &Delta,
-        sure: bool,
+        was_synced: bool,
     ) -> Result<(), SysError> {
-        let mut affected = Affected(BTreeMap::new());
-        for (port, frontend) in delta.changed.iter().filter(|(port, _)| port.2 == Protocol::Udp) {
-            let address = SocketAddr::new(port.0, port.1);
-            let mut members = self.members(desired, address, frontend);
-            if self.ends_proxy_flows(port, frontend, sure) {
-                members.backends.remove(&address);
-            }
-
-            // A new frontend may have the address of a deleted one, or flows from before this agent's start.
-            let previous =
-                self.frontends_from.get(port).map(|old| self.members(desired, address, old));
-            if delta.expired.contains(port)
-                || previous.is_none_or(|previous| !previous.backends.is_subset(&members.backends))
-            {
-                affected.0.insert(address, members);
-            }
-        }
+        let affected = self.affected_frontends(desired, delta, was_synced);
 
         let tables = &maps.flow_tables;
-        if affected.0.keys().any(SocketAddr::is_ipv4) {
+        if affected.frontends.keys().any(SocketAddr::is_ipv4) {
             affected.end_flows::<V4>(tables)?;
         }
-        if affected.0.keys().any(SocketAddr::is_ipv6) {
+        if affected.frontends.keys().any(SocketAddr::is_ipv6) {
             affected.end_flows::<V6>(tables)?;
         }
-        if !affected.0.is_empty() {
+        if !affected.frontends.is_empty() {
             affected.end_socket_redirects(tables)?;
         }
         Ok(())
     }
 
+    fn affected_frontends(&self, desired: &DataPlane, delta: &Delta, was_synced: bool) -> Affected {
+        let mut frontends = BTreeMap::new();
+        for (port, frontend) in &delta.changed {
+            if !matches!(port, (_, _, Protocol::Udp)) {
+                continue;
+            }
+
+            let address = socket_address(port);
+            let mut members = self.members(desired, address, frontend);
+            if self.ends_proxy_flows(port, frontend, was_synced) {
+                members.backends.remove(&address);
+            }
+
+            let may_have_lost_backend = match self.applied_frontends.get(port) {
+                Some(old) => {
+                    !self.members(desired, address, old).backends.is_subset(&members.backends)
+                }
+                // A new frontend may have the address of a deleted one, or flows from before this agent's start.
+                None => true,
+            };
+            if delta.expired.contains(port) || may_have_lost_backend {
+                frontends.insert(address, members);
+            }
+        }
+        Affected { frontends }
+    }
+
     /// Whether no session of the service proxy can continue. Its records would lead a client that reuses the source
     /// port to the proxy, whose rules lag behind.
-    fn ends_proxy_flows(&self, port: &TransportAddr, frontend: &Frontend, sure: bool) -> bool {
+    fn ends_proxy_flows(
+        &self,
+        port: &TransportAddr,
+        frontend: &Frontend,
+        was_synced: bool,
+    ) -> bool {
         if self.open_flows.dropped_by_proxy.contains(port) {
             return true;
         }
 
         let backends = frontend.served_by();
-        if backends.contains_key(&SocketAddr::new(port.0, port.1)) {
+        if backends.contains_key(&socket_address(port)) {
             return false;
         }
-        match self.frontends_from.get(port) {
+        match self.applied_frontends.get(port) {
             Some(old) if old.delegated.is_some() => false,
             Some(old) => old.served_by().keys().all(|pod| !backends.contains_key(pod)),
-            None => sure && !self.adoption.ports.contains(port),
+            None => was_synced && !self.adoption.ports.contains(port),
         }
     }
 
@@ -98,15 +116,15 @@ impl MapSync {
         &self,
         desired: &DataPlane,
         port: &TransportAddr,
-        recipe: &TableSpec,
+        spec: &TableSpec,
         unattended: &BTreeSet<u32>,
     ) -> Option<BTreeSet<u32>> {
-        if port.2 != Protocol::Udp {
+        if !matches!(port, (_, _, Protocol::Udp)) {
             return None;
         }
 
         let mut hosts = BTreeSet::from([THIS_NODE.into()]);
-        for entry in recipe.entries().filter(|entry| !entry.is_down) {
+        for entry in spec.entries().filter(|entry| !entry.is_down) {
             hosts.insert(entry.node.into());
         }
 
@@ -114,7 +132,7 @@ impl MapSync {
         if !unattended.is_empty()
             && let Some(frontend) = desired.frontends.get(port)
         {
-            let members = self.members(desired, SocketAddr::new(port.0, port.1), frontend);
+            let members = self.members(desired, socket_address(port), frontend);
             hosts.extend(members.hosts.intersection(unattended));
         }
         Some(hosts)
@@ -144,6 +162,10 @@ impl MapSync {
     }
 }
 
+fn socket_address(&(address, port, _): &TransportAddr) -> SocketAddr {
+    SocketAddr::new(address, port)
+}
+
 /// Forgets the sessions of all but these hosts. The others have left, or have lost their flow tables.
 pub(super) fn retain_hosts(maps: &Maps, hosts: &BTreeSet<u32>) -> Result<(), SysError> {
     retain_strays::<V4>(&maps.flow_tables, hosts)?;
@@ -161,7 +183,7 @@ impl Affected {
         if protocol != Protocol::Udp as u8 {
             return None;
         }
-        self.0.get(&frontend)
+        self.frontends.get(&frontend)
     }
 
     fn has_left(&self, frontend: SocketAddr, protocol: u8, backend: SocketAddr) -> bool {
@@ -173,7 +195,8 @@ impl Affected {
         for table in [tables.half_open::<V>(), tables.established::<V>()] {
             table.remove_if(|key: &V::Tuple, endpoint: &V::Endpoint| {
                 let (_, frontend, protocol) = V::parts(key);
-                self.has_left(frontend, protocol, V::server(endpoint).0)
+                let (backend, _) = V::server(endpoint);
+                self.has_left(frontend, protocol, backend)
             })?;
         }
 
@@ -192,7 +215,8 @@ impl Affected {
             is_active && self.has_left(frontend, protocol, direction.destination)
         })?;
         for (key, value) in ended {
-            nat.update(&key, &V::nat(&Direction { backend: NO_BACKEND, ..V::direction(&value) }))?;
+            let direction = Direction { backend: NO_BACKEND, ..V::direction(&value) };
+            nat.update(&key, &V::nat(&direction))?;
         }
         Ok(())
     }
