@@ -18,21 +18,20 @@ pub(super) struct PeerList {
 
 impl PeerList {
     /// Notes an advertisement of this group. Returns whether its sender has another list.
-    pub(super) fn differs(
+    pub(super) fn observe(
         &mut self,
         own: &Advertisement,
         other: &Advertisement,
         source: IpAddr,
         now: Duration,
     ) -> bool {
-        let is_repetition = self.original.is_some_and(|(from, priority, at)| {
-            (from, priority) == (source, other.priority) && now < at + other.interval / 4
-        });
-        if is_repetition {
+        if self.is_repetition(other, source, now) {
             return false;
         }
+
         self.original = Some((source, other.priority, now));
         self.differing.take_if(|(from, _)| *from == source);
+
         let differs = !is_same(&own.addresses, &other.addresses);
         if differs {
             self.differing = Some((source, other.addresses.clone()));
@@ -40,12 +39,19 @@ impl PeerList {
         differs
     }
 
+    fn is_repetition(&self, other: &Advertisement, source: IpAddr, now: Duration) -> bool {
+        let Some((sender, priority, received_at)) = self.original else { return false };
+        sender == source && priority == other.priority && now < received_at + other.interval / 4
+    }
+
     pub(super) fn repetition(&self, own: &Advertisement) -> Option<Advertisement> {
         let (_, addresses) = self.differing.clone()?;
         let is_related =
-            addresses.is_empty() || addresses.iter().any(|it| own.addresses.contains(it));
-        (is_related && !is_same(&own.addresses, &addresses))
-            .then(|| Advertisement { addresses, ..own.clone() })
+            addresses.is_empty() || addresses.iter().any(|address| own.addresses.contains(address));
+        if !is_related || is_same(&own.addresses, &addresses) {
+            return None;
+        }
+        Some(Advertisement { addresses, ..own.clone() })
     }
 }
 

@@ -44,27 +44,48 @@ impl Inputs {
     }
 
     pub(super) fn observe(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
-        let tracked = self.group.track.iter().filter_map(|tracker| match &tracker.target {
-            Tracked::Interface(name) => Some(name),
-            Tracked::Server(..) | Tracked::Command { .. } => None,
-        });
-        self.down = tracked.filter(|name| live_link(name, eligibility).is_err()).cloned().collect();
-        let is_held = |vip: &IpAddr| {
-            let link = config.interface_of(vip).and_then(|name| eligibility.links.get(name));
-            link.is_some_and(|link| link.addresses.contains(&(*vip).into()))
-        };
-        self.holds_vips = self.group.vips.iter().any(is_held);
+        self.down.clear();
+        for tracker in &self.group.track {
+            if let Tracked::Interface(name) = &tracker.target
+                && live_link(name, eligibility).is_none()
+            {
+                self.down.insert(name.clone());
+            }
+        }
+
         let interface = self.group.interface.as_ref().unwrap_or(&config.interface);
         self.is_cut_off =
-            self.options.ignores_interface && live_link(interface, eligibility).is_err();
+            self.options.ignores_interface && live_link(interface, eligibility).is_none();
         self.endpoint = Some(endpoint(&self.group, &self.options, config, eligibility));
+
+        self.holds_vips = self.group.vips.iter().any(|vip| is_assigned(*vip, config, eligibility));
         self.leaving = eligibility.leaving;
     }
 }
 
-fn live_link<'a>(name: &String, eligibility: &Eligibility<'a>) -> Result<&'a Link, String> {
-    let link = eligibility.links.get(primary_name(name, eligibility.links).unwrap_or(name));
-    link.filter(|link| link.up && link.carrier).ok_or_else(|| format!("{name} is down"))
+fn is_assigned(vip: IpAddr, config: &Config, eligibility: &Eligibility<'_>) -> bool {
+    let Some(name) = config.interface_of(&vip) else { return false };
+    let Some(link) = eligibility.links.get(name) else { return false };
+    link.addresses.contains(&vip.into())
+}
+
+fn live_link<'a>(name: &String, eligibility: &Eligibility<'a>) -> Option<&'a Link> {
+    let name = primary_name(name, eligibility.links).unwrap_or(name);
+    eligibility.links.get(name).filter(|link| link.up && link.carrier)
+}
+
+/// The link with this name. It must be up, unless it is the `untracked` one.
+fn usable_link<'a>(
+    name: &String,
+    untracked: Option<&String>,
+    eligibility: &Eligibility<'a>,
+) -> Result<&'a Link, String> {
+    if untracked == Some(name)
+        && let Some(link) = eligibility.links.get(name)
+    {
+        return Ok(link);
+    }
+    live_link(name, eligibility).ok_or_else(|| format!("{name} is down"))
 }
 
 fn endpoint(
@@ -75,27 +96,36 @@ fn endpoint(
 ) -> Result<Endpoint, String> {
     let name = group.interface.as_ref().unwrap_or(&config.interface);
     let name = primary_name(name, eligibility.links).unwrap_or(name);
-    let usable = |it: &String| {
-        let untracked =
-            eligibility.links.get(it).filter(|_| options.ignores_interface && it == name);
-        untracked.map_or_else(|| live_link(it, eligibility), Ok)
-    };
+    let untracked = options.ignores_interface.then_some(name);
+
     for vip in &group.vips {
-        usable(config.interface_of(vip).ok_or_else(|| format!("{vip} has no usable interface"))?)?;
+        let Some(interface) = config.interface_of(vip) else {
+            return Err(format!("{vip} has no usable interface"));
+        };
+        usable_link(interface, untracked, eligibility)?;
     }
-    let (link, is_ipv4) = (usable(name)?, group.is_ipv4());
-    // RFC 9568 §5.1.2.1. Unicast peers expect the scope of their own addresses.
-    let wants_link_local = !is_ipv4 && group.peers.iter().all(|peer| is_link_local(*peer));
-    let candidates = link
-        .addresses
-        .iter()
-        .map(IpNet::addr)
-        .filter(|it| it.is_ipv4() == is_ipv4 && !config.vips.contains(it));
-    let rank = |it: &IpAddr| {
-        (is_link_local(*it) != wants_link_local, !config.local_peer.addresses.contains(it))
+
+    let link = usable_link(name, untracked, eligibility)?;
+    let Some(source) = group.source.or_else(|| select_source(group, link, config)) else {
+        return Err(format!("{name} has no address to advertise from"));
     };
-    let source = group.source.or_else(|| candidates.min_by_key(rank));
-    let source = source.ok_or_else(|| format!("{name} has no address to advertise from"))?;
+
     let group = options.multicast_group.unwrap_or(kube_vip_vrrp::multicast_group(source));
     Ok(Endpoint { interface: link.index, source, group })
+}
+
+/// The address of `link` to advertise from, preferring the right scope and then one of `localPeer`.
+fn select_source(group: &Group, link: &Link, config: &Config) -> Option<IpAddr> {
+    let is_ipv4 = group.is_ipv4();
+    // RFC 9568 §5.1.2.1. Unicast peers expect the scope of their own addresses.
+    let wants_link_local = !is_ipv4 && group.peers.iter().all(|peer| is_link_local(*peer));
+
+    let addresses = link.addresses.iter().map(IpNet::addr);
+    let candidates =
+        addresses.filter(|address| address.is_ipv4() == is_ipv4 && !config.vips.contains(address));
+    candidates.min_by_key(|address| {
+        let has_wrong_scope = is_link_local(*address) != wants_link_local;
+        let is_unlisted = !config.local_peer.addresses.contains(address);
+        (has_wrong_scope, is_unlisted)
+    })
 }

@@ -22,7 +22,7 @@ use self::replication::Replication;
 use self::runner::Report;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::vrrp::{Group, State};
-use crate::config::{Config, is_link_local};
+use crate::config::{Config, GroupOptions, Peer, is_link_local};
 use crate::drivers::dataplane::{Fence, ReplicationMaps};
 use crate::drivers::peers::Peers;
 use crate::plan;
@@ -57,6 +57,7 @@ impl Groups {
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         fence.end_left()?;
+
         let (wake, changed) = watch::channel(());
         let is_discovered = config.election.vrrp().is_some_and(|vrrp| vrrp.discovered);
         let mut groups = Self {
@@ -78,47 +79,78 @@ impl Groups {
         config: &Config,
         maps: Option<ReplicationMaps>,
     ) -> anyhow::Result<Option<Peers>> {
-        let (Some(secret), Some(maps)) = (config.election.secret(), maps) else { return Ok(None) };
+        let Some(secret) = config.election.secret() else { return Ok(None) };
+        let Some(maps) = maps else { return Ok(None) };
+
         let (replication, peers) = Replication::start(config, secret, maps).await?;
         self.replication = Some(replication);
         Ok(Some(peers))
     }
 
     pub(crate) fn status(&self, config: &Config) -> Vec<VrrpStatus> {
-        let status = |handle: &Handle| {
-            let report = handle.report.borrow().clone();
-            let group = &handle.inputs.borrow().group;
-            let track =
-                group.track.iter().zip(report.results).map(|(tracker, result)| TrackerStatus {
-                    name: tracker.name.clone(),
-                    weight: tracker.weight,
-                    passing: result.as_ref().map(Result::is_ok),
-                    error: result.and_then(Result::err),
-                });
-            VrrpStatus {
-                name: group.name.clone(),
-                id: group.id,
-                version: group.advertisement().version as u8,
-                interface: group.interface.as_ref().unwrap_or(&config.interface).clone(),
-                state: report.state.name().to_owned(),
-                priority: report.priority,
-                master: report.master,
-                vips: group.vips.clone(),
-                track: track.collect(),
-                fault: report.fault,
-                warning: report.warning,
-            }
-        };
-        self.handles.iter().map(status).collect()
+        self.handles.iter().map(|handle| handle.status(config)).collect()
+    }
+
+    fn spawn_group(&mut self, group: &Group, options: &GroupOptions) -> Handle {
+        let inputs = watch::Sender::new(Inputs::new(group.clone(), options.clone()));
+        let member = sync_group::Member::join(&self.board, options.sync_group.clone());
+        let (sender, report) = watch::channel(Report::default());
+
+        self.tasks.spawn(runner::run(self.context.clone(), inputs.subscribe(), sender, member));
+        Handle { inputs, report }
     }
 }
 
 impl Handle {
+    fn status(&self, config: &Config) -> VrrpStatus {
+        let report = self.report.borrow().clone();
+        let group = &self.inputs.borrow().group;
+
+        let mut track = Vec::new();
+        for (tracker, result) in group.track.iter().zip(report.results) {
+            track.push(TrackerStatus {
+                name: tracker.name.clone(),
+                weight: tracker.weight,
+                passing: result.as_ref().map(Result::is_ok),
+                error: result.and_then(Result::err),
+            });
+        }
+
+        VrrpStatus {
+            name: group.name.clone(),
+            id: group.id,
+            version: group.advertisement().version as u8,
+            interface: group.interface.as_ref().unwrap_or(&config.interface).clone(),
+            state: report.state.name().to_owned(),
+            priority: report.priority,
+            master: report.master,
+            vips: group.vips.clone(),
+            track,
+            fault: report.fault,
+            warning: report.warning,
+        }
+    }
+
+    fn is_master(&self) -> bool {
+        self.report.borrow().state == State::Master
+    }
+
+    fn role(&self, config: &Config) -> VipRole {
+        let report = self.report.borrow();
+        if report.state == State::Master {
+            return VipRole::Owner { epoch: report.epoch };
+        }
+
+        let owner = report.master.and_then(|master| host_id(config, master));
+        VipRole::Follower { owner }
+    }
+
     /// Whether `new` is an update of this group. With unrelated VIPs, it must be elected again.
     fn continues_as(&self, new: &Group) -> bool {
         let old = &self.inputs.borrow().group;
-        (old.id, &old.interface, old.is_ipv4()) == (new.id, &new.interface, new.is_ipv4())
-            && new.vips.iter().any(|vip| old.vips.contains(vip))
+        let is_same_router =
+            old.id == new.id && old.interface == new.interface && old.is_ipv4() == new.is_ipv4();
+        is_same_router && new.vips.iter().any(|vip| old.vips.contains(vip))
     }
 
     fn update(&self, change: impl FnOnce(&mut Inputs)) {
@@ -133,25 +165,23 @@ impl Handle {
 impl Election for Groups {
     fn configure(&mut self, before: &Config, config: &Config) {
         let mut previous = std::mem::take(&mut self.handles);
-        let groups = config.election.vrrp_groups().iter().enumerate();
-        for (index, group) in groups.filter(|(_, group)| !group.vips.is_empty()) {
+        for (index, group) in config.election.vrrp_groups().iter().enumerate() {
+            if group.vips.is_empty() {
+                continue;
+            }
+
             let options = config.features.host.groups.get(index).cloned().unwrap_or_default();
-            let existing = previous.extract_if(.., |handle| handle.continues_as(group)).next();
-            let handle = existing.unwrap_or_else(|| {
-                let inputs = watch::Sender::new(Inputs::new(group.clone(), options.clone()));
-                let member = sync_group::Member::join(&self.board, options.sync_group.clone());
-                let (sender, report) = watch::channel(Report::default());
-                self.tasks.spawn(runner::run(
-                    self.context.clone(),
-                    inputs.subscribe(),
-                    sender,
-                    member,
-                ));
-                Handle { inputs, report }
+            let handle = match previous.iter().position(|handle| handle.continues_as(group)) {
+                Some(position) => previous.remove(position),
+                None => self.spawn_group(group, &options),
+            };
+            handle.update(|inputs| {
+                inputs.group = group.clone();
+                inputs.options = options;
             });
-            handle.update(|inputs| (inputs.group, inputs.options) = (group.clone(), options));
             self.handles.push(handle);
         }
+
         while self.tasks.try_join_next().is_some() {}
         if let Some(replication) = &mut self.replication {
             replication.configure(before, config);
@@ -161,23 +191,17 @@ impl Election for Groups {
     fn standings(&self, config: &Config) -> VipRoles {
         let mut roles = VipRoles::default();
         for handle in &self.handles {
-            let role = match *handle.report.borrow() {
-                Report { state: State::Master, epoch, .. } => VipRole::Owner { epoch },
-                Report { master, .. } => {
-                    VipRole::Follower { owner: master.and_then(|it| host_id(config, it)) }
-                }
-            };
+            let role = handle.role(config);
             let vips = &handle.inputs.borrow().group.vips;
-            roles.extend(
-                vips.iter().filter(|vip| config.vips.contains(vip)).map(|vip| (*vip, role)),
-            );
+            let configured = vips.iter().filter(|vip| config.vips.contains(vip));
+            roles.extend(configured.map(|vip| (*vip, role)));
         }
         roles
     }
 
     fn summary(&self) -> Summary {
         Summary {
-            can_hand_over: self.handles.iter().any(|it| it.report.borrow().state == State::Master),
+            can_hand_over: self.handles.iter().any(Handle::is_master),
             first_epoch: 1,
             seed: self.seed,
             notice: self.replication.as_ref().and_then(Replication::notice),
@@ -186,13 +210,15 @@ impl Election for Groups {
     }
 
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
-        self.handles.iter().for_each(|it| it.update(|inputs| inputs.observe(config, &eligibility)));
+        for handle in &self.handles {
+            handle.update(|inputs| inputs.observe(config, &eligibility));
+        }
     }
 
     fn set_priority(&mut self, _config: &Config, priority: Priority<'_>) {
-        self.handles
-            .iter()
-            .for_each(|it| it.update(|inputs| inputs.catching_up = priority.catching_up));
+        for handle in &self.handles {
+            handle.update(|inputs| inputs.catching_up = priority.catching_up);
+        }
     }
 
     fn changed(&mut self, _last: LoopIteration) -> BoxFuture<'_, ()> {
@@ -215,12 +241,16 @@ fn host_id(config: &Config, source: IpAddr) -> Option<Symbol> {
     let peer = match &config.remote_peers[..] {
         // Link-local addresses are not configured.
         [only] if is_link_local(source) => Some(only),
-        peers => peers.iter().find(|peer| {
-            peer.addresses
-                .iter()
-                .chain(config.link_addresses.get(&peer.id).into_iter().flatten())
-                .any(|it| *it == source)
-        }),
+        peers => peers.iter().find(|peer| has_address(config, peer, source)),
     };
-    peer.map(|peer| (&peer.id).into()).or_else(|| Symbol::heard(&source.to_string(), "VRRP"))
+
+    match peer {
+        Some(peer) => Some(Symbol::from(&peer.id)),
+        None => Symbol::heard(&source.to_string(), "VRRP"),
+    }
+}
+
+fn has_address(config: &Config, peer: &Peer, address: IpAddr) -> bool {
+    let further = config.link_addresses.get(&peer.id);
+    peer.addresses.contains(&address) || further.is_some_and(|further| further.contains(&address))
 }

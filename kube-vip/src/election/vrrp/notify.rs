@@ -25,30 +25,17 @@ pub(super) struct Notifier {
 
 impl Notifier {
     pub(super) fn start() -> Self {
-        let (pending, mut receiver) = watch::channel(Vec::new());
-        let task = tokio::spawn(async move {
-            let mut slow = JoinSet::new();
-            while receiver.changed().await.is_ok() {
-                let commands: Vec<Command> = receiver.borrow_and_update().clone();
-                for command in commands {
-                    let max_wait =
-                        if command.timeout == Duration::MAX { MAX_DELAY } else { Duration::MAX };
-                    let mut running = Box::pin(run(command));
-                    if timeout(max_wait, &mut running).await.is_err() {
-                        slow.spawn(running);
-                    }
-                }
-                while slow.try_join_next().is_some() {}
-            }
-            let _ = timeout(STOP_TIMEOUT, slow.join_all()).await;
-        });
+        let (pending, receiver) = watch::channel(Vec::new());
+        let task = tokio::spawn(run_pending(receiver));
         Self { state: State::Init, pending, task }
     }
 
     pub(super) fn update(&mut self, group: &Group, state: State, priority: u8) {
-        if state == State::Init || std::mem::replace(&mut self.state, state) == state {
+        if state == State::Init || state == self.state {
             return;
         }
+
+        self.state = state;
         self.pending.send_replace(group.notifications(state, priority));
     }
 
@@ -57,6 +44,25 @@ impl Notifier {
         drop(self.pending);
         let _ = self.task.await;
     }
+}
+
+async fn run_pending(mut pending: watch::Receiver<Vec<Command>>) {
+    let mut background = JoinSet::new();
+    while pending.changed().await.is_ok() {
+        let commands = pending.borrow_and_update().clone();
+        for command in commands {
+            let has_timeout = command.timeout != Duration::MAX;
+            let max_wait = if has_timeout { Duration::MAX } else { MAX_DELAY };
+
+            let mut running = Box::pin(run(command));
+            if timeout(max_wait, &mut running).await.is_err() {
+                background.spawn(running);
+            }
+        }
+        while background.try_join_next().is_some() {}
+    }
+
+    let _ = timeout(STOP_TIMEOUT, background.join_all()).await;
 }
 
 async fn run(command: Command) {

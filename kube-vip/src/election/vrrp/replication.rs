@@ -20,32 +20,35 @@ impl Replication {
         source: &SecretSource,
         maps: ReplicationMaps,
     ) -> anyhow::Result<(Self, Peers)> {
-        let (protection, local) = (secret::protection(source)?, &config.local_peer);
+        let protection = secret::protection(source)?;
         let secret = SecretWatcher::new(source, &protection);
-        let address = *local
-            .socket_addresses()
-            .first()
-            .context("a secret needs `localPeer` and `remotePeers`")?;
+
+        let local = &config.local_peer;
+        let addresses = local.socket_addresses();
+        let address = *addresses.first().context("a secret needs `localPeer` and `remotePeers`")?;
+
         let post = watch::Sender::new(None);
         let peers = Peers::start(post.subscribe(), maps);
         let mesh = Mesh::listen_with(protection, &local.id, address, peers.receiver())
             .await
             .with_context(|| format!("failed to listen on {address} (localPeer)"))?;
         post.send_replace(Some(mesh.post()));
+
         let mut replication = Self { mesh, secret };
         replication.configure(config, config);
         Ok((replication, peers))
     }
 
     pub(super) fn configure(&mut self, before: &Config, config: &Config) {
-        if let Some(source) =
-            config.election.secret().filter(|new| before.election.secret() != Some(new))
+        if let Some(source) = config.election.secret()
+            && before.election.secret() != Some(source)
         {
             self.secret.set_source(source);
         }
-        self.mesh.know_by_name(
-            config.remote_peers.iter().map(|peer| (peer.id.clone(), peer.socket_addresses())),
-        );
+
+        let peers =
+            config.remote_peers.iter().map(|peer| (peer.id.clone(), peer.socket_addresses()));
+        self.mesh.know_by_name(peers);
     }
 
     pub(super) fn notice(&self) -> Option<String> {

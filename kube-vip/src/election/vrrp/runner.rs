@@ -49,6 +49,13 @@ pub(super) struct Report {
     pub(super) warning: Option<String>,
 }
 
+/// Why this host does not participate in a group.
+enum Inactive {
+    Starting,
+    Leaving,
+    Fault(String),
+}
+
 struct Runner {
     context: Context,
     inputs: Inputs,
@@ -70,25 +77,21 @@ pub(super) async fn run(
     member: Member,
 ) {
     let first = inputs.borrow_and_update().clone();
-    let mut runner = Runner {
-        context,
-        inputs: first,
-        session: None,
-        lease: None,
-        report: Report::default(),
-        warned_at: Instant::now(),
-        member,
-        peer_list: PeerList::default(),
-    };
-    let (mut trackers, mut notifier) = (Trackers::default(), Notifier::start());
+    let mut runner = Runner::new(context, first, member);
+    let mut trackers = Trackers::default();
+    let mut notifier = Notifier::start();
+
     loop {
-        runner.report.results = trackers.results(&runner.inputs);
+        runner.report.results = trackers.update(&runner.inputs);
         let pause = runner.step();
         runner.publish(&reports);
+
         // Commands may expect the VIPs to be assigned or removed already.
-        if runner.inputs.holds_vips == (runner.report.state == State::Master) {
+        let is_master = runner.report.state == State::Master;
+        if runner.inputs.holds_vips == is_master {
             notifier.update(&runner.inputs.group, runner.report.state, runner.report.priority);
         }
+
         let readable =
             OptionFuture::from(runner.session.as_ref().map(|(_, sockets)| sockets.readable()));
         tokio::select! {
@@ -105,8 +108,10 @@ pub(super) async fn run(
             () = sleep(pause) => {}
         }
     }
+
     runner.leave();
-    drop((trackers, runner.member));
+    drop(trackers);
+    drop(runner.member);
     notifier.update(&runner.inputs.group, State::Stop, runner.report.priority);
     notifier.finish().await;
 }
@@ -116,9 +121,24 @@ fn now() -> Duration {
 }
 
 impl Runner {
+    fn new(context: Context, inputs: Inputs, member: Member) -> Self {
+        Self {
+            context,
+            inputs,
+            session: None,
+            lease: None,
+            report: Report::default(),
+            warned_at: Instant::now(),
+            member,
+            peer_list: PeerList::default(),
+        }
+    }
+
     fn set_inputs(&mut self, inputs: Inputs) {
         let before = std::mem::replace(&mut self.inputs, inputs).group.vips;
-        if let Some(lease) = self.lease.filter(|_| before != self.inputs.group.vips) {
+        if let Some(lease) = self.lease
+            && before != self.inputs.group.vips
+        {
             self.withdraw(before.iter().filter(|vip| !self.inputs.group.vips.contains(vip)));
             self.offer(lease);
         }
@@ -131,108 +151,149 @@ impl Runner {
         if self.warned_at.elapsed() > WARNING_TTL.max(3 * self.inputs.group.interval) {
             self.report.warning = None;
         }
-        let sync_group = self.inputs.options.sync_group.clone();
-        let others = self.member.others(sync_group.as_ref());
-        let (mut router, sockets) =
-            match self.eligibility().and_then(|endpoint| self.take_session(endpoint)) {
-                Ok(session) => session,
-                Err((state, fault)) => {
-                    self.leave();
-                    let failed =
-                        fault.as_ref().map(|_| Readiness::Fault(self.inputs.group.name.clone()));
-                    self.member.publish(sync_group, failed.unwrap_or(Readiness::Waiting));
-                    (self.report.state, self.report.fault, self.report.master) =
-                        (state, fault, None);
-                    return TICK;
-                }
-            };
-        if let resignation @ Some(_) = router.hold(others != Readiness::Ready, now()) {
+
+        let others = self.member.others(self.inputs.options.sync_group.as_ref());
+        let (mut router, sockets) = match self.take_session() {
+            Ok(session) => session,
+            Err(reason) => {
+                self.deactivate(reason);
+                return TICK;
+            }
+        };
+
+        let resignation = router.hold(others != Readiness::Ready, now());
+        if resignation.is_some() {
             self.apply(&mut router, &sockets, resignation);
         }
+
         // A timer may fire only if nothing had arrived by its deadline, so read the clock first.
-        let (started, mut count) = (now(), 0);
-        for packet in std::iter::from_fn(|| sockets.receive()).take(RECEIVE_BUDGET) {
-            count += 1;
+        let started = now();
+        let is_drained = self.receive_packets(&mut router, &sockets);
+        let due = router.poll(started);
+        self.apply(&mut router, &sockets, due);
+
+        self.report_state(&router, sockets.endpoint.source, others);
+        let pause = router.deadline().saturating_sub(now()).min(TICK);
+        self.session = Some((router, sockets));
+        if is_drained { pause } else { Duration::ZERO }
+    }
+
+    /// Returns whether the queue was emptied within [`RECEIVE_BUDGET`].
+    fn receive_packets(&mut self, router: &mut Router, sockets: &Sockets) -> bool {
+        for _ in 0..RECEIVE_BUDGET {
+            let Some(packet) = sockets.receive() else { return true };
             if packet.source != sockets.endpoint.source
                 && let Some(received) = self.validate(&packet)
             {
                 let reply = router.receive(received, now());
-                self.apply(&mut router, &sockets, reply);
+                self.apply(router, sockets, reply);
             }
         }
-        let due = router.poll(started);
-        self.apply(&mut router, &sockets, due);
-        self.report.fault = None;
-        (self.report.state, self.report.master) = match router.state() {
-            vrrp::State::Backup { master } => (State::Backup, master),
-            vrrp::State::Claiming => (State::Backup, self.report.master),
-            vrrp::State::Master(_) => (State::Master, Some(sockets.endpoint.source)),
-        };
-        if let Readiness::Fault(name) = others {
-            (self.report.state, self.report.fault) =
-                (State::Fault, Some(format!("{name} of its sync group has a fault")));
-        }
-        self.member.publish(
-            sync_group,
-            if router.is_ready() { Readiness::Ready } else { Readiness::Waiting },
-        );
-        let pause = router.deadline().saturating_sub(now()).min(TICK);
-        self.session = Some((router, sockets));
-        if count == RECEIVE_BUDGET { Duration::ZERO } else { pause }
+        false
     }
 
-    /// Where this host may participate, or else its state and fault.
-    fn eligibility(&self) -> Result<Endpoint, (State, Option<String>)> {
-        let fault = |reason| (State::Fault, Some(reason));
+    /// Passes the router's state to the report and the sync group, whose worst other member is `others`.
+    fn report_state(&mut self, router: &Router, own_address: IpAddr, others: Readiness) {
+        match router.state() {
+            vrrp::State::Backup { master } => {
+                self.report.state = State::Backup;
+                self.report.master = master;
+            }
+            vrrp::State::Claiming => self.report.state = State::Backup,
+            vrrp::State::Master(_) => {
+                self.report.state = State::Master;
+                self.report.master = Some(own_address);
+            }
+        }
+
+        self.report.fault = None;
+        if let Readiness::Fault(name) = others {
+            self.report.state = State::Fault;
+            self.report.fault = Some(format!("{name} of its sync group has a fault"));
+        }
+
+        let readiness = if router.is_ready() { Readiness::Ready } else { Readiness::Waiting };
+        self.member.publish(self.inputs.options.sync_group.clone(), readiness);
+    }
+
+    /// Leaves the group, and reports why.
+    fn deactivate(&mut self, reason: Inactive) {
+        self.leave();
+
+        let readiness = match reason {
+            Inactive::Fault(_) => Readiness::Fault(self.inputs.group.name.clone()),
+            Inactive::Starting | Inactive::Leaving => Readiness::Waiting,
+        };
+        self.member.publish(self.inputs.options.sync_group.clone(), readiness);
+
+        self.report.master = None;
+        self.report.fault = None;
+        match reason {
+            Inactive::Starting => self.report.state = State::Init,
+            Inactive::Leaving => self.report.state = State::Stop,
+            Inactive::Fault(fault) => {
+                self.report.state = State::Fault;
+                self.report.fault = Some(fault);
+            }
+        }
+    }
+
+    /// Where this host may participate.
+    fn check_eligibility(&self) -> Result<Endpoint, Inactive> {
         if self.inputs.leaving {
-            return Err((State::Stop, None));
+            return Err(Inactive::Leaving);
         }
-        let endpoint = self.inputs.endpoint.clone().ok_or((State::Init, None))?.map_err(fault)?;
+
+        let endpoint = match &self.inputs.endpoint {
+            Some(Ok(endpoint)) => *endpoint,
+            Some(Err(fault)) => return Err(Inactive::Fault(fault.clone())),
+            None => return Err(Inactive::Starting),
+        };
         if self.context.heartbeat.borrow().elapsed() > STALL_TIMEOUT {
-            return Err(fault(format!("main loop stalled for {STALL_TIMEOUT:?}")));
+            return Err(Inactive::Fault(format!("main loop stalled for {STALL_TIMEOUT:?}")));
         }
+
         for (tracker, result) in self.inputs.group.track.iter().zip(&self.report.results) {
             match result {
                 Some(Err(error)) if tracker.weight == 0 => {
-                    return Err(fault(format!("{} failed: {error}", tracker.name)));
+                    return Err(Inactive::Fault(format!("{} failed: {error}", tracker.name)));
                 }
                 // A tracker added by a reload does not depose a master.
-                None if self.session.is_none() => return Err((State::Init, None)),
+                None if self.session.is_none() => return Err(Inactive::Starting),
                 _ => {}
             }
         }
         Ok(endpoint)
     }
 
-    fn take_session(
-        &mut self,
-        endpoint: Endpoint,
-    ) -> Result<(Router, Sockets), (State, Option<String>)> {
+    /// Takes the current session, or opens one if there is none for the endpoint.
+    fn take_session(&mut self) -> Result<(Router, Sockets), Inactive> {
+        let endpoint = self.check_eligibility()?;
         let group = &self.inputs.group;
         let settings = Settings {
             version: group.advertisement().version,
             address: endpoint.source,
             priority: self.report.priority,
             interval: group.interval,
-            preempt_delay: group.preempt_delay.filter(|_| !self.inputs.catching_up),
+            preempt_delay: if self.inputs.catching_up { None } else { group.preempt_delay },
         };
-        if let Some((mut router, sockets)) = self.session.take_if(|(_, it)| it.endpoint == endpoint)
-        {
+
+        let current = self.session.take_if(|(_, sockets)| sockets.endpoint == endpoint);
+        if let Some((mut router, sockets)) = current {
             router.settings = settings;
             return Ok((router, sockets));
         }
+
         self.leave();
-        match Sockets::open(endpoint) {
-            Ok(sockets) => Ok((Router::new(settings, now()), sockets)),
-            Err(error) => Err((
-                State::Fault,
-                Some(format!("failed to open a VRRP socket on {}: {error}", endpoint.source)),
-            )),
-        }
+        let sockets = Sockets::open(endpoint).map_err(|error| {
+            Inactive::Fault(format!("failed to open a VRRP socket on {}: {error}", endpoint.source))
+        })?;
+        Ok((Router::new(settings, now()), sockets))
     }
 
     fn validate(&mut self, packet: &Packet) -> Option<Received> {
-        let (group, source) = (&self.inputs.group, packet.source);
+        let group = &self.inputs.group;
+        let source = packet.source;
         if Advertisement::peek_id(&packet.payload) != Some(group.id) {
             return None;
         }
@@ -240,26 +301,44 @@ impl Runner {
             self.warn(format!("ignoring {source}, which is behind a router and not in `peers`"));
             return None;
         }
-        let own = group.advertisement();
-        let other = Advertisement::decode(&packet.payload, source, packet.destination)
-            .inspect_err(|error| self.warn(format!("invalid advertisement from {source}: {error}")))
-            .ok()?;
+
+        match Advertisement::decode(&packet.payload, source, packet.destination) {
+            Ok(advertisement) => self.check_settings(&advertisement, source),
+            Err(error) => {
+                self.warn(format!("invalid advertisement from {source}: {error}"));
+                None
+            }
+        }
+    }
+
+    /// Warns if a peer's settings differ from this host's. Returns `None` if its advertisement must be discarded.
+    fn check_settings(&mut self, other: &Advertisement, source: IpAddr) -> Option<Received> {
+        let own = self.inputs.group.advertisement();
+
         // keepalived sends no password under `vrrp_strict`, whatever its file says, and discards ours.
         let lacks_password = own.password.is_some() != other.password.is_some();
-        if let Some(fatal) = Mismatch::between(&own, &other).filter(|it| it.is_fatal())
-            && !(fatal == Mismatch::Password && lacks_password)
-        {
-            self.warn(format!("{source} {fatal}"));
-            return None;
+        if let Some(mismatch) = Mismatch::between(&own, other) {
+            let is_tolerated = mismatch == Mismatch::Password && lacks_password;
+            if mismatch.is_fatal() && !is_tolerated {
+                self.warn(format!("{source} {mismatch}"));
+                return None;
+            }
         }
-        let has_other_list = self.peer_list.differs(&own, &other, source, now());
-        let mismatch =
-            Mismatch::between(&Advertisement { addresses: other.addresses.clone(), ..own }, &other);
+
+        let has_other_list = self.peer_list.observe(&own, other, source, now());
+        let with_same_list = Advertisement { addresses: other.addresses.clone(), ..own };
+        let mismatch = Mismatch::between(&with_same_list, other);
         if lacks_password {
-            self.warn(format!("{source} has a different password, and one of the two is empty, so priorities do not apply; set the same one"));
-        } else if let Some(mismatch) = mismatch.or(has_other_list.then_some(Mismatch::Addresses)) {
+            self.warn(format!(
+                "{source} has a different password, and one of the two is empty, so priorities do \
+                 not apply; set the same one"
+            ));
+        } else if let Some(mismatch) = mismatch {
             self.warn(format!("{source} {mismatch}"));
+        } else if has_other_list {
+            self.warn(format!("{source} {}", Mismatch::Addresses));
         }
+
         Some(Received {
             source,
             priority: other.priority,
@@ -270,12 +349,16 @@ impl Runner {
 
     /// Acts on a result of the state machine, in the order that [`Router`] requires.
     fn apply(&mut self, router: &mut Router, sockets: &Sockets, priority: Option<u8>) {
-        let lease =
-            if let vrrp::State::Master(lease) = router.state() { Some(lease) } else { None };
+        let lease = match router.state() {
+            vrrp::State::Master(lease) => Some(lease),
+            vrrp::State::Backup { .. } | vrrp::State::Claiming => None,
+        };
         if lease.is_none() && !self.end_lease() {
             return;
         }
-        if let Some(Err(error)) = priority.map(|priority| self.advertise(sockets, priority))
+
+        if let Some(priority) = priority
+            && let Err(error) = self.advertise(sockets, priority)
             && !self.inputs.is_cut_off
         {
             self.warn(format!(
@@ -283,8 +366,16 @@ impl Runner {
             ));
             self.end_lease();
             *router = Router::new(router.settings, now());
-        } else if let Some(lease) = lease.filter(|it| Some(*it) != self.lease) {
-            self.report.epoch += u64::from(self.lease.replace(lease).is_none());
+            return;
+        }
+
+        if let Some(lease) = lease
+            && self.lease != Some(lease)
+        {
+            if self.lease.is_none() {
+                self.report.epoch += 1;
+            }
+            self.lease = Some(lease);
             self.offer(lease);
         }
     }
@@ -292,7 +383,8 @@ impl Runner {
     fn leave(&mut self) {
         let is_silent = self.end_lease();
         if let Some((router, sockets)) = self.session.take()
-            && let Some(priority) = router.stop().filter(|_| is_silent)
+            && let Some(priority) = router.stop()
+            && is_silent
         {
             // If the link is down, the backups time out instead.
             let _ = self.advertise(&sockets, priority);
@@ -303,7 +395,11 @@ impl Runner {
         let group = &self.inputs.group;
         let own = Advertisement { priority, ..group.advertisement() };
         sockets.send(&own, &group.peers)?;
-        self.peer_list.repetition(&own).map_or(Ok(()), |copy| sockets.send(&copy, &group.peers))
+
+        if let Some(repetition) = self.peer_list.repetition(&own) {
+            sockets.send(&repetition, &group.peers)?;
+        }
+        Ok(())
     }
 
     fn offer(&self, lease: Lease) {
@@ -317,12 +413,21 @@ impl Runner {
 
     /// Returns false if the kernel may answer until the deadline, so that this host must not send priority 0.
     fn end_lease(&mut self) -> bool {
-        self.lease.take().is_none() || self.withdraw(self.inputs.group.vips.iter())
+        if self.lease.take().is_none() {
+            return true;
+        }
+        self.withdraw(self.inputs.group.vips.iter())
     }
 
     fn withdraw<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>) -> bool {
-        let errors = vips.filter_map(|vip| self.context.fence.withdraw(vip).err());
-        errors.inspect(|error| error!(%error, "failed to end VIP ownership")).count() == 0
+        let mut all_withdrawn = true;
+        for vip in vips {
+            if let Err(error) = self.context.fence.withdraw(vip) {
+                error!(%error, "failed to end VIP ownership");
+                all_withdrawn = false;
+            }
+        }
+        all_withdrawn
     }
 
     fn warn(&mut self, text: String) {
@@ -331,18 +436,23 @@ impl Runner {
         } else if self.report.warning.as_ref() != Some(&text) {
             return;
         }
-        (self.report.warning, self.warned_at) = (Some(text), Instant::now());
+
+        self.report.warning = Some(text);
+        self.warned_at = Instant::now();
     }
 
     fn publish(&self, reports: &watch::Sender<Report>) {
         let before = reports.send_replace(self.report.clone());
-        let (Report { state, priority, fault, .. }, group) =
-            (&self.report, &self.inputs.group.name);
-        match fault {
-            _ if before.state == *state => {}
-            Some(fault) => warn!(group, "VRRP state is fault: {fault}"),
-            None => info!(group, priority, "VRRP state is {}", state.name()),
+
+        let Report { state, priority, fault, .. } = &self.report;
+        if before.state != *state {
+            let group = &self.inputs.group.name;
+            match fault {
+                Some(fault) => warn!(group, "VRRP state is fault: {fault}"),
+                None => info!(group, priority, "VRRP state is {}", state.name()),
+            }
         }
+
         if before != self.report {
             self.context.wake.send_replace(());
         }

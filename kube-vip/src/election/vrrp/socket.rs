@@ -23,6 +23,11 @@ const TRAFFIC_CLASS: u32 = 0xc0;
 /// Fits 255 IPv6 addresses.
 const MAX_PACKET: usize = 4096;
 
+// Offsets in the IPv4 header.
+const TTL_OFFSET: usize = 8;
+const SOURCE_OFFSET: usize = 12;
+const DESTINATION_OFFSET: usize = 16;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) interface: u32,
@@ -65,9 +70,11 @@ impl Endpoint {
 
 impl Sockets {
     pub(super) fn open(endpoint: Endpoint) -> io::Result<Self> {
-        let (sender, receiver) = (endpoint.socket()?, endpoint.socket()?);
+        let sender = endpoint.socket()?;
+        let receiver = endpoint.socket()?;
         sender.bind(&endpoint.scoped(endpoint.source))?;
         sender.set_recv_buffer_size(0)?;
+
         match endpoint.group {
             IpAddr::V4(group) => {
                 sender.set_ttl_v4(TTL.into())?;
@@ -87,30 +94,37 @@ impl Sockets {
                 setsockopt(&receiver, sockopt::Ipv6RecvPacketInfo, &true)?;
             }
         }
+
         Ok(Self { endpoint, sender, receiver: poll(receiver)? })
     }
 
     /// Sends to the peers, or by multicast if there are none. Fails only if every send does.
     pub(super) fn send(&self, advertisement: &Advertisement, peers: &[IpAddr]) -> io::Result<()> {
-        let source = self.endpoint.source;
-        let group = peers.is_empty().then_some(self.endpoint.group);
-        let send = |to: &IpAddr| match self
-            .sender
-            .send_to(&advertisement.encode(source, *to), &self.endpoint.scoped(*to))
-        {
-            // A full queue is packet loss, which the protocol tolerates.
-            Err(error) if !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS)) => {
-                Err(error)
+        let multicast = [self.endpoint.group];
+        let destinations = if peers.is_empty() { &multicast } else { peers };
+
+        let mut has_sent = false;
+        let mut last_result = Ok(());
+        for &destination in destinations {
+            if destination != self.endpoint.source {
+                last_result = self.send_to(advertisement, destination);
+                has_sent |= last_result.is_ok();
             }
-            _ => Ok(()),
+        }
+        if has_sent { Ok(()) } else { last_result }
+    }
+
+    fn send_to(&self, advertisement: &Advertisement, destination: IpAddr) -> io::Result<()> {
+        let packet = advertisement.encode(self.endpoint.source, destination);
+        let Err(error) = self.sender.send_to(&packet, &self.endpoint.scoped(destination)) else {
+            return Ok(());
         };
-        peers
-            .iter()
-            .chain(&group)
-            .filter(|to| **to != source)
-            .map(send)
-            .reduce(Result::or)
-            .unwrap_or(Ok(()))
+
+        match error.raw_os_error() {
+            // A full queue is packet loss, which the protocol tolerates.
+            Some(libc::EAGAIN | libc::ENOBUFS) => Ok(()),
+            _ => Err(error),
+        }
     }
 
     /// Waits for a packet to arrive. The caller must then empty the queue.
@@ -133,13 +147,15 @@ impl Sockets {
     /// Raw IPv4 sockets deliver the header, which the kernel has validated (raw(7)).
     fn receive_v4(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
         let length = recv(self.receiver.as_raw_fd(), buffer, MsgFlags::empty()).ok()?;
-        let address =
-            |at: usize| buffer[at..].first_chunk::<4>().map(|octets| IpAddr::from(*octets));
+
+        let header_length = usize::from(buffer[0] & 0xf) * 4;
+        let source: [u8; 4] = *buffer[SOURCE_OFFSET..].first_chunk()?;
+        let destination: [u8; 4] = *buffer[DESTINATION_OFFSET..].first_chunk()?;
         Some(Packet {
-            source: address(12)?,
-            destination: address(16)?,
-            is_on_link: buffer[8] == TTL,
-            payload: buffer.get(usize::from(buffer[0] & 0xf) * 4..length)?.to_vec(),
+            source: source.into(),
+            destination: destination.into(),
+            is_on_link: buffer[TTL_OFFSET] == TTL,
+            payload: buffer.get(header_length..length)?.to_vec(),
         })
     }
 
@@ -153,7 +169,9 @@ impl Sockets {
             MsgFlags::empty(),
         )
         .ok()?;
-        let (mut destination, mut is_on_link) = (None, false);
+
+        let mut destination = None;
+        let mut is_on_link = false;
         for control in message.cmsgs().ok()? {
             match control {
                 ControlMessageOwned::Ipv6PacketInfo(info) => {
@@ -163,7 +181,9 @@ impl Sockets {
                 _ => {}
             }
         }
-        let (source, length) = (message.address?.ip().into(), message.bytes);
+
+        let source = message.address?.ip().into();
+        let length = message.bytes;
         Some(Packet {
             source,
             destination: destination?,

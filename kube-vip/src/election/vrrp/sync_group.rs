@@ -15,12 +15,18 @@ pub(super) enum Readiness {
 }
 
 /// Each task's sync group and condition.
-pub(super) type Board = watch::Sender<BTreeMap<u64, (Option<String>, Readiness)>>;
+pub(super) type Board = watch::Sender<BTreeMap<u64, Entry>>;
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    sync_group: Option<String>,
+    readiness: Readiness,
+}
 
 pub(super) struct Member {
     key: u64,
     board: Board,
-    changes: watch::Receiver<BTreeMap<u64, (Option<String>, Readiness)>>,
+    changes: watch::Receiver<BTreeMap<u64, Entry>>,
 }
 
 impl Member {
@@ -32,20 +38,28 @@ impl Member {
     }
 
     pub(super) fn publish(&self, sync_group: Option<String>, readiness: Readiness) {
-        let new = (sync_group, readiness);
-        self.board.send_if_modified(|all| {
-            all.insert(self.key, new.clone())
-                .is_some_and(|old| old != new && (old.0.is_some() || new.0.is_some()))
+        let new = Entry { sync_group, readiness };
+        self.board.send_if_modified(|entries| {
+            let Some(old) = entries.insert(self.key, new.clone()) else { return false };
+            let concerns_others = old.sync_group.is_some() || new.sync_group.is_some();
+            old != new && concerns_others
         });
     }
 
     /// The worst condition of the other members.
     pub(super) fn others(&mut self, sync_group: Option<&String>) -> Readiness {
-        let all = self.changes.borrow_and_update();
-        let others = all.iter().filter(|(key, it)| {
-            **key != self.key && sync_group.is_some() && it.0.as_ref() == sync_group
-        });
-        others.map(|(_, it)| it.1.clone()).min().unwrap_or(Readiness::Ready)
+        let entries = self.changes.borrow_and_update();
+        if sync_group.is_none() {
+            return Readiness::Ready;
+        }
+
+        let mut worst = Readiness::Ready;
+        for (key, entry) in entries.iter() {
+            if *key != self.key && entry.sync_group.as_ref() == sync_group {
+                worst = worst.min(entry.readiness.clone());
+            }
+        }
+        worst
     }
 
     pub(super) async fn changed(&mut self) {
@@ -55,6 +69,8 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.board.send_modify(|all| drop(all.remove(&self.key)));
+        self.board.send_modify(|entries| {
+            entries.remove(&self.key);
+        });
     }
 }

@@ -24,25 +24,23 @@ pub(super) struct Trackers {
 
 impl Trackers {
     /// Starts and stops checks to match the group, and returns each tracker's result.
-    pub(super) fn results(&mut self, inputs: &Inputs) -> Vec<TrackResult> {
+    pub(super) fn update(&mut self, inputs: &Inputs) -> Vec<TrackResult> {
         let wanted = &inputs.group.track;
         self.running.retain(|(target, _)| wanted.iter().any(|tracker| tracker.target == *target));
-        wanted.iter().map(|tracker| self.result(tracker, inputs)).collect()
+        wanted.iter().map(|tracker| self.read_or_start(tracker, inputs)).collect()
     }
 
-    fn result(&mut self, Tracker { name, target, .. }: &Tracker, inputs: &Inputs) -> TrackResult {
+    fn read_or_start(&mut self, tracker: &Tracker, inputs: &Inputs) -> TrackResult {
+        let target = &tracker.target;
         if let Some((_, result)) = self.running.iter_mut().find(|(running, _)| running == target) {
             return result.borrow_and_update().clone();
         }
 
         let check = match target.clone() {
-            Tracked::Interface(interface) => {
-                return Some(if inputs.down.contains(&interface) {
-                    Err("link is down".to_owned())
-                } else {
-                    Ok(())
-                });
+            Tracked::Interface(name) if inputs.down.contains(&name) => {
+                return Some(Err("link is down".to_owned()));
             }
+            Tracked::Interface(_) => return Some(Ok(())),
             Tracked::Server(backend, how) => Check { backend, how },
             Tracked::Command { command, period, fall, rise } => {
                 let mut options = CheckOptions::default();
@@ -53,14 +51,7 @@ impl Trackers {
             }
         };
 
-        let (sender, receiver) = watch::channel(None);
-        let name = name.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = sender.closed() => {}
-                () = track(&name, &check, &sender) => {}
-            }
-        });
+        let receiver = spawn_check(tracker.name.clone(), check);
         self.running.push((target.clone(), receiver));
         None
     }
@@ -70,9 +61,22 @@ impl Trackers {
         if self.running.is_empty() {
             return std::future::pending().await;
         }
-        let _ =
-            select_all(self.running.iter_mut().map(|(_, result)| Box::pin(result.changed()))).await;
+
+        let changes = self.running.iter_mut().map(|(_, result)| Box::pin(result.changed()));
+        let _ = select_all(changes).await;
     }
+}
+
+/// Repeats a check until the returned receiver is dropped.
+fn spawn_check(name: String, check: Check) -> watch::Receiver<TrackResult> {
+    let (sender, receiver) = watch::channel(None);
+    tokio::spawn(async move {
+        tokio::select! {
+            () = sender.closed() => {}
+            () = track(&name, &check, &sender) => {}
+        }
+    });
+    receiver
 }
 
 /// As in keepalived, the first result counts at once, and later ones after `fall` or `rise` in a row.
@@ -99,8 +103,11 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         };
         could_run = true;
 
-        if threshold.as_mut().is_some_and(|threshold| threshold.record(result.is_ok()).is_none()) {
-            continue;
+        if let Some(threshold) = &mut threshold {
+            let transition = threshold.record(result.is_ok());
+            if transition.is_none() {
+                continue;
+            }
         }
         threshold = Some(Threshold::new(result.is_ok(), fall, rise));
 
