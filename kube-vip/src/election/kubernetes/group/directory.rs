@@ -41,6 +41,22 @@ pub(super) struct Agent {
     last: Option<LastMessage>,
 }
 
+impl Agent {
+    /// Learns the agent's MAC addresses from a verified message. `source` is that of its frame.
+    fn learn_macs(&mut self, envelope: &Envelope<'_>, source: Option<Mac>) {
+        let macs = match (envelope.macs(), source) {
+            (Some(listed), _) => listed,
+            // Any neighbour can repeat a message. Its frame's source counts only for an earlier release, and only if
+            // the message is known to be new.
+            (None, Some(source)) if self.last.is_some() => vec![source],
+            (None, _) => return,
+        };
+
+        let room = MAX_MACS.saturating_sub(self.macs.len());
+        self.macs.extend(macs.into_iter().take(room));
+    }
+}
+
 struct LastMessage {
     sequence: u64,
     signature: [u8; 64],
@@ -74,35 +90,52 @@ impl Directory {
     }
 
     pub(super) fn insert(&mut self, node: &str, card: Card, is_expected: bool) {
-        let Some(key) = parse_key(&card.key).filter(|_| node != self.node) else {
-            self.is_published |= node == self.node && card.key == self.own_key;
+        if node == self.node {
+            self.is_published |= card.key == self.own_key;
             return;
-        };
-        let before = self.agents.remove(node);
-        let (macs, last) = before.map(|it| (it.macs, it.last.filter(|_| it.key == key))).unzip();
-        let (macs, last) = (macs.unwrap_or_default(), last.flatten());
-        self.agents.insert(node.to_owned(), Agent { card, is_expected, macs, key, last });
+        }
+        let Some(key) = parse_key(&card.key) else { return };
+
+        let mut agent = Agent { card, is_expected, macs: BTreeSet::new(), key, last: None };
+        if let Some(previous) = self.agents.remove(node) {
+            agent.macs = previous.macs;
+            if previous.key == key {
+                agent.last = previous.last;
+            }
+        }
+        self.agents.insert(node.to_owned(), agent);
+    }
+
+    fn annotation_name(&self) -> &'static str {
+        if self.has_services { SERVICES_PEER } else { PEER }
     }
 
     /// A stopping agent removes its annotation. Its key is retained, since it may start again during an API outage.
     /// So is that of a deleted Node while it holds a Lease, since its host is usually switched off next.
     pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
-        let name = if self.has_services { SERVICES_PEER } else { PEER };
         self.strict_node = None;
         if self.has_services {
             self.agents.retain(|node, _| nodes.contains_key(node) || is_holder(node));
-            self.agents.values_mut().for_each(|agent| agent.is_expected = false);
+            for agent in self.agents.values_mut() {
+                agent.is_expected = false;
+            }
         }
+
         for (node, object) in nodes {
-            let annotation = object.peers.get(name).and_then(|it| serde_json::from_str(it).ok());
-            match annotation {
-                Some(PeerAnnotation { claims: None, .. }) if *node != self.node => {
+            let Some(text) = object.peers.get(self.annotation_name()) else { continue };
+            let Ok(PeerAnnotation { claims, port, .. }) = serde_json::from_str(text) else {
+                continue;
+            };
+
+            match claims {
+                None if *node != self.node => {
                     self.agents.remove(node);
                     // A node that is not ready has lost the API server too, so it takes no Lease.
-                    self.strict_node =
-                        self.strict_node.take().or(object.ready.then(|| node.clone()));
+                    if object.ready && self.strict_node.is_none() {
+                        self.strict_node = Some(node.clone());
+                    }
                 }
-                Some(PeerAnnotation { claims: Some(key), port, .. }) if self.has_services => {
+                Some(key) if self.has_services => {
                     let card = Card { key, port, addresses: object.addresses.clone() };
                     self.insert(node, card, object.ready);
                 }
@@ -116,24 +149,33 @@ impl Directory {
         if !cards.is_empty() {
             self.agents.retain(|node, _| cards.contains_key(node));
         }
-        cards.iter().for_each(|(node, card)| self.insert(node, card.clone(), true));
+        for (node, card) in cards {
+            self.insert(node, card.clone(), true);
+        }
     }
 
-    /// Passes the members on.
+    /// Tells the group its members, and why it cannot work without the API server.
     pub(super) fn update(&self, group: &mut Group) {
         let members = self.agents.iter().map(|(node, agent)| (node.clone(), agent.is_expected));
         group.set_members(members.collect());
-        let (object, name) =
-            if self.has_services { ("Node", SERVICES_PEER) } else { ("Lease", PEER) };
-        group.set_obstacle(match &self.strict_node {
-            Some(node) => Some(format!(
+
+        group.set_obstacle(self.obstacle());
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        if let Some(node) = &self.strict_node {
+            let name = self.annotation_name();
+            return Some(format!(
                 "the agent on {node} is an older release or has vip_strictlease; if none runs there, remove the \
                  Node's annotation {name}"
-            )),
-            None => (!self.is_published).then(|| {
-                format!("this agent's key is not on its {object} yet, so other agents cannot hear it")
-            }),
-        });
+            ));
+        }
+        if self.is_published {
+            return None;
+        }
+
+        let object = if self.has_services { "Node" } else { "Lease" };
+        Some(format!("this agent's key is not on its {object} yet, so other agents cannot hear it"))
     }
 
     /// Returns the sender's name and its message. `source` is the MAC address of a frame.
@@ -146,29 +188,26 @@ impl Directory {
         let envelope = Envelope::parse(bytes).ok_or(Rejection::Irrelevant)?;
         let sender = self.agents.iter_mut().find(|(_, agent)| agent.key == *envelope.key);
         let (node, agent) = sender.ok_or(Rejection::Irrelevant)?;
-        let message = match &agent.last {
-            Some(last)
-                if last.signature == *envelope.signature && now < last.at + DUPLICATE_WINDOW =>
-            {
-                Message::new(last.has_api, Vec::new())
-            }
-            Some(last) if envelope.sequence <= last.sequence => return Err(Rejection::Irrelevant),
-            _ => {
-                let message = envelope.open().ok_or(Rejection::Forged)?;
 
-                // Any neighbour can repeat a message. Its frame's source counts only for an earlier release, and
-                // only if the message is known to be new.
-                let source = source.filter(|_| agent.last.is_some());
-                let macs = envelope.macs().unwrap_or_else(|| source.into_iter().collect());
-                let room = MAX_MACS.saturating_sub(agent.macs.len());
-                agent.macs.extend(macs.into_iter().take(room));
-
-                let (sequence, signature) = (envelope.sequence, *envelope.signature);
-                agent.last =
-                    Some(LastMessage { sequence, signature, has_api: message.has_api, at: now });
-                message
+        if let Some(last) = &agent.last {
+            let is_duplicate =
+                last.signature == *envelope.signature && now < last.at + DUPLICATE_WINDOW;
+            if is_duplicate {
+                return Ok((node, Message::new(last.has_api, Vec::new())));
             }
-        };
+            if envelope.sequence <= last.sequence {
+                return Err(Rejection::Irrelevant);
+            }
+        }
+
+        let message = envelope.open().ok_or(Rejection::Forged)?;
+        agent.learn_macs(&envelope, source);
+        agent.last = Some(LastMessage {
+            sequence: envelope.sequence,
+            signature: *envelope.signature,
+            has_api: message.has_api,
+            at: now,
+        });
         Ok((node, message))
     }
 }

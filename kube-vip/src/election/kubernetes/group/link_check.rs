@@ -52,15 +52,40 @@ struct Check {
     due: Duration,
 }
 
+impl Check {
+    fn is_finished(&self, now: Duration) -> bool {
+        self.round == ROUNDS && self.due <= now
+    }
+
+    fn send_probes(&mut self, socket: Option<&AsyncPacketSocket>, links: &[Link]) {
+        let only_listens = self.is_periodic && self.round > 0;
+        if only_listens || !self.outcome.answers.is_empty() {
+            return;
+        }
+
+        for (address, index) in &self.samples {
+            let link = links.iter().find(|link| link.index == *index && link.up && link.carrier);
+            let counts_as_asked = match link {
+                Some(link) => send_probe(socket, link, *address),
+                // On a link that is down, this host cannot become a second owner.
+                None => true,
+            };
+            if counts_as_asked {
+                self.outcome.unasked.remove(address);
+            }
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct LinkChecker {
     socket: Option<AsyncPacketSocket>,
     checks: Vec<Check>,
-    closes: Duration,
-    heard: Duration,
+    closes_at: Duration,
+    heard_at: Duration,
     /// The last neighbour that was heard, and when neighbours were last asked.
     witness: Option<IpAddr>,
-    asked: Duration,
+    asked_at: Duration,
     gateways: BTreeSet<IpAddr>,
 }
 
@@ -68,16 +93,15 @@ impl LinkChecker {
     /// Starts a check, or adds the Lease to one that starts now for the same holder and interfaces.
     pub(super) fn start(&mut self, now: Duration, request: CheckRequest, samples: Samples) {
         let CheckRequest { lease, holder, is_periodic, .. } = request;
-        let interfaces = |samples: &Samples| samples.values().copied().collect::<BTreeSet<_>>();
-        let shared = self.checks.iter_mut().find(|check| {
-            check.outcome.started == now
-                && holder.is_some()
-                && check.holder == holder
-                && interfaces(&check.samples) == interfaces(&samples)
-        });
-        if let Some(check) = shared {
-            return check.outcome.leases.push(lease);
+        for check in &mut self.checks {
+            let starts_now = check.outcome.started == now;
+            let has_same_holder = holder.is_some() && check.holder == holder;
+            if starts_now && has_same_holder && interfaces(&check.samples) == interfaces(&samples) {
+                check.outcome.leases.push(lease);
+                return;
+            }
         }
+
         let outcome = Outcome {
             leases: vec![lease],
             started: now,
@@ -87,9 +111,9 @@ impl LinkChecker {
         self.checks.push(Check { outcome, holder, samples, round: 0, is_periodic, due: now });
     }
 
-    pub(super) fn wake(&self) -> Duration {
-        let closes = self.socket.as_ref().map_or(Duration::MAX, |_| self.closes);
-        self.checks.iter().map(|check| check.due).fold(closes, Duration::min)
+    pub(super) fn next_deadline(&self) -> Duration {
+        let closes_at = if self.socket.is_some() { self.closes_at } else { Duration::MAX };
+        self.checks.iter().map(|check| check.due).fold(closes_at, Duration::min)
     }
 
     /// Sends the probes that are due on `links`, and returns the finished checks.
@@ -100,43 +124,43 @@ impl LinkChecker {
     ) -> Vec<Outcome> {
         let now = now();
         if self.checks.is_empty() {
-            if let Some(socket) = self.socket.take_if(|_| self.closes <= now) {
+            if self.closes_at <= now
+                && let Some(socket) = self.socket.take()
+            {
                 // Closing a packet socket waits for an RCU grace period.
                 tokio::task::spawn_blocking(|| drop(socket));
             }
             return Vec::new();
         }
+
         self.listen(links);
-        let is_done = |check: &mut Check| check.round == ROUNDS && check.due <= now;
-        let done = self.checks.extract_if(.., is_done).map(|check| check.outcome).collect();
+        let finished = self.checks.extract_if(.., |check| check.is_finished(now));
+        let outcomes = finished.map(|check| check.outcome).collect();
+
         let mut asks_witnesses = false;
         for check in self.checks.iter_mut().filter(|check| check.due <= now) {
-            let is_silent =
-                check.outcome.answers.is_empty() && (check.round == 0 || !check.is_periodic);
-            for (address, index) in check.samples.iter().filter(|_| is_silent) {
-                // On a link that is down, this host cannot become a second owner.
-                let link =
-                    links.iter().find(|link| link.index == *index && link.up && link.carrier);
-                if link.is_none_or(|link| send_probe(self.socket.as_ref(), link, *address)) {
-                    check.outcome.unasked.remove(address);
-                }
-            }
-            asks_witnesses |= check.round < 2 && self.heard < check.outcome.started;
-            (check.round, check.due) = (check.round + 1, now + ROUND_TIME);
+            check.send_probes(self.socket.as_ref(), links);
+            asks_witnesses |= check.round < 2 && self.heard_at < check.outcome.started;
+            check.round += 1;
+            check.due = now + ROUND_TIME;
         }
-        if asks_witnesses && self.asked + ROUND_TIME <= now {
-            self.asked = now;
+
+        if asks_witnesses && self.asked_at + ROUND_TIME <= now {
+            self.asked_at = now;
             self.ask_witnesses(links, is_vip).await;
         }
-        done
+        outcomes
     }
 
     fn listen(&mut self, links: &[Link]) {
-        self.closes = now() + LINGER;
-        if self.socket.is_none() && !links.is_empty() {
-            let socket = PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new);
-            self.socket =
-                socket.inspect_err(|error| warn!(%error, "failed to listen on the link")).ok();
+        self.closes_at = now() + LINGER;
+        if self.socket.is_some() || links.is_empty() {
+            return;
+        }
+
+        match PacketSocket::open_for_claims().and_then(AsyncPacketSocket::new) {
+            Ok(socket) => self.socket = Some(socket),
+            Err(error) => warn!(%error, "failed to listen on the link"),
         }
     }
 
@@ -154,30 +178,34 @@ impl LinkChecker {
     /// Asks for the gateways, the last neighbour heard, then resolved ones at random. Returns whether any is resolved.
     async fn ask_witnesses(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) -> bool {
         let Some(socket) = &self.socket else { return false };
-        let link = |index| links.iter().find(|link| link.index == index);
 
         let mut known = neighbours::gateways().await.unwrap_or_default();
         self.gateways = known.iter().map(|gateway| gateway.address).collect();
         let others = neighbours::list().await.unwrap_or_default();
         known.extend(others.into_iter().filter(|other| !self.gateways.contains(&other.address)));
-
-        known.retain(|it| link(it.interface).is_some() && !is_vip(&it.address));
-        let (random, last) = (RandomState::new(), self.witness.take());
-        known.sort_by_key(|it| {
-            let is_gateway = self.gateways.contains(&it.address);
-            (!is_gateway, Some(it.address) != last, !it.is_resolved, random.hash_one(it.address))
+        known.retain(|neighbour| {
+            find_link(links, neighbour.interface).is_some() && !is_vip(&neighbour.address)
         });
+
+        let random = RandomState::new();
+        let last_heard = self.witness.take();
+        known.sort_by_key(|neighbour| {
+            let is_gateway = self.gateways.contains(&neighbour.address);
+            let is_last_heard = Some(neighbour.address) == last_heard;
+            let tie_breaker = random.hash_one(neighbour.address);
+            (!is_gateway, !is_last_heard, !neighbour.is_resolved, tie_breaker)
+        });
+
         for neighbour in known.iter().take(WITNESSES) {
-            let Some(link) = link(neighbour.interface) else { continue };
-            let own = link.addresses.iter().filter(|it| it.contains(&neighbour.address));
-            let own = own.map(ipnet::IpNet::addr).find(|it| !is_vip(it));
-            let _ = socket.send(link.index, &frames::request(link.mac, own, neighbour.address));
+            let Some(link) = find_link(links, neighbour.interface) else { continue };
+            let source = source_address(link, neighbour.address, &is_vip);
+            let _ = socket.send(link.index, &frames::request(link.mac, source, neighbour.address));
         }
-        // A link-local address may be a peer's.
-        let is_link_local =
-            |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        known.iter().any(|it| {
-            self.gateways.contains(&it.address) || it.is_resolved && !is_link_local(it.address)
+
+        known.iter().any(|neighbour| {
+            // A link-local address may be a peer's.
+            let is_third_host = neighbour.is_resolved && !is_ipv6_link_local(neighbour.address);
+            self.gateways.contains(&neighbour.address) || is_third_host
         })
     }
 
@@ -196,36 +224,63 @@ impl LinkChecker {
         &mut self,
         interface: u32,
         frame: &[u8],
-        all: &Links,
+        links: &Links,
     ) -> Option<Witness> {
         // A switch port in hairpin mode returns this host's own frames.
-        if frames::split(frame).is_none_or(|(source, _)| is_own(all, source)) {
+        let (source, _) = frames::split(frame)?;
+        if is_own(links, source) {
             return None;
         }
-        self.heard = now();
+        self.heard_at = now();
 
         let Some((address, mac)) = frames::claim(frame) else { return Some(Witness::Other) };
-        self.witness = Some(address).filter(|it| !it.is_unspecified()).or(self.witness);
-        self.answered(address, mac, Some(interface));
+        if !address.is_unspecified() {
+            self.witness = Some(address);
+        }
+        self.record_answer(address, mac, Some(interface));
+
         Some(if self.gateways.contains(&address) { Witness::Gateway } else { Witness::Other })
     }
 
     /// Notes a host's claim to an address.
-    pub(super) fn answered(&mut self, address: IpAddr, mac: Mac, interface: Option<u32>) {
+    pub(super) fn record_answer(&mut self, address: IpAddr, mac: Mac, interface: Option<u32>) {
         const MAX_ANSWERS: usize = 64;
         for Check { outcome, samples, .. } in &mut self.checks {
-            let sample =
-                samples.get(&address).filter(|it| interface.is_none_or(|index| index == **it));
-            if let Some(index) = sample.filter(|_| outcome.answers.len() < MAX_ANSWERS) {
-                outcome.answers.insert((mac, address, *index));
+            let Some(&probed) = samples.get(&address) else { continue };
+            let is_same_link = interface.is_none_or(|index| index == probed);
+            if is_same_link && outcome.answers.len() < MAX_ANSWERS {
+                outcome.answers.insert((mac, address, probed));
             }
         }
     }
 }
 
+fn interfaces(samples: &Samples) -> BTreeSet<u32> {
+    samples.values().copied().collect()
+}
+
+fn find_link(links: &[Link], index: u32) -> Option<&Link> {
+    links.iter().find(|link| link.index == index)
+}
+
+/// This host's own address in a neighbour's subnet.
+fn source_address(
+    link: &Link,
+    neighbour: IpAddr,
+    is_vip: impl Fn(&IpAddr) -> bool,
+) -> Option<IpAddr> {
+    let subnets = link.addresses.iter().filter(|subnet| subnet.contains(&neighbour));
+    subnets.map(ipnet::IpNet::addr).find(|address| !is_vip(address))
+}
+
+fn is_ipv6_link_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
+}
+
 /// Returns whether the probe has left.
 fn send_probe(socket: Option<&AsyncPacketSocket>, link: &Link, address: IpAddr) -> bool {
-    socket.is_some_and(|socket| socket.send(link.index, &frames::probe(link.mac, address)).is_ok())
+    let Some(socket) = socket else { return false };
+    socket.send(link.index, &frames::probe(link.mac, address)).is_ok()
 }
 
 /// The macvlan of a leased address does not count, because another owner would have the same MAC address.

@@ -94,7 +94,7 @@ impl LinkWatch {
         }
     }
 
-    /// The links whose neighbours must be asked now. Each result goes to [`Self::asked`].
+    /// The links whose neighbours must be asked now. Each result goes to [`Self::record_search`].
     pub(super) fn due_searches(&self, now: Duration) -> Vec<u32> {
         self.searches
             .iter()
@@ -103,7 +103,7 @@ impl LinkWatch {
             .collect()
     }
 
-    pub(super) fn asked(&mut self, now: Duration, link: u32, has_neighbours: bool) {
+    pub(super) fn record_search(&mut self, now: Duration, link: u32, has_neighbours: bool) {
         let Some(search) = self.searches.get_mut(&link) else { return };
         search.has_neighbours |= has_neighbours;
         search.unanswered = search.unanswered.saturating_add(1);
@@ -114,13 +114,21 @@ impl LinkWatch {
 
     /// For how long this host's dead ports had been silent when they were noticed.
     pub(super) fn detection_time(&self) -> Duration {
-        let mut ports = self.peers.values().flat_map(|peer| &peer.ports);
-        let has_probes =
-            ports.any(|(link, port)| port.trusts_probes && self.verdict.own.contains(link));
-        if has_probes || self.verdict.own.is_empty() { Duration::ZERO } else { SLOW_DETECTION_TIME }
+        if self.verdict.own.is_empty() {
+            return Duration::ZERO;
+        }
+
+        for peer in self.peers.values() {
+            for (link, port) in &peer.ports {
+                if port.trusts_probes && self.verdict.own.contains(link) {
+                    return Duration::ZERO;
+                }
+            }
+        }
+        SLOW_DETECTION_TIME
     }
 
-    pub(super) fn wake(&self) -> Duration {
+    pub(super) fn next_deadline(&self) -> Duration {
         self.searches.values().map(|search| search.due).min().unwrap_or(Duration::MAX)
     }
 
@@ -137,7 +145,7 @@ impl LinkWatch {
             let is_heard = now < peer.last_message + ROUND * (MISSED_ROUNDS + 1);
             peer.ports.retain(|link, _| links.contains(link));
             for (link, port) in &mut peer.ports {
-                let presence = port.presence(*link, &probes, is_heard);
+                let presence = port.update_presence(*link, &probes, is_heard);
                 by_link.entry(*link).or_default().insert(node.clone(), presence);
             }
             true
@@ -152,21 +160,22 @@ impl LinkWatch {
     }
 
     fn judge_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>, previous: &DeadLinks) {
-        let count = |wanted| peers.values().filter(|presence| **presence == wanted).count();
-        let mut receives = count(Presence::Present) > 0;
+        let lost = count_peers(peers, Presence::Lost);
+        let overdue = count_peers(peers, Presence::Overdue);
+        let mut receives = count_peers(peers, Presence::Present) > 0;
 
-        if receives || count(Presence::Lost) == 0 {
+        if receives || lost == 0 {
             self.searches.remove(&link);
-        } else if count(Presence::Overdue) == 0 || self.searches.contains_key(&link) {
+        } else if overdue == 0 || self.searches.contains_key(&link) {
             let search = self.searches.entry(link).or_default();
+            let has_timed_out = search.unanswered >= MISSED_ROUNDS;
             // Without a third host, nothing tells which of two ports has failed.
-            if search.unanswered >= MISSED_ROUNDS
-                && (search.has_neighbours || count(Presence::Lost) > 1)
-            {
+            let has_third_host = search.has_neighbours || lost > 1;
+            if has_timed_out && has_third_host {
                 self.verdict.own.insert(link);
                 return;
             }
-            receives = search.has_heard || search.unanswered >= MISSED_ROUNDS;
+            receives = search.has_heard || has_timed_out;
         }
 
         for (node, presence) in peers {
@@ -177,19 +186,26 @@ impl LinkWatch {
     }
 }
 
+fn count_peers(peers: &BTreeMap<String, Presence>, wanted: Presence) -> usize {
+    peers.values().filter(|presence| **presence == wanted).count()
+}
+
+fn any_other_link_is(probes: &Probes, link: u32, wanted: Liveness) -> bool {
+    probes.iter().any(|(other, result)| *other != link && *result == wanted)
+}
+
 impl Port {
-    fn presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
+    fn update_presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
         let here = probes.get(&link).copied().unwrap_or_default();
-        let elsewhere =
-            |wanted| probes.iter().any(|(other, result)| *other != link && *result == wanted);
-        let is_up_elsewhere = elsewhere(Liveness::Up);
+        let is_up_elsewhere = any_other_link_is(probes, link, Liveness::Up);
+        let is_down_elsewhere = any_other_link_is(probes, link, Liveness::Down);
 
         if here == Liveness::Up {
             self.trusts_probes = true;
             self.missed = 0;
             return Presence::Present;
         }
-        if !is_up_elsewhere && (elsewhere(Liveness::Down) || !is_heard) {
+        if !is_up_elsewhere && (is_down_elsewhere || !is_heard) {
             self.trusts_probes = false;
             return Presence::Absent;
         }
@@ -198,6 +214,7 @@ impl Port {
         if here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
             self.missed = MISSED_ROUNDS;
         }
+
         if self.missed >= MISSED_ROUNDS {
             Presence::Lost
         } else if here != Liveness::Unknown || self.missed > 1 {
@@ -252,7 +269,7 @@ mod tests {
                     }
                 }
                 for link in self.watch.due_searches(self.now) {
-                    self.watch.asked(self.now, link, self.has_neighbours);
+                    self.watch.record_search(self.now, link, self.has_neighbours);
                     if self.hears_neighbours {
                         self.watch.hear_neighbour(link);
                     }

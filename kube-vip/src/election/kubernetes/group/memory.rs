@@ -44,23 +44,37 @@ impl Memory {
             directory.insert(node, agent.card.clone(), agent.is_expected);
         }
         directory.update(group);
+
         group.restore_outage(self.outage);
-        self.agents.into_iter().for_each(|(node, agent)| group.restore_links(&node, agent.links));
+        for (node, agent) in self.agents {
+            group.restore_links(&node, agent.links);
+        }
         for (lease, (epoch, was_owner)) in self.leases {
             group.restore(now(), LeaseId(lease), epoch, was_owner);
         }
     }
 
-    fn of(seed: &str, directory: &Directory, group: &Group) -> Self {
-        let agents = directory.agents.iter().map(|(node, it)| {
-            let (card, links) = (it.card.clone(), group.links_of(node));
-            (node.clone(), Agent { card, is_expected: it.is_expected, links })
-        });
+    fn capture(seed: &str, directory: &Directory, group: &Group) -> Self {
+        let mut agents = BTreeMap::new();
+        for (node, agent) in &directory.agents {
+            let saved = Agent {
+                card: agent.card.clone(),
+                is_expected: agent.is_expected,
+                links: group.links_of(node),
+            };
+            agents.insert(node.clone(), saved);
+        }
+
+        let mut leases = BTreeMap::new();
+        for (LeaseId(lease), epoch, owns) in group.epochs() {
+            leases.insert(lease, (epoch, owns));
+        }
+
         Self {
             seed: seed.to_owned(),
             is_published: directory.is_published,
-            agents: agents.collect(),
-            leases: group.epochs().map(|(lease, epoch, owns)| (lease.0, (epoch, owns))).collect(),
+            agents,
+            leases,
             outage: group.api_failed(),
         }
     }
@@ -77,25 +91,31 @@ pub(super) async fn save(
         return;
     }
 
-    let (mut saved, mut has_failed) = (Memory::default(), false);
+    let mut saved = Memory::default();
+    let mut has_warned = false;
     loop {
         // While the API server answers, a new agent reads the Leases there.
         let interval = if saved.is_published && saved.outage.is_none() { ROUND } else { 2 * BEAT };
-        let is_last = timeout_at(beat::after(Instant::now(), interval), &mut end).await.is_ok();
+        let deadline = beat::after(Instant::now(), interval);
+        let is_last = timeout_at(deadline, &mut end).await.is_ok();
+
         let memory = {
             let directory = shared.directory();
-            shared.group.with(|group| Memory::of(&seed, &directory, group))
+            shared.group.with(|group| Memory::capture(&seed, &directory, group))
         };
         if memory != saved {
             saved = memory.clone();
             let writer = file.clone();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || writer.write(&memory)).await
-                && !std::mem::replace(&mut has_failed, true)
+            let result = tokio::task::spawn_blocking(move || writer.write(&memory)).await;
+            if let Ok(Err(error)) = result
+                && !has_warned
             {
+                has_warned = true;
                 let path = file.path().display();
                 warn!(%error, "failed to write {path}; a restart during an API outage will own nothing");
             }
         }
+
         if is_last {
             return;
         }

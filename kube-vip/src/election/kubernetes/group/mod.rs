@@ -71,14 +71,18 @@ pub(crate) struct Connections {
 
 /// A handle to the running group. Clones share it.
 #[derive(Clone)]
-pub(crate) struct AgentGroup(Arc<Shared>);
+pub(crate) struct AgentGroup {
+    shared: Arc<Shared>,
+}
 
 /// The group's tasks, which end when this is dropped.
 pub(crate) struct GroupTasks {
     pub(crate) handle: AgentGroup,
     /// For flow replication; derived from the saved key.
     pub(crate) mesh_keys: Keys,
-    saver: (oneshot::Sender<()>, JoinHandle<()>),
+    /// Dropping this makes `saver` save once more and end.
+    stop_saver: oneshot::Sender<()>,
+    saver: JoinHandle<()>,
     _tasks: JoinSet<()>,
 }
 
@@ -124,6 +128,49 @@ fn now() -> Duration {
     Duration::from_nanos(boot_time())
 }
 
+/// The previous agent's private key and state, or else a new key.
+fn load_or_generate(file: &StateFile) -> anyhow::Result<(wire::Key, Memory)> {
+    if let Ok((memory, _)) = file.read::<Memory>()
+        && let Some(seed) = wire::parse_key(&memory.seed)
+    {
+        return Ok((seed, memory));
+    }
+
+    let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok();
+    let seed = random.context("failed to generate a key")?.expose();
+    Ok((seed, Memory::default()))
+}
+
+fn open_claim_socket() -> std::io::Result<AsyncPacketSocket> {
+    let socket = PacketSocket::open_for(ETHERTYPE)?;
+    let _ = socket.reserve(QUEUED_FRAMES);
+    AsyncPacketSocket::new(socket)
+}
+
+/// The interfaces on which each Lease's addresses are answered. Routed and tunnelled addresses need none.
+fn interfaces_by_lease<'a>(
+    config: &'a Config,
+    links: &Links,
+) -> BTreeMap<Option<&'a LeaseName>, BTreeSet<u32>> {
+    let mut by_lease = BTreeMap::<_, BTreeSet<u32>>::new();
+    for vip in config.vips.records() {
+        let interface = match config.interface_for(vip) {
+            Some(name) if !vip.is_routed() => ethernet_index(links, name),
+            _ => None,
+        };
+        if interface.is_some() || vip.is_routed() || config.wireguard.is_some() {
+            by_lease.entry(vip.lease()).or_default().extend(interface);
+        }
+    }
+    by_lease
+}
+
+/// The index of an interface that has a MAC address.
+fn ethernet_index(links: &Links, name: &str) -> Option<u32> {
+    let link = links.get(name)?;
+    if link.mac == Mac::default() { None } else { Some(link.index) }
+}
+
 impl GroupTasks {
     /// Continues with the key and members of this host's previous agent, if it has left them.
     pub(crate) fn start(
@@ -134,28 +181,18 @@ impl GroupTasks {
     ) -> anyhow::Result<Self> {
         let scope = format!("{} {} {has_services}", main.name, main.lease);
         let file = StateFile::new(&run_dir(), &config.instance, "election", &scope);
-        let memory = file.read::<Memory>().ok().map(|(memory, _)| memory);
-        let known = memory.and_then(|it| Some((wire::parse_key(&it.seed)?, it)));
-        let (seed, memory) = match known {
-            Some(known) => known,
-            None => {
-                let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok();
-                (random.context("failed to generate a key")?.expose(), Memory::default())
-            }
-        };
+        let (seed, memory) = load_or_generate(&file)?;
         let signer = Signer::new(&seed).context("failed to derive a key")?;
         let mesh_keys = Keys::from_seed(&seed).context("failed to derive the replication key")?;
-        let frames = PacketSocket::open_for(ETHERTYPE).and_then(|socket| {
-            let _ = socket.reserve(QUEUED_FRAMES);
-            AsyncPacketSocket::new(socket)
-        });
-        let frames =
-            frames.context("failed to open a packet socket; add the capability NET_RAW")?;
+        let frames = open_claim_socket()
+            .context("failed to open a packet socket; add the capability NET_RAW")?;
 
-        let (node, key) = (main.name.clone(), signer.public_key());
+        let node = main.name.clone();
+        let key = signer.public_key();
         let mut directory = Directory::new(node.clone(), key.clone(), has_services);
         let mut group = Group::new(node.clone());
         memory.restore(&mut directory, &mut group);
+
         let (claims, dropped_claims) = mpsc::channel(QUEUED_FRAMES);
         let shared = Arc::new(Shared {
             node,
@@ -174,27 +211,30 @@ impl GroupTasks {
         });
         shared.read_nodes(nodes.as_ref());
 
-        let (mut tasks, (end, ended)) = (JoinSet::new(), oneshot::channel());
-        let saver = memory::save(Arc::clone(&shared), file, wire::format_key(&seed), ended);
+        let mut tasks = JoinSet::new();
         if !has_services {
             let card = Card { key, port, addresses: Vec::new() };
-            let (server, lease) = (main.server.clone(), main.lease.clone());
+            let server = main.server.clone();
+            let lease = main.lease.clone();
             tasks.spawn(roster::maintain(Arc::clone(&shared), server, lease, card));
         }
-        let handle = AgentGroup(Arc::clone(&shared));
-        let link_watch = LinkWatch::default();
+
         let runner = Runner {
-            shared,
+            shared: Arc::clone(&shared),
             connections,
             nodes,
             signer,
-            link_watch,
+            link_watch: LinkWatch::default(),
             monitored: BTreeMap::new(),
             frames,
             dropped_claims,
         };
         tasks.spawn(runner.run());
-        Ok(Self { handle, mesh_keys, saver: (end, tokio::spawn(saver)), _tasks: tasks })
+
+        let (stop_saver, stopped) = oneshot::channel();
+        let seed = wire::format_key(&seed);
+        let saver = tokio::spawn(memory::save(Arc::clone(&shared), file, seed, stopped));
+        Ok(Self { handle: AgentGroup { shared }, mesh_keys, stop_saver, saver, _tasks: tasks })
     }
 
     /// Sends the last claims, and saves the state.
@@ -205,24 +245,29 @@ impl GroupTasks {
             }
         };
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
-        let (end, saver) = self.saver;
-        drop(end);
-        let _ = saver.await;
+
+        drop(self.stop_saver);
+        let _ = self.saver.await;
     }
 }
 
 impl AgentGroup {
     pub(super) fn group(&self) -> &SharedGroup {
-        &self.0.group
+        &self.shared.group
+    }
+
+    /// `None` is the main Lease.
+    fn lease_id(&self, lease: Option<&LeaseName>) -> LeaseId {
+        LeaseId::of(lease.unwrap_or(&self.shared.main_lease))
     }
 
     /// The key that other agents need.
     pub(crate) fn public_key(&self) -> String {
-        self.0.key.clone()
+        self.shared.key.clone()
     }
 
     pub(super) fn configure(&self, config: &Config) {
-        self.0.config.send_replace(config.clone());
+        self.shared.config.send_replace(config.clone());
     }
 
     /// Finds the interfaces of these Leases; `None` is the main one. A Lease without any has the first uplink.
@@ -230,46 +275,42 @@ impl AgentGroup {
         &self,
         leases: impl Iterator<Item = Option<&'a LeaseName>>,
         config: &'a Config,
-        all: &Links,
+        links: &Links,
     ) {
-        let index =
-            |name: &String| Some(all.get(name).filter(|it| it.mac != Mac::default())?.index);
-        let mut used = BTreeMap::<_, BTreeSet<u32>>::new();
-        for vip in config.vips.records() {
-            let link = config.interface_for(vip).filter(|_| !vip.is_routed()).and_then(index);
-            if link.is_some() || vip.is_routed() || config.wireguard.is_some() {
-                used.entry(vip.lease()).or_default().extend(link);
-            }
-        }
+        let mut used = interfaces_by_lease(config, links);
         let is_routed = config.is_only_routed() || config.wireguard.is_some();
-        let first = || index(&config.interface).filter(|_| !is_routed).into_iter().collect();
-        let links: BTreeMap<_, _> =
-            leases.map(|lease| (lease, used.remove(&lease).unwrap_or_else(first))).collect();
-        self.0.interfaces.send_replace(links.values().flatten().copied().collect());
-        self.0.group.with(|group| {
-            for (lease, links) in links {
-                group.set_links(LeaseId::of(lease.unwrap_or(&self.0.main_lease)), links);
+        let uplink = if is_routed { None } else { ethernet_index(links, &config.interface) };
+
+        let mut by_lease = BTreeMap::new();
+        for lease in leases {
+            let interfaces = used.remove(&lease).unwrap_or_else(|| BTreeSet::from_iter(uplink));
+            by_lease.insert(lease, interfaces);
+        }
+
+        self.shared.interfaces.send_replace(by_lease.values().flatten().copied().collect());
+        self.shared.group.with(|group| {
+            for (lease, interfaces) in by_lease {
+                group.set_links(self.lease_id(lease), interfaces);
             }
         });
     }
 
     pub(super) fn set_move_costs(&self, costs: &MoveCosts, failover_delay: Duration) {
-        let leases = costs.keys().map(|lease| lease.as_ref().unwrap_or(&self.0.main_lease));
-        let costly = leases.map(LeaseId::of).collect();
-        self.0.group.with(|group| group.set_failover_delay(failover_delay, &costly));
-        self.0.costs.send_replace(costs.clone());
+        let costly = costs.keys().map(|lease| self.lease_id(lease.as_ref())).collect();
+        self.shared.group.with(|group| group.set_failover_delay(failover_delay, &costly));
+        self.shared.costs.send_replace(costs.clone());
     }
 
     pub(crate) fn delayed_leases(&self) -> Vec<DelayedLease> {
-        let vips = self.0.config.borrow().vips.clone();
+        let vips = self.shared.config.borrow().vips.clone();
         let keys: BTreeSet<_> = vips.records().map(|vip| vip.lease().cloned()).collect();
 
         let mut delayed = Vec::new();
         for key in keys {
-            let cost = self.0.costs.borrow().get(&key).cloned();
-            let name = key.unwrap_or_else(|| self.0.main_lease.clone());
-            if let Some(delay) = self.0.group.with(|group| group.failover_delay(LeaseId::of(&name)))
-            {
+            let cost = self.shared.costs.borrow().get(&key).cloned();
+            let name = key.unwrap_or_else(|| self.shared.main_lease.clone());
+            let delay = self.shared.group.with(|group| group.failover_delay(LeaseId::of(&name)));
+            if let Some(delay) = delay {
                 delayed.push(DelayedLease { name, delay, cost });
             }
         }
@@ -278,40 +319,43 @@ impl AgentGroup {
 
     /// See [`Group::has_better_owner`]; for the main Lease.
     pub(super) fn has_better_owner(&self) -> Option<bool> {
-        self.0.group.with(|group| group.has_better_owner(now(), LeaseId::of(&self.0.main_lease)))
+        let lease = LeaseId::of(&self.shared.main_lease);
+        self.shared.group.with(|group| group.has_better_owner(now(), lease))
     }
 
     /// Reads a version of the main Lease.
     pub(super) fn observe(&self, annotations: &BTreeMap<String, String>) {
-        if self.0.has_services {
+        if self.shared.has_services {
             return;
         }
-        let (cards, mut directory) = (roster::cards(annotations), self.0.directory());
+
+        let cards = roster::cards(annotations);
+        let mut directory = self.shared.directory();
         directory.read_cards(&cards);
-        self.0.group.with(|group| directory.update(group));
-        self.0.cards.send_replace(Some(cards));
+        self.shared.group.with(|group| directory.update(group));
+        self.shared.cards.send_replace(Some(cards));
     }
 
     /// Passes on another host's claim to an address, which the eBPF programs have reported.
     pub(crate) fn report_claim(&self, address: IpAddr, mac: Mac) {
-        let _ = self.0.dropped_claims.try_send((address, mac));
+        let _ = self.shared.dropped_claims.try_send((address, mac));
     }
 
     /// Whether a MAC address is that of an agent.
     pub(crate) fn is_agent(&self, mac: Mac) -> bool {
-        self.0.directory().agents.values().any(|agent| agent.macs.contains(&mac))
+        self.shared.directory().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
     /// See [`LinkWatch::detection_time`]. Zero unless this interface is such a port.
     pub(super) fn dead_port_detection_time(&self, interface: u32) -> Duration {
-        let is_dead = self.0.dead_links.borrow().own.contains(&interface);
-        if is_dead { *self.0.detection_time.borrow() } else { Duration::ZERO }
+        let is_dead = self.shared.dead_links.borrow().own.contains(&interface);
+        if is_dead { *self.shared.detection_time.borrow() } else { Duration::ZERO }
     }
 
     /// Tells the other agents whether this host has lost one of a Lease's links. Returns whether all of them have.
     pub(super) fn share_lost_link(&self, lease: Option<&LeaseName>, is_lost: bool) -> bool {
-        let lease = LeaseId::of(lease.unwrap_or(&self.0.main_lease));
-        self.0.group.with(|group| {
+        let lease = self.lease_id(lease);
+        self.shared.group.with(|group| {
             group.set_lost_link(lease, is_lost);
             is_lost && group.are_all_reserves(now(), lease)
         })
@@ -319,44 +363,51 @@ impl AgentGroup {
 
     /// Whether any other agent is heard.
     pub(super) fn is_any_peer_alive(&self) -> bool {
-        let directory = self.0.directory();
-        self.0.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
+        let directory = self.shared.directory();
+        self.shared.group.with(|group| directory.agents.keys().any(|node| group.hears(now(), node)))
     }
 
     pub(super) fn misses(&self, node: &str) -> bool {
-        self.0.group.with(|group| group.misses(now(), node))
+        self.shared.group.with(|group| group.misses(now(), node))
     }
 
     /// Whether an agent whose frames used to arrive is no longer heard.
     pub(crate) fn has_lost(&self, node: &str) -> bool {
-        self.0.group.with(|group| !group.links_of(node).is_empty() && group.misses(now(), node))
+        self.shared
+            .group
+            .with(|group| !group.links_of(node).is_empty() && group.misses(now(), node))
     }
 
     /// Whether the API server is unreachable, and this node has an agent that is not heard.
     pub(crate) fn is_absent_in_outage(&self, node: &str) -> bool {
-        let has_agent = self.0.directory().agents.get(node).is_some_and(|it| it.is_expected);
-        has_agent && self.0.group.with(|it| it.api_failed().is_some() && !it.hears(now(), node))
+        let has_agent =
+            self.shared.directory().agents.get(node).is_some_and(|agent| agent.is_expected);
+        if !has_agent {
+            return false;
+        }
+        self.shared.group.with(|group| group.api_failed().is_some() && !group.hears(now(), node))
     }
 
     /// Lets this host take the main Lease at once if no other agent has a healthy API server either.
     pub(super) fn announce_reserves(&self) {
-        self.0.group.with(|group| group.announce_reserves(LeaseId::of(&self.0.main_lease)));
+        let lease = LeaseId::of(&self.shared.main_lease);
+        self.shared.group.with(|group| group.announce_reserves(lease));
     }
 
     /// Whether this or any other agent reaches the API server.
     pub(super) fn reaches_api(&self) -> bool {
-        self.0.group.with(|group| group.api_failed().is_none() || group.peer_has_api(now()))
+        self.shared.group.with(|group| group.api_failed().is_none() || group.peer_has_api(now()))
     }
 
     pub(super) fn is_kept_elsewhere(&self, lease: &LeaseName, duration: Duration) -> bool {
-        self.0.group.with(|group| group.is_kept_elsewhere(now(), LeaseId::of(lease), duration))
+        self.shared.group.with(|group| group.is_kept_elsewhere(now(), LeaseId::of(lease), duration))
     }
 
     pub(crate) fn report(&self) -> GroupReport {
-        self.0.group.with(|group| GroupReport {
+        self.shared.group.with(|group| GroupReport {
             rule: group.rule(now()),
             kept: group.kept(),
-            has_dead_link: !self.0.dead_links.borrow().own.is_empty(),
+            has_dead_link: !self.shared.dead_links.borrow().own.is_empty(),
             unprobed: group.unprobed(now()),
             without_api: group.api_failed().map(|since| now().saturating_sub(since)),
         })
@@ -369,10 +420,12 @@ impl Shared {
     }
 
     fn read_nodes(&self, nodes: Option<&watch::Receiver<Option<Nodes>>>) {
-        if let Some(Some(nodes)) = nodes.map(watch::Receiver::borrow).as_deref() {
-            let mut directory = self.directory();
-            directory.read_nodes(nodes, |node| self.group.with(|group| group.is_holder(node)));
-            self.group.with(|group| directory.update(group));
-        }
+        let Some(receiver) = nodes else { return };
+        let latest = receiver.borrow();
+        let Some(nodes) = latest.as_ref() else { return };
+
+        let mut directory = self.directory();
+        directory.read_nodes(nodes, |node| self.group.with(|group| group.is_holder(node)));
+        self.group.with(|group| directory.update(group));
     }
 }

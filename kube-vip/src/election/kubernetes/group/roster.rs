@@ -25,9 +25,50 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn cards(annotations: &BTreeMap<String, String>) -> Cards {
-    let cards =
-        annotations.get(ANNOTATION).and_then(|text| serde_json::from_str::<Cards>(text).ok());
-    cards.into_iter().flatten().take(MAX_CARDS).collect()
+    let Some(text) = annotations.get(ANNOTATION) else { return Cards::new() };
+    let cards: Cards = serde_json::from_str(text).unwrap_or_default();
+    cards.into_iter().take(MAX_CARDS).collect()
+}
+
+/// What this agent knows about the cards that belong on the Lease.
+struct Roster<'a> {
+    shared: &'a Shared,
+    own_card: Card,
+    /// When each listed agent was last heard, or else first listed.
+    heard: BTreeMap<String, Instant>,
+    is_holder: bool,
+}
+
+impl Roster<'_> {
+    fn refresh(&mut self, listed: &Cards) {
+        self.own_card.addresses.clone_from(&self.shared.config.borrow().local_peer.addresses);
+
+        self.heard.retain(|name, _| listed.contains_key(name));
+        self.shared.group.with(|group| {
+            for name in listed.keys() {
+                if group.hears(now(), name) || !self.heard.contains_key(name) {
+                    self.heard.insert(name.clone(), Instant::now());
+                }
+            }
+            self.is_holder = group.holds_any();
+        });
+    }
+
+    /// Adds this agent's card. The holder also removes those of agents that are gone.
+    fn amend(&self, mut cards: Cards) -> Cards {
+        let node = &self.shared.node;
+        if self.is_holder {
+            cards.retain(|name, _| name == node || !self.is_gone(name));
+        }
+        if cards.len() < MAX_CARDS || cards.contains_key(node) {
+            cards.insert(node.clone(), self.own_card.clone());
+        }
+        cards
+    }
+
+    fn is_gone(&self, node: &str) -> bool {
+        self.heard.get(node).is_some_and(|time| time.elapsed() > FORGET_AFTER)
+    }
 }
 
 /// Writes the Lease whenever a version of it lacks the current card, or lists an agent that is gone.
@@ -35,47 +76,29 @@ pub(super) async fn maintain(
     shared: Arc<Shared>,
     server: Access,
     lease: LeaseName,
-    mut card: Card,
+    own_card: Card,
 ) {
-    let (mut listed, node) = (shared.cards.subscribe(), &shared.node);
-    let mut heard = BTreeMap::<String, Instant>::new();
-    listed.mark_changed();
-    while listed.changed().await.is_ok() {
-        let Some(known) = listed.borrow_and_update().clone() else { continue };
-        card.addresses.clone_from(&shared.config.borrow().local_peer.addresses);
-        heard.retain(|name, _| known.contains_key(name));
-        let is_holder = shared.group.with(|group| {
-            for name in known.keys() {
-                if group.hears(now(), name) || !heard.contains_key(name) {
-                    heard.insert(name.clone(), Instant::now());
-                }
-            }
-            group.holds_any()
-        });
-        let is_gone = |name: &String| {
-            is_holder
-                && name != node
-                && heard.get(name).is_some_and(|at| at.elapsed() > FORGET_AFTER)
-        };
-        let change = |cards: &mut Cards| {
-            cards.retain(|name, _| !is_gone(name));
-            if cards.len() < MAX_CARDS || cards.contains_key(node) {
-                cards.insert(node.clone(), card.clone());
-            }
-        };
-        let mut wanted = known.clone();
-        change(&mut wanted);
-        if wanted == known {
+    let mut roster = Roster { shared: &shared, own_card, heard: BTreeMap::new(), is_holder: false };
+    let mut versions = shared.cards.subscribe();
+    versions.mark_changed();
+
+    while versions.changed().await.is_ok() {
+        let Some(listed) = versions.borrow_and_update().clone() else { continue };
+        roster.refresh(&listed);
+        if roster.amend(listed.clone()) == listed {
             continue;
         }
+
         let write = lease::annotate(&server, &lease, |annotations| {
-            let mut cards = cards(annotations);
-            change(&mut cards);
-            annotations.extend(serde_json::to_string(&cards).map(|it| (ANNOTATION.to_owned(), it)));
+            let amended = roster.amend(cards(annotations));
+            if let Ok(text) = serde_json::to_string(&amended) {
+                annotations.insert(ANNOTATION.to_owned(), text);
+            }
         });
         if let Ok(Err(error)) = timeout(REQUEST_TIMEOUT, write).await {
             debug!(%lease, %error, "failed to list this agent on the Lease");
         }
+
         // Jitter separates agents that start together, and bounds the writes of two that share a name.
         let jitter = (RandomState::new().hash_one(()) % 100) as u32;
         sleep(RETRY_INTERVAL + RETRY_INTERVAL * jitter / 100).await;

@@ -53,7 +53,8 @@ pub(super) struct Signer {
 
 impl Signer {
     pub(super) fn new(seed: &Key) -> Option<Self> {
-        Some(Self { pair: Ed25519KeyPair::from_seed_unchecked(seed).ok()?, sequence: 0 })
+        let pair = Ed25519KeyPair::from_seed_unchecked(seed).ok()?;
+        Some(Self { pair, sequence: 0 })
     }
 
     pub(super) fn public_key(&self) -> String {
@@ -83,12 +84,14 @@ impl Signer {
     fn sign(&mut self, has_api: bool, entries: &[u8]) -> Vec<u8> {
         // A key outlives its process, but not a reboot.
         self.sequence = boot_time().max(self.sequence + 1);
+
         let mut bytes = PREFIX.to_vec();
         bytes.put_u8(LISTS_MACS | if has_api { HAS_API } else { 0 });
         bytes.put_u16((entries.len() / ENTRY) as u16);
         bytes.put_slice(self.pair.public_key().as_ref());
         bytes.put_u64(self.sequence);
         bytes.put_slice(entries);
+
         let signature = self.pair.sign(&bytes);
         bytes.put_slice(signature.as_ref());
         bytes
@@ -100,45 +103,62 @@ pub(super) struct Envelope<'a> {
     pub(super) key: &'a Key,
     pub(super) sequence: u64,
     pub(super) signature: &'a [u8; SIGNATURE],
+    flags: u8,
     signed: &'a [u8],
 }
 
 impl<'a> Envelope<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (&[_, high, low], rest) = bytes.strip_prefix(&PREFIX)?.split_first_chunk()?;
+        let rest = bytes.strip_prefix(&PREFIX)?;
+        let (&flags, rest) = rest.split_first()?;
+        let (&count, rest) = rest.split_first_chunk()?;
         let (key, rest) = rest.split_first_chunk()?;
         let sequence = u64::from_be_bytes(*rest.first_chunk()?);
-        let length = HEADER + ENTRY * usize::from(u16::from_be_bytes([high, low]));
+
+        let length = HEADER + ENTRY * usize::from(u16::from_be_bytes(count));
         let (signed, rest) = bytes.split_at_checked(length)?;
-        Some(Self { key, sequence, signature: rest.first_chunk()?, signed })
+        let signature = rest.first_chunk()?;
+        Some(Self { key, sequence, signature, flags, signed })
     }
 
     /// The message, if its key has signed it. Claims of unknown kinds are skipped.
     pub(super) fn open(&self) -> Option<Message> {
         UnparsedPublicKey::new(&ED25519, self.key).verify(self.signed, self.signature).ok()?;
-        let claims = self.signed[HEADER..].chunks_exact(ENTRY).filter_map(|mut claim| {
-            let (lease, epoch) = (LeaseId(claim.get_u64()), claim.get_u32());
-            Some((lease, Claim { kind: ClaimKind::of(claim.get_u8())?, epoch }))
-        });
-        Some(Message::new(self.signed[PREFIX.len()] & HAS_API != 0, claims.collect()))
+
+        let mut claims = Vec::new();
+        for mut entry in self.signed[HEADER..].chunks_exact(ENTRY) {
+            let lease = LeaseId(entry.get_u64());
+            let epoch = entry.get_u32();
+            if let Some(kind) = ClaimKind::of(entry.get_u8()) {
+                claims.push((lease, Claim { kind, epoch }));
+            }
+        }
+        Some(Message::new(self.flags & HAS_API != 0, claims))
     }
 
     /// The sender's MAC addresses, once [`Self::open`] has succeeded. `None` from an earlier release.
     pub(super) fn macs(&self) -> Option<Vec<Mac>> {
-        if self.signed[PREFIX.len()] & LISTS_MACS == 0 {
+        if self.flags & LISTS_MACS == 0 {
             return None;
         }
-        let entries = self.signed[HEADER..].chunks_exact(ENTRY);
-        let macs = entries.filter(|entry| entry.last() == Some(&MAC_KIND));
-        macs.map(|entry| entry.first_chunk().copied().map(Mac)).collect()
+
+        let mut macs = Vec::new();
+        for entry in self.signed[HEADER..].chunks_exact(ENTRY) {
+            if entry.last() == Some(&MAC_KIND) {
+                macs.push(Mac(*entry.first_chunk()?));
+            }
+        }
+        Some(macs)
     }
 }
 
 /// Fuzzing entry: a claim from the network.
 #[cfg(feature = "testing")]
 pub fn claim(bytes: &[u8]) {
-    if let Some(envelope) = Envelope::parse(bytes) {
-        assert!(envelope.open().is_none_or(|it| it.claims.len() * ENTRY < bytes.len()));
+    if let Some(envelope) = Envelope::parse(bytes)
+        && let Some(message) = envelope.open()
+    {
+        assert!(message.claims.len() * ENTRY < bytes.len());
     }
 }
 

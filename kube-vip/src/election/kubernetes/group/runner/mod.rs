@@ -2,7 +2,7 @@
 
 mod peers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,20 +53,49 @@ pub(super) struct Runner {
     pub(super) dropped_claims: mpsc::Receiver<(IpAddr, Mac)>,
 }
 
+/// A socket for each IP version that this host has.
+struct UdpSenders {
+    v6: Option<UdpSocket>,
+    v4: Option<UdpSocket>,
+}
+
+impl UdpSenders {
+    fn open() -> Self {
+        Self {
+            v6: Self::bind(Ipv6Addr::UNSPECIFIED.into()),
+            v4: Self::bind(Ipv4Addr::UNSPECIFIED.into()),
+        }
+    }
+
+    fn bind(address: IpAddr) -> Option<UdpSocket> {
+        let socket = UdpSocket::bind((address, 0)).ok()?;
+        socket.set_nonblocking(true).ok()?;
+        Some(socket)
+    }
+
+    fn send_to(&self, datagram: &[u8], address: SocketAddr) {
+        let socket = if address.is_ipv4() { &self.v4 } else { &self.v6 };
+        if let Some(socket) = socket {
+            let _ = socket.send_to(datagram, address);
+        }
+    }
+}
+
 impl Runner {
     pub(super) async fn run(mut self) {
-        let senders =
-            [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()].map(|any| {
-                UdpSocket::bind((any, 0)).ok().filter(|socket| socket.set_nonblocking(true).is_ok())
-            });
+        let senders = UdpSenders::open();
         let mut checker = LinkChecker::default();
-        let (mut frame, mut answer) = ([0; FRAME_LEN], [0; ANSWER_LEN]);
+        let mut frame = [0; FRAME_LEN];
+        let mut answer = [0; ANSWER_LEN];
         let mut next_review = Duration::ZERO;
         let mut needs_review = true;
+
         loop {
-            let wake = self.shared.group.with(|group| group.wake()).min(checker.wake());
-            let review = if needs_review { next_review } else { Duration::MAX };
-            let wake = wake.min(review).min(self.link_watch.wake());
+            let mut wake = self.next_deadline(&checker);
+            if needs_review {
+                wake = wake.min(next_review);
+            }
+
             let nodes = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
             tokio::select! {
                 Ok((interface, length)) = self.frames.receive(&mut frame) => {
@@ -79,24 +108,16 @@ impl Runner {
                     self.handle_link_frame(&mut checker, interface, &answer[..length]);
                 }
                 Some((address, mac)) = self.dropped_claims.recv() => {
-                    checker.answered(address, mac, None);
+                    checker.record_answer(address, mac, None);
                 }
                 Ok(()) = self.connections.liveness.changed() => self.read_liveness(),
                 Some(Ok(())) = nodes => self.shared.read_nodes(self.nodes.as_ref()),
                 () = self.shared.group.rescheduled() => {}
                 () = sleep(wake.saturating_sub(now())) => {}
             }
+
             let now = now();
-            let (message, requests) =
-                self.shared.group.with(|it| (it.poll(now), it.take_checks(now)));
-            if let Some(message) = &message {
-                self.send(message, &senders);
-                self.align_heartbeat();
-            }
-            if self.shared.group.with(|group| group.must_catch_up(now)) {
-                self.catch_up().await;
-            }
-            self.check(&mut checker, now, requests).await;
+            self.poll_group(&mut checker, &senders, now).await;
             self.search_links(&mut checker).await;
 
             needs_review = now < next_review;
@@ -104,6 +125,28 @@ impl Runner {
                 next_review = self.review();
             }
         }
+    }
+
+    fn next_deadline(&self, checker: &LinkChecker) -> Duration {
+        let group_deadline = self.shared.group.with(|group| group.wake());
+        group_deadline.min(checker.next_deadline()).min(self.link_watch.next_deadline())
+    }
+
+    /// Sends the claims that are due, and runs the link checks that the group asks for.
+    async fn poll_group(&mut self, checker: &mut LinkChecker, senders: &UdpSenders, now: Duration) {
+        let (message, requests) = self.shared.group.with(|group| {
+            let message = group.poll(now);
+            (message, group.take_checks(now))
+        });
+
+        if let Some(message) = &message {
+            self.send(message, senders);
+            self.align_heartbeat();
+        }
+        if self.shared.group.with(|group| group.must_catch_up(now)) {
+            self.catch_up().await;
+        }
+        self.run_checks(checker, now, requests).await;
     }
 
     /// Returns the earliest time of the next review.
@@ -125,14 +168,18 @@ impl Runner {
 
     /// Reads all claims that have arrived, which a takeover waits for.
     async fn catch_up(&mut self) {
-        let (as_of, mut frame) = (now(), [0; FRAME_LEN]);
+        let as_of = now();
+
+        let mut frame = [0; FRAME_LEN];
         for _ in 0..BACKLOG {
             let Ok((interface, length)) = self.frames.try_receive(&mut frame) else { break };
             self.receive_frame(interface, &frame[..length]).await;
         }
+
         for datagram in self.connections.datagrams.take_backlog() {
             self.receive(&datagram, None).await;
         }
+
         self.shared.group.with(|group| group.caught_up(as_of));
     }
 
@@ -144,7 +191,7 @@ impl Runner {
             self.handle_link_frame(checker, interface, &answer[..length]);
         }
         while let Ok((address, mac)) = self.dropped_claims.try_recv() {
-            checker.answered(address, mac, None);
+            checker.record_answer(address, mac, None);
         }
     }
 
@@ -154,14 +201,13 @@ impl Runner {
         }
 
         let witness = checker.handle_frame(interface, frame, &self.connections.links.borrow());
-        if witness.is_some() {
-            self.link_watch.hear_neighbour(interface);
-        }
-        match witness {
-            Some(Witness::Gateway) => self.shared.group.with(|group| group.hear_gateway(now())),
-            Some(Witness::Other) => self.shared.group.with(|group| group.hear_link(now())),
-            None => {}
-        }
+        let Some(witness) = witness else { return };
+
+        self.link_watch.hear_neighbour(interface);
+        self.shared.group.with(|group| match witness {
+            Witness::Gateway => group.hear_gateway(now()),
+            Witness::Other => group.hear_link(now()),
+        });
     }
 
     async fn receive_frame(&mut self, interface: u32, frame: &[u8]) {
@@ -171,89 +217,113 @@ impl Runner {
     }
 
     async fn receive(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
-        let (now, (interface, source)) = (now(), link.unzip());
-        let result =
-            self.shared.directory().authenticate(now, bytes, source).map(|(node, message)| {
-                self.shared.group.with(|group| group.receive(now, node, interface, &message));
-                node.to_owned()
-            });
-        match result {
+        let (interface, source) = link.unzip();
+        match self.deliver(bytes, interface, source) {
             Ok(node) => self.hear_peer(&node, interface),
             Err(Rejection::Forged) => sleep(FORGERY_PAUSE).await,
             Err(Rejection::Irrelevant) => {}
         }
     }
 
+    /// Passes an authentic message to the group, and returns its sender's name.
+    fn deliver(
+        &self,
+        bytes: &[u8],
+        interface: Option<u32>,
+        source: Option<Mac>,
+    ) -> Result<String, Rejection> {
+        let now = now();
+        let mut directory = self.shared.directory();
+        let (node, message) = directory.authenticate(now, bytes, source)?;
+        self.shared.group.with(|group| group.receive(now, node, interface, &message));
+        Ok(node.to_owned())
+    }
+
     /// Broadcasts on the addresses' links, where no host firewall applies, and sends UDP to each agent.
-    fn send(&mut self, message: &Message, senders: &[Option<UdpSocket>; 2]) {
-        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+    fn send(&mut self, message: &Message, senders: &UdpSenders) {
+        let directory = self.shared.directory();
+        let config = self.shared.config.borrow();
         if directory.agents.is_empty() {
             return;
         }
-        let to = directory.agents.values().filter_map(|agent| {
-            Some(SocketAddr::new(address(&agent.card, &config)?, agent.card.port))
-        });
-        let (to, links): (Vec<_>, _) = (to.collect(), self.links());
-        drop((directory, config));
+
+        let mut recipients = Vec::new();
+        for agent in directory.agents.values() {
+            if let Some(address) = primary_address(&agent.card, &config) {
+                recipients.push(SocketAddr::new(address, agent.card.port));
+            }
+        }
+        let links = self.links();
+        drop(directory);
+        drop(config);
+
         let macs = links.iter().map(|link| link.mac).collect();
         // Errors show up as silence.
         for datagram in self.signer.encode(message, &macs) {
             for link in &links {
-                let _ = self
-                    .frames
-                    .send(link.index, &frames::broadcast(link.mac, ETHERTYPE, &datagram));
+                let frame = frames::broadcast(link.mac, ETHERTYPE, &datagram);
+                let _ = self.frames.send(link.index, &frame);
             }
-            for address in &to {
-                if let Some(socket) = &senders[usize::from(address.is_ipv4())] {
-                    let _ = socket.send_to(&datagram, address);
-                }
+            for recipient in &recipients {
+                senders.send_to(&datagram, *recipient);
             }
         }
     }
 
     fn links(&self) -> Vec<Link> {
-        let (all, used) = (self.connections.links.borrow(), self.shared.interfaces.borrow());
+        let all = self.connections.links.borrow();
+        let used = self.shared.interfaces.borrow();
         all.values().filter(|link| used.contains(&link.index)).cloned().collect()
     }
 
-    async fn check(
+    async fn run_checks(
         &mut self,
         checker: &mut LinkChecker,
         now: Duration,
         requests: Vec<CheckRequest>,
     ) {
-        if requests.is_empty() && now < checker.wake() {
+        if requests.is_empty() && now < checker.next_deadline() {
             return;
         }
+
         self.read_answers(checker);
         let config = self.shared.config.borrow().clone();
-        let mut samples = self.samples(&config, requests.iter().map(|it| it.lease).collect());
+        let mut samples = self.samples(&config, &requests);
         for request in requests {
             let samples = samples.remove(&request.lease).unwrap_or_default();
             checker.start(now, request, samples);
         }
-        for outcome in checker.poll(&self.links(), |it| config.vips.contains(it)).await {
-            let Outcome { leases, started, answers, unasked } = outcome;
-            let directory = self.shared.directory();
-            self.shared.group.with(|group| {
-                let is_agent = |mac| {
-                    let mut agents =
-                        directory.agents.iter().filter(|(_, it)| it.macs.contains(mac));
-                    agents.next().map(|(node, _)| group.hears(now, node))
-                };
-                let responder =
-                    answers.iter().filter_map(|(mac, address, link)| match is_agent(mac) {
-                        Some(true) => Some(Responder::Agent),
-                        Some(false) => Some(Responder::Node),
-                        None => self
-                            .may_be_node(&config, *mac, address, *link)
-                            .then_some(Responder::Node),
-                    });
-                let unknown = (!unasked.is_empty()).then_some(Responder::Unknown);
-                let responder = responder.max().or(unknown);
-                leases.into_iter().for_each(|lease| group.checked(lease, started, responder));
-            });
+
+        let outcomes = checker.poll(&self.links(), |address| config.vips.contains(address)).await;
+        for outcome in outcomes {
+            self.report_outcome(&config, &outcome, now);
         }
+    }
+
+    /// Tells the group who has answered a check. Of several responders, the highest ranking one counts.
+    fn report_outcome(&self, config: &Config, outcome: &Outcome, now: Duration) {
+        let directory = self.shared.directory();
+        self.shared.group.with(|group| {
+            let mut highest = None;
+            for (mac, address, link) in &outcome.answers {
+                let agent = directory.agents.iter().find(|(_, agent)| agent.macs.contains(mac));
+                let responder = match agent {
+                    Some((node, _)) if group.hears(now, node) => Responder::Agent,
+                    Some(_) => Responder::Node,
+                    None if self.may_be_node(config, *mac, address, *link) => Responder::Node,
+                    None => continue,
+                };
+                highest = highest.max(Some(responder));
+            }
+
+            if highest.is_none() && !outcome.unasked.is_empty() {
+                highest = Some(Responder::Unknown);
+            }
+
+            for lease in &outcome.leases {
+                group.checked(*lease, outcome.started, highest);
+            }
+        });
     }
 
     /// The addresses that are answered on a link, each with its Lease and record.
@@ -263,21 +333,26 @@ impl Runner {
     ) -> impl Iterator<Item = (LeaseId, &'a IpAddr, &'a Vip)> {
         let main = LeaseId::of(&self.shared.main_lease);
         let mut ids = BTreeMap::<&LeaseName, LeaseId>::new();
+
         let vips =
-            config.vips.iter().filter(|(_, it)| !it.is_routed() && it.owner != Owner::Everyone);
+            config.vips.iter().filter(|(_, vip)| !vip.is_routed() && vip.owner != Owner::Everyone);
         vips.map(move |(address, vip)| {
-            let id = vip.lease().map(|name| *ids.entry(name).or_insert_with(|| LeaseId::of(name)));
-            (id.unwrap_or(main), address, vip)
+            let id = match vip.lease() {
+                Some(name) => *ids.entry(name).or_insert_with(|| LeaseId::of(name)),
+                None => main,
+            };
+            (id, address, vip)
         })
     }
 
-    /// For each of these Leases, the lowest address on each interface.
-    fn samples(&self, config: &Config, leases: BTreeSet<LeaseId>) -> BTreeMap<LeaseId, Samples> {
+    /// For each requested Lease, the lowest address on each interface.
+    fn samples(&self, config: &Config, requests: &[CheckRequest]) -> BTreeMap<LeaseId, Samples> {
         let mut samples: BTreeMap<_, _> =
-            leases.into_iter().map(|it| (it, Samples::new())).collect();
+            requests.iter().map(|request| (request.lease, Samples::new())).collect();
         if samples.is_empty() {
             return samples;
         }
+
         let links = self.connections.links.borrow();
         for (lease, address, vip) in self.on_link(config) {
             if let Some(samples) = samples.get_mut(&lease)
@@ -293,40 +368,55 @@ impl Runner {
     /// False only where the MAC addresses of all nodes are known.
     fn may_be_node(&self, config: &Config, mac: Mac, address: &IpAddr, link: u32) -> bool {
         let hops = self.connections.hops.borrow();
-        let nodes = config.remote_peers.iter().flat_map(|peer| &peer.addresses);
-        let here = nodes.filter_map(|address| match hops.get(address)? {
-            Hop::Neighbour { mac, interface } => (*interface == link).then_some(Some(*mac)),
-            Hop::Unresolved { interface } => (*interface == link).then_some(None),
-            _ => None,
-        });
-        let here: Vec<Option<Mac>> = here.collect();
+        let mut has_peer_on_link = false;
+        for peer_address in config.remote_peers.iter().flat_map(|peer| &peer.addresses) {
+            match hops.get(peer_address) {
+                Some(Hop::Neighbour { mac: peer_mac, interface }) if *interface == link => {
+                    if *peer_mac == mac {
+                        return true;
+                    }
+                    has_peer_on_link = true;
+                }
+                Some(Hop::Unresolved { interface }) if *interface == link => {
+                    has_peer_on_link = true;
+                }
+                _ => {}
+            }
+        }
+
         let is_alone = self.nodes.is_some() && config.remote_peers.is_empty();
-        here.is_empty() && !is_alone
-            || !config.features.agentless_nodes.is_empty()
-            || here.contains(&Some(mac))
-            || config.vips.macvlan(address).is_some_and(|it| it.mac == mac.0)
+        let knows_peers = has_peer_on_link || is_alone;
+        if !knows_peers || !config.features.agentless_nodes.is_empty() {
+            return true;
+        }
+
+        config.vips.macvlan(address).is_some_and(|macvlan| Mac(macvlan.mac) == mac)
     }
 
     fn report_conflicts(&self) {
         let leases = self.shared.group.with(Group::take_contested);
-        if !leases.is_empty() {
-            let config = self.shared.config.borrow().clone();
-            let contested = self.on_link(&config).filter(|(lease, ..)| leases.contains(lease));
-            let addresses = contested.map(|(_, address, _)| *address).collect();
-
-            let sender = self.connections.contested.clone();
-            tokio::spawn(async move {
-                sleep(YIELD_TIME).await;
-                let _ = sender.try_send(addresses);
-            });
+        if leases.is_empty() {
+            return;
         }
+
+        let config = self.shared.config.borrow().clone();
+        let contested = self.on_link(&config).filter(|(lease, ..)| leases.contains(lease));
+        let addresses = contested.map(|(_, address, _)| *address).collect();
+
+        let sender = self.connections.contested.clone();
+        tokio::spawn(async move {
+            sleep(YIELD_TIME).await;
+            let _ = sender.try_send(addresses);
+        });
     }
 }
 
 /// An agent's address in a family that this host has, preferring IPv4 as the peer probes do.
-fn address(card: &Card, config: &Config) -> Option<IpAddr> {
-    let has_family = |v4| config.local_peer.addresses.iter().any(|own| own.is_ipv4() == v4);
-    let usable =
-        card.addresses.iter().filter(|it| has_family(it.is_ipv4()) && !config.vips.contains(it));
-    usable.min_by_key(|it| it.is_ipv6()).copied()
+fn primary_address(card: &Card, config: &Config) -> Option<IpAddr> {
+    let own_addresses = &config.local_peer.addresses;
+    let usable = card.addresses.iter().copied().filter(|address| {
+        let has_family = own_addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+        has_family && !config.vips.contains(address)
+    });
+    usable.min_by_key(IpAddr::is_ipv6)
 }

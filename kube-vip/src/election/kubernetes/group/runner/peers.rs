@@ -10,8 +10,9 @@ use tracing::{info, warn};
 
 use super::super::directory::Card;
 use super::super::link_check::LinkChecker;
+use super::super::link_watch::Probes;
 use super::super::now;
-use super::{Runner, address};
+use super::{Runner, primary_address};
 use crate::config::Config;
 use crate::view::{DeadLinks, Hop};
 
@@ -26,31 +27,39 @@ impl Runner {
             self.monitored.insert(node, now);
         }
 
-        let mut hosts = BTreeSet::new();
-        {
-            let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
-            for (node, wanted) in &self.monitored {
-                let Some(agent) = directory.agents.get(node) else { continue };
-                let by_link = self.addresses_by_link(node, &agent.card, &config);
-                if *wanted == now || by_link.len() > 1 {
-                    hosts.extend(address(&agent.card, &config));
-                    hosts.extend(by_link.into_values());
-                }
-            }
-        }
-
+        let hosts = self.monitored_addresses(now);
         if self.connections.heartbeats.borrow().for_election != hosts {
             self.connections.heartbeats.send_modify(|wanted| wanted.for_election = hosts);
             self.read_liveness();
         }
     }
 
+    /// A node that the group has not asked for `now` is probed only if it has several links.
+    fn monitored_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
+        let directory = self.shared.directory();
+        let config = self.shared.config.borrow();
+
+        let mut addresses = BTreeSet::new();
+        for (node, requested_at) in &self.monitored {
+            let Some(agent) = directory.agents.get(node) else { continue };
+            let by_link = self.addresses_by_link(node, &agent.card, &config);
+            if *requested_at == now || by_link.len() > 1 {
+                addresses.extend(primary_address(&agent.card, &config));
+                addresses.extend(by_link.into_values());
+            }
+        }
+        addresses
+    }
+
     pub(super) fn read_liveness(&self) {
-        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+        let directory = self.shared.directory();
+        let config = self.shared.config.borrow();
         let results = self.connections.liveness.borrow();
+
         self.shared.group.with(|group| {
             for (node, agent) in &directory.agents {
-                let liveness = address(&agent.card, &config).and_then(|it| results.get(&it));
+                let address = primary_address(&agent.card, &config);
+                let liveness = address.and_then(|address| results.get(&address));
                 group.set_liveness(node, liveness.copied().unwrap_or_default());
             }
         });
@@ -58,15 +67,18 @@ impl Runner {
 
     /// Counts a message as a heartbeat. It came by UDP unless it has a `link`.
     pub(super) fn hear_peer(&mut self, node: &str, link: Option<u32>) {
-        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+        let directory = self.shared.directory();
+        let config = self.shared.config.borrow();
         let Some(agent) = directory.agents.get(node) else { return };
-        let primary = address(&agent.card, &config);
+        let primary = primary_address(&agent.card, &config);
         let link = link.or_else(|| self.link_to(&primary?));
 
         let on_link =
             link.and_then(|link| self.addresses_by_link(node, &agent.card, &config).remove(&link));
         if let Some(sender) = on_link.or(primary) {
-            self.connections.messages.send_modify(|times| _ = times.insert(sender, Instant::now()));
+            self.connections.messages.send_modify(|times| {
+                times.insert(sender, Instant::now());
+            });
         }
         if let Some(link) = link {
             self.link_watch.hear_peer(now(), node, link);
@@ -79,19 +91,19 @@ impl Runner {
             self.read_answers(checker);
 
             let config = self.shared.config.borrow().clone();
-            let primary = config.remote_peers.iter().flat_map(|peer| &peer.addresses);
-            let peers: BTreeSet<_> =
-                primary.chain(config.link_addresses.values().flatten()).collect();
-            let is_excluded =
-                |address: &IpAddr| config.vips.contains(address) || peers.contains(address);
-
+            let peers = peer_addresses(&config);
             let mut links = self.links();
             links.retain(|link| link.index == index);
-            let has_neighbours = checker.search(&links, is_excluded).await;
-            self.link_watch.asked(now(), index, has_neighbours.unwrap_or(false));
-            if has_neighbours.is_none() {
-                // A search that could not run proves nothing.
-                self.link_watch.hear_neighbour(index);
+
+            let search =
+                checker.search(&links, |ip| config.vips.contains(ip) || peers.contains(ip));
+            match search.await {
+                Some(has_neighbours) => self.link_watch.record_search(now(), index, has_neighbours),
+                None => {
+                    // A search that could not run proves nothing.
+                    self.link_watch.record_search(now(), index, false);
+                    self.link_watch.hear_neighbour(index);
+                }
             }
         }
     }
@@ -99,20 +111,15 @@ impl Runner {
     pub(super) fn judge_links(&mut self) {
         let mut watch = std::mem::take(&mut self.link_watch);
         let links = self.shared.interfaces.borrow().clone();
-        let (directory, config) = (self.shared.directory(), self.shared.config.borrow());
+        let directory = self.shared.directory();
+        let config = self.shared.config.borrow();
 
         let verdict = watch.judge(now(), &links, |node| {
-            let addresses =
-                self.addresses_by_link(node, &directory.agents.get(node)?.card, &config);
-            let results = self.connections.liveness.borrow();
-            Some(
-                addresses
-                    .iter()
-                    .filter_map(|(link, address)| Some((*link, *results.get(address)?)))
-                    .collect(),
-            )
+            let agent = directory.agents.get(node)?;
+            Some(self.probe_results(node, &agent.card, &config))
         });
-        drop((directory, config));
+        drop(directory);
+        drop(config);
 
         if *verdict != *self.connections.dead_links.borrow() {
             self.log(verdict);
@@ -121,6 +128,19 @@ impl Runner {
             self.connections.dead_links.send_replace(verdict);
         }
         self.link_watch = watch;
+    }
+
+    fn probe_results(&self, node: &str, card: &Card, config: &Config) -> Probes {
+        let addresses = self.addresses_by_link(node, card, config);
+        let results = self.connections.liveness.borrow();
+
+        let mut probes = Probes::new();
+        for (link, address) in addresses {
+            if let Some(liveness) = results.get(&address) {
+                probes.insert(link, *liveness);
+            }
+        }
+        probes
     }
 
     fn log(&self, verdict: &DeadLinks) {
@@ -134,15 +154,16 @@ impl Runner {
 
     /// An agent's primary address, and one on each further link that has addresses to serve.
     fn addresses_by_link(&self, node: &str, card: &Card, config: &Config) -> BTreeMap<u32, IpAddr> {
-        let primary = address(card, config);
+        let primary = primary_address(card, config);
         let further = config.link_addresses.get(node).into_iter().flatten();
 
         let mut addresses = BTreeMap::new();
         for address in primary.iter().chain(&card.addresses).chain(further) {
-            if let Some(link) = self.link_to(address)
-                && !config.vips.contains(address)
-                && (Some(*address) == primary || self.shared.interfaces.borrow().contains(&link))
-            {
+            let Some(link) = self.link_to(address) else { continue };
+            if config.vips.contains(address) {
+                continue;
+            }
+            if Some(*address) == primary || self.shared.interfaces.borrow().contains(&link) {
                 addresses.entry(link).or_insert(*address);
             }
         }
@@ -157,4 +178,11 @@ impl Runner {
             Hop::Here | Hop::Unreachable => None,
         }
     }
+}
+
+/// The addresses of all peers, on any link.
+fn peer_addresses(config: &Config) -> BTreeSet<&IpAddr> {
+    let primary = config.remote_peers.iter().flat_map(|peer| &peer.addresses);
+    let further = config.link_addresses.values().flatten();
+    primary.chain(further).collect()
 }
