@@ -13,21 +13,24 @@ pub(super) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The time since which each member has been missing.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Absences(BTreeMap<String, Instant>);
+pub(super) struct Absences {
+    since: BTreeMap<String, Instant>,
+}
 
 impl Absences {
     /// Records the missing members, and returns those whose timeout has just expired.
     pub(super) fn update(&mut self, missing: &[String], now: Instant) -> Vec<String> {
-        self.0.retain(|name, _| missing.contains(name));
-        let mut lasting = Vec::new();
+        self.since.retain(|name, _| missing.contains(name));
+
+        let mut expired = Vec::new();
         for name in missing {
-            let since = self.0.entry(name.clone()).or_insert(now);
+            let since = self.since.entry(name.clone()).or_insert(now);
             if now.duration_since(*since) >= ABSENCE_TIMEOUT {
                 *since = now;
-                lasting.push(name.clone());
+                expired.push(name.clone());
             }
         }
-        lasting
+        expired
     }
 }
 

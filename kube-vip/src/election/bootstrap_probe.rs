@@ -27,27 +27,35 @@ const MAX_PROBED_VIPS: usize = 32;
 /// The last foreign claim to a VIP that the eBPF programs reported. They consume such frames before any socket sees
 /// them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LastClaim(Arc<Mutex<Option<(Instant, Claim)>>>);
+pub(super) struct LastClaim {
+    shared: Arc<Mutex<Option<(Instant, Claim)>>>,
+}
 
 impl LastClaim {
     pub(super) fn record(&self, claim: &Claim) {
         let now = Instant::now();
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, claim.clone()));
+        *self.shared.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, claim.clone()));
     }
 
     fn since(&self, start: Instant) -> Option<(IpAddr, Mac)> {
-        let last_claim = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last_claim.as_ref().filter(|(at, _)| *at >= start).map(|(_, it)| (it.address, it.mac))
+        let last_claim = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*last_claim {
+            Some((time, claim)) if *time >= start => Some((claim.address, claim.mac)),
+            _ => None,
+        }
     }
 }
 
 /// Creates a probe for VIP owners on the primary interface.
 pub(super) fn for_config(config: &Config, last_claim: &LastClaim) -> BootstrapProbe {
-    let (interface, last_claim) = (config.interface.clone(), last_claim.clone());
+    let interface = config.interface.clone();
+    let last_claim = last_claim.clone();
     let vips: Arc<[IpAddr]> = config.vips.addresses().take(MAX_PROBED_VIPS).copied().collect();
+
     BootstrapProbe::new(move || {
-        let (interface, vips, last_claim) =
-            (interface.clone(), Arc::clone(&vips), last_claim.clone());
+        let interface = interface.clone();
+        let vips = Arc::clone(&vips);
+        let last_claim = last_claim.clone();
         Box::pin(async move {
             match find_owner(&interface, vips, &last_claim).await {
                 Ok(found) => found.map(|(vip, mac)| format!("{mac} answers for {vip}")),
@@ -64,7 +72,10 @@ async fn find_owner(
 ) -> anyhow::Result<Option<(IpAddr, Mac)>> {
     let links = links::snapshot().await?;
     let link = links.get(interface).with_context(|| format!("interface {interface} not found"))?;
-    let (index, mac, start) = (link.index, link.mac, Instant::now());
+    let index = link.index;
+    let mac = link.mac;
+
+    let start = Instant::now();
     let answer = tokio::task::spawn_blocking(move || send_probes(index, mac, &vips)).await??;
     Ok(answer.or_else(|| last_claim.since(start)))
 }
@@ -72,8 +83,11 @@ async fn find_owner(
 fn send_probes(interface: u32, mac: Mac, vips: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
     let mut prober = Prober::open()?;
     let mut owner = None;
+
     for _ in 0..PROBE_ROUNDS {
-        vips.iter().try_for_each(|vip| prober.send(interface, mac, *vip))?;
+        for vip in vips {
+            prober.send(interface, mac, *vip)?;
+        }
         prober.listen(PROBE_INTERVAL, |reply| {
             if vips.contains(&reply.address) && reply.mac != mac {
                 owner.get_or_insert((reply.address, reply.mac));

@@ -30,32 +30,33 @@ const EPOCH: u64 = 1;
 pub struct Fixed {
     owned: watch::Sender<Owned>,
     fence: Fence,
-    extension: JoinHandle<()>,
+    renewal: JoinHandle<()>,
 }
 
 impl Fixed {
     /// Takes ownership and starts renewing it. `heartbeat` is the time of the main loop's last iteration.
     pub fn start(config: &Config, fence: Fence, heartbeat: watch::Receiver<Instant>) -> Self {
-        let owned = watch::Sender::new(Owned::of(config));
+        let owned = watch::Sender::new(Owned::new(config));
         owned.borrow().offer(&fence);
-        let extension = tokio::spawn(extend(fence.clone(), owned.subscribe(), heartbeat));
-        Self { owned, fence, extension }
+        let renewal = tokio::spawn(renew_periodically(fence.clone(), owned.subscribe(), heartbeat));
+        Self { owned, fence, renewal }
     }
 }
 
 impl Election for Fixed {
     fn configure(&mut self, _before: &Config, config: &Config) {
-        self.owned.send_replace(Owned::of(config));
+        self.owned.send_replace(Owned::new(config));
         // A new VIP need not wait for the next renewal.
         self.owned.borrow().offer(&self.fence);
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
-        let state = match is_owner(config) {
-            true => VipRole::Owner { epoch: EPOCH },
-            false => VipRole::Follower { owner: None },
+        let role = if is_owner(config) {
+            VipRole::Owner { epoch: EPOCH }
+        } else {
+            VipRole::Follower { owner: None }
         };
-        config.vips.addresses().map(|vip| (*vip, state)).collect()
+        config.vips.addresses().map(|vip| (*vip, role)).collect()
     }
 
     fn summary(&self) -> Summary {
@@ -64,7 +65,7 @@ impl Election for Fixed {
 
     /// Leaves the ownership in place, so that a restarted agent can renew it.
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
-        self.extension.abort();
+        self.renewal.abort();
         Box::pin(async {})
     }
 }
@@ -78,9 +79,10 @@ struct Owned {
 }
 
 impl Owned {
-    fn of(config: &Config) -> Self {
-        let vips = config.vips.addresses().filter(|_| is_owner(config));
-        Self { vips: vips.copied().collect(), forever: config.single_node }
+    fn new(config: &Config) -> Self {
+        let vips =
+            if is_owner(config) { config.vips.addresses().copied().collect() } else { Vec::new() };
+        Self { vips, forever: config.single_node }
     }
 
     /// Renews the ownership of each VIP.
@@ -99,7 +101,11 @@ fn is_owner(config: &Config) -> bool {
     config.single_node || config.start_as_leader
 }
 
-async fn extend(fence: Fence, owned: watch::Receiver<Owned>, heartbeat: watch::Receiver<Instant>) {
+async fn renew_periodically(
+    fence: Fence,
+    owned: watch::Receiver<Owned>,
+    heartbeat: watch::Receiver<Instant>,
+) {
     let mut ticks = interval(RENEW_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -17,7 +17,7 @@ pub(super) struct LocalServer {
     /// The server has been up since the agent started. If it never was, this node may not be meant to run one.
     was_up: bool,
     /// When this host released the VIPs because the server was down.
-    left: Option<Instant>,
+    released_at: Option<Instant>,
     /// Since when another node's server has been healthy while this one is not.
     worse_since: Option<Instant>,
 }
@@ -53,7 +53,7 @@ impl LocalServer {
             self.worse_since = None;
         }
 
-        if self.was_up && situation.owns && self.left.is_none() {
+        if self.was_up && situation.owns && self.released_at.is_none() {
             // An unready server still has its connections, and a stall of etcd makes all servers unready.
             let needs_proof = !failure.is_unreachable() && situation.has_better_peer.is_some();
             let is_worse =
@@ -61,10 +61,13 @@ impl LocalServer {
             if needs_proof && !is_worse {
                 return Participation::Takes;
             }
-            self.left = situation.reaches_api.then_some(now);
+            if situation.reaches_api {
+                self.released_at = Some(now);
+            }
         }
-        match self.left {
-            Some(left) if now < left + HANDOVER_TIMEOUT => Participation::Leaves,
+
+        match self.released_at {
+            Some(time) if now < time + HANDOVER_TIMEOUT => Participation::Leaves,
             _ => Participation::Waits,
         }
     }

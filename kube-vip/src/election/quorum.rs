@@ -50,10 +50,10 @@ pub struct Member {
     fence: Fence,
     node: Option<Arc<Node>>,
     /// The node's status. While `node` is `None`, this is its last status.
-    standing: watch::Receiver<node::NodeStatus>,
+    status: watch::Receiver<node::NodeStatus>,
     applied: watch::Receiver<Applied>,
-    orders: watch::Sender<Option<AdminClient>>,
-    post: watch::Sender<Option<Messenger>>,
+    admin_client: watch::Sender<Option<AdminClient>>,
+    messenger: watch::Sender<Option<Messenger>>,
     receiver: Option<Arc<dyn Receiver>>,
     reserve: bool,
     /// Carrier state of the primary interface.
@@ -62,9 +62,9 @@ pub struct Member {
     eligible: watch::Sender<bool>,
     /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
-    watch: JoinHandle<()>,
+    watchdog: JoinHandle<()>,
     /// The last health report had undecided backends.
-    unsure: bool,
+    has_undecided_checks: bool,
     /// Time of the last attempt to restart the node.
     restarted_at: Instant,
     /// Members missing from peer discovery; `None` with a static peer list.
@@ -82,66 +82,42 @@ impl Member {
         config: &Config,
         quorum: &Quorum,
         fence: Fence,
-        unlinked: LinkDownPolicy,
+        link_down_policy: LinkDownPolicy,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
-        let protection = secret::protection(&quorum.secret)?;
-        let addresses = config.local_peer.socket_addresses();
-        let mut listen = *addresses.first().context("localPeer has no address to listen at")?;
-        if quorum.discovered {
-            // Listen on all addresses, because peers may have discovered a different one.
-            listen.set_ip(match listen.ip() {
-                IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-                IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-            });
-        }
         let last_claim = LastClaim::default();
-        let settings = Settings {
-            directory: quorum.state_dir.join(&config.instance),
-            name: config.local_peer.id.clone(),
-            listen,
-            addresses: addresses.clone(),
-            weight: quorum.weight,
-            witness: quorum.witness,
-            peers: config.remote_peers.iter().map(peer).collect(),
-            vips: vips(config),
-            protection,
-            timing: quorum.timing,
-            bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
-            bootstrap_wait: BOOTSTRAP_WAIT,
-            lookout: bootstrap_probe::for_config(config, &last_claim),
-        };
+        let settings = node_settings(config, quorum, &last_claim)?;
+
         // Revoke leases left by a killed agent, or this one would report them as released while they are still in
         // effect.
         fence.end_left()?;
         let node = start(&settings, &fence).await?;
         // Catch up first, or the initial tables would include backends that the other hosts exclude.
         node.catch_up(CATCH_UP_TIMEOUT).await;
-        let (status, applied) = (node.standing(), node.applied());
-        let orders = watch::Sender::new(Some(node.orders()));
-        let post = watch::Sender::new(Some(node.post()));
+
+        let status = node.standing();
+        let applied = node.applied();
+        let admin_client = watch::Sender::new(Some(node.orders()));
+        let messenger = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
-        let watch = tokio::spawn(forward_eligibility(
-            eligibility_setter(&node),
-            eligible.subscribe(),
-            heartbeat.clone(),
-        ));
+        let watchdog = spawn_watchdog(&node, eligible.subscribe(), heartbeat.clone());
+
         Ok(Self {
             secret: SecretWatcher::new(&quorum.secret, &settings.protection),
             settings,
             fence,
             node: Some(node),
-            standing: status,
+            status,
             applied,
-            orders,
-            post,
+            admin_client,
+            messenger,
             receiver: None,
             reserve: false,
-            carrier: Carrier::new(unlinked),
+            carrier: Carrier::new(link_down_policy),
             eligible,
             heartbeat,
-            watch,
-            unsure: false,
+            watchdog,
+            has_undecided_checks: false,
             restarted_at: Instant::now(),
             absences: quorum.discovered.then(Absences::default),
             last_claim,
@@ -150,18 +126,20 @@ impl Member {
 
     /// The quorum node's status.
     pub fn standing(&self) -> node::NodeStatus {
-        self.standing.borrow().clone()
+        self.status.borrow().clone()
     }
 
     /// The backends that the quorum excludes; `None` without a majority.
     pub fn unready(&self) -> Option<BTreeSet<String>> {
-        let agreeing = self.standing.borrow().agreeing;
-        agreeing.then(|| self.applied.borrow().cluster.unready.clone())
+        if !self.status.borrow().agreeing {
+            return None;
+        }
+        Some(self.applied.borrow().cluster.unready.clone())
     }
 
     /// Reports the local health check results to the leader.
     pub fn report_health(&mut self, results: &BTreeMap<String, CheckResult>) {
-        self.unsure = results.values().any(|result| *result == CheckResult::Unsure);
+        self.has_undecided_checks = results.values().any(|result| *result == CheckResult::Unsure);
         if let Some(node) = &self.node {
             node.set_sights(results);
         }
@@ -169,12 +147,12 @@ impl Member {
 
     /// Whether the last health report had undecided backends.
     pub fn has_undecided_checks(&self) -> bool {
-        self.unsure
+        self.has_undecided_checks
     }
 
     /// Watches the handle for sending application messages to peers.
     pub fn post(&self) -> watch::Receiver<Option<Messenger>> {
-        self.post.subscribe()
+        self.messenger.subscribe()
     }
 
     /// Sets the handler for application messages from peers.
@@ -188,16 +166,20 @@ impl Member {
     /// The cluster members that are missing from the configuration.
     pub fn unnamed(&self, config: &Config) -> Vec<Peer> {
         let applied = self.applied.borrow();
-        let hosts = applied.cluster.hosts.values();
-        let mut unnamed: Vec<_> = hosts
-            .filter(|host| config.peers().all(|peer| peer.id != host.name))
-            .map(|host| Peer {
+
+        let mut unnamed = Vec::new();
+        for host in applied.cluster.hosts.values() {
+            if config.peers().any(|peer| peer.id == host.name) {
+                continue;
+            }
+            unnamed.push(Peer {
                 id: host.name.clone(),
                 addresses: host.addresses.iter().map(SocketAddr::ip).collect(),
                 port: host.addresses.first().map_or(config.local_peer.port, SocketAddr::port),
                 pods: Vec::new(),
-            })
-            .collect();
+            });
+        }
+
         unnamed.sort_by(|a, b| a.id.cmp(&b.id));
         unnamed
     }
@@ -209,19 +191,23 @@ impl Member {
 
     /// Watches the handle for admin commands.
     pub fn orders(&self) -> watch::Receiver<Option<AdminClient>> {
-        self.orders.subscribe()
+        self.admin_client.subscribe()
     }
 
     /// Updates the bootstrap policy after peer discovery. Discovered peers may join unless they were removed
     /// explicitly; [`Self::retire_absent`] removes missing ones.
     fn update_bootstrap(&mut self, before: &Config, config: &Config) {
-        let told = before.start_as_leader && before.remote_peers == config.remote_peers;
-        self.settings.bootstrap = match config.start_as_leader {
-            false => Bootstrap::Never,
-            true if told => return,
+        if config.start_as_leader {
+            let is_unchanged = before.start_as_leader && before.remote_peers == config.remote_peers;
+            if is_unchanged {
+                return;
+            }
             // Peers were discovered, so all of them must confirm that no cluster exists.
-            true => Bootstrap::AllAgree,
-        };
+            self.settings.bootstrap = Bootstrap::AllAgree;
+        } else {
+            self.settings.bootstrap = Bootstrap::Never;
+        }
+
         if let Some(node) = &self.node {
             node.set_bootstrap(self.settings.bootstrap);
         }
@@ -232,18 +218,58 @@ impl Member {
         if self.absences.is_none() {
             return;
         }
+
         // No member counts as missing before discovery has found peers.
-        let missing: Vec<String> = match config.remote_peers.is_empty() {
-            true => Vec::new(),
-            false => self.unnamed(config).into_iter().map(|peer| peer.id).collect(),
-        };
-        let Some(absences) = &mut self.absences else { return };
-        let lasting = absences.update(&missing, Instant::now());
-        let orders: Vec<_> =
-            lasting.into_iter().map(|host| AdminCommand::Retire { host }).collect();
-        if let (Some(way), false) = (self.orders.borrow().clone(), orders.is_empty()) {
-            tokio::spawn(change_hosts(way, orders));
+        let mut missing = Vec::new();
+        if !config.remote_peers.is_empty() {
+            missing.extend(self.unnamed(config).into_iter().map(|peer| peer.id));
         }
+
+        let Some(absences) = &mut self.absences else { return };
+        let expired = absences.update(&missing, Instant::now());
+        if expired.is_empty() {
+            return;
+        }
+
+        let changes = expired.into_iter().map(|host| AdminCommand::Retire { host }).collect();
+        if let Some(client) = self.admin_client.borrow().clone() {
+            tokio::spawn(change_hosts(client, changes));
+        }
+    }
+
+    fn submit_peer_changes(&self, before: &Config, config: &Config) {
+        let added = peer_difference(config, before).map(|host| AdminCommand::Admit { host });
+        let removed = peer_difference(before, config).map(|host| AdminCommand::Remove { host });
+        let changes: Vec<_> = added.chain(removed).collect();
+        if changes.is_empty() {
+            return;
+        }
+
+        match self.admin_client.borrow().clone() {
+            Some(client) => {
+                tokio::spawn(change_hosts(client, changes));
+            }
+            None => tracing::error!(
+                changes = changes.iter().map(describe).collect::<Vec<_>>().join(", "),
+                "failed to change quorum membership: the local node is not running; retry with \
+                 `kube-vip peers`"
+            ),
+        }
+    }
+
+    fn role(&self, vip: &IpAddr, status: &node::NodeStatus, applied: &Applied) -> VipRole {
+        if let Some(&epoch) = status.holding.get(vip) {
+            return VipRole::Owner { epoch };
+        }
+
+        // A VIP assigned to this host has no owner until it is granted.
+        if let Some(assignment) = applied.cluster.assignments.get(vip)
+            && let Some(host) = applied.cluster.hosts.get(&assignment.node)
+            && host.name != self.settings.name
+        {
+            return VipRole::Follower { owner: Some((&host.name).into()) };
+        }
+        VipRole::Follower { owner: None }
     }
 
     /// Records another host's claim to a VIP.
@@ -253,14 +279,16 @@ impl Member {
 
     /// Restarts the node if it has failed.
     async fn restart_if_failed(&mut self) {
-        let failed = self.node.is_none() || self.standing.borrow().failed;
+        let failed = self.node.is_none() || self.status.borrow().failed;
         if !failed || self.restarted_at.elapsed() < RESTART_INTERVAL {
             return;
         }
+
         self.restarted_at = Instant::now();
-        self.watch.abort();
-        self.orders.send_replace(None);
-        self.post.send_replace(None);
+        self.watchdog.abort();
+        self.admin_client.send_replace(None);
+        self.messenger.send_replace(None);
+
         match self.node.take().map(Arc::try_unwrap) {
             Some(Ok(node)) => node.abort().await,
             // The watchdog task still holds the node; retry later.
@@ -270,86 +298,70 @@ impl Member {
             }
             None => {}
         }
+
         match start(&self.settings, &self.fence).await {
             Ok(node) => {
                 tracing::info!("restarted the quorum node");
-                (self.standing, self.applied) = (node.standing(), node.applied());
-                node.set_reserve(self.reserve);
-                self.orders.send_replace(Some(node.orders()));
-                if let Some(receiver) = &self.receiver {
-                    node.set_receiver(Arc::clone(receiver));
-                }
-                self.post.send_replace(Some(node.post()));
-                let (eligible, heartbeat) = (self.eligible.subscribe(), self.heartbeat.clone());
-                self.watch = tokio::spawn(forward_eligibility(
-                    eligibility_setter(&node),
-                    eligible,
-                    heartbeat,
-                ));
-                self.node = Some(node);
+                self.attach(node);
             }
             Err(error) => tracing::error!("failed to restart the quorum node, retrying: {error:#}"),
         }
+    }
+
+    /// Connects a restarted node to this member's channels.
+    fn attach(&mut self, node: Arc<Node>) {
+        self.status = node.standing();
+        self.applied = node.applied();
+        node.set_reserve(self.reserve);
+
+        self.admin_client.send_replace(Some(node.orders()));
+        if let Some(receiver) = &self.receiver {
+            node.set_receiver(Arc::clone(receiver));
+        }
+        self.messenger.send_replace(Some(node.post()));
+
+        self.watchdog = spawn_watchdog(&node, self.eligible.subscribe(), self.heartbeat.clone());
+        self.node = Some(node);
     }
 }
 
 impl Election for Member {
     /// Admits peers that were added to the configuration, and removes those that were deleted from it.
     fn configure(&mut self, before: &Config, config: &Config) {
-        if let (config::Election::Quorum(old), config::Election::Quorum(new)) =
-            (&before.election, &config.election)
+        if let config::Election::Quorum(old) = &before.election
+            && let config::Election::Quorum(new) = &config.election
             && old.secret != new.secret
         {
             self.secret.set_source(&new.secret);
         }
+
         self.settings.vips = vips(config);
         self.settings.peers = config.remote_peers.iter().map(peer).collect();
         if let Some(node) = &self.node {
             node.set_vips(self.settings.vips.clone());
             node.set_peers(self.settings.peers.clone());
         }
+
         if self.absences.is_some() {
             self.update_bootstrap(before, config);
-            return;
-        }
-        let added = missing(config, before).map(|host| AdminCommand::Admit { host });
-        let removed = missing(before, config).map(|host| AdminCommand::Remove { host });
-        let changes: Vec<_> = added.chain(removed).collect();
-        if changes.is_empty() {
-            return;
-        }
-        match self.orders.borrow().clone() {
-            Some(orders) => drop(tokio::spawn(change_hosts(orders, changes))),
-            None => tracing::error!(
-                changes = changes.iter().map(describe).collect::<Vec<_>>().join(", "),
-                "failed to change quorum membership: the local node is not running; retry with \
-                 `kube-vip peers`"
-            ),
+        } else {
+            self.submit_peer_changes(before, config);
         }
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
-        let (status, applied) = (self.standing.borrow(), self.applied.borrow());
-        let cluster = &applied.cluster;
-        let of = |vip| {
-            if let Some(epoch) = status.holding.get(vip) {
-                return VipRole::Owner { epoch: *epoch };
-            }
-            // A VIP assigned to this host has no owner until it is granted.
-            let host = cluster.assignments.get(vip).and_then(|it| cluster.hosts.get(&it.node));
-            let host = host.filter(|host| host.name != self.settings.name);
-            VipRole::Follower { owner: host.map(|host| (&host.name).into()) }
-        };
-        config.vips.addresses().map(|vip| (*vip, of(vip))).collect()
+        let status = self.status.borrow();
+        let applied = self.applied.borrow();
+        config.vips.addresses().map(|vip| (*vip, self.role(vip, &status, &applied))).collect()
     }
 
     fn holds(&self, _lease: Option<&kube_vip_kubernetes::lease::LeaseName>) -> bool {
-        self.standing.borrow().role == node::Role::Leader
+        self.status.borrow().role == node::Role::Leader
     }
 
     fn summary(&self) -> Summary {
         Summary {
-            can_hand_over: !self.standing.borrow().holding.is_empty(),
+            can_hand_over: !self.status.borrow().holding.is_empty(),
             leads: None,
             first_epoch: 1,
             seed: self.settings.protection.keyring().map(Keyring::seed),
@@ -359,12 +371,13 @@ impl Election for Member {
     }
 
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
-        let is_anothers = |it: &VipRole| matches!(it, VipRole::Follower { owner: Some(_) });
-        let others = self.standings(config).values().any(is_anothers);
-        let linked = eligibility.has_carrier(&config.interface);
-        let eligible = self.carrier.may_own(linked, others, Instant::now())
-            && eligibility.fenced
-            && !eligibility.leaving;
+        let roles = self.standings(config);
+        let has_other_owner =
+            roles.values().any(|role| matches!(role, VipRole::Follower { owner: Some(_) }));
+        let has_carrier = eligibility.has_carrier(&config.interface);
+        let may_own = self.carrier.update_eligibility(has_carrier, has_other_owner, Instant::now());
+
+        let eligible = may_own && eligibility.fenced && !eligibility.leaving;
         self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
@@ -385,7 +398,7 @@ impl Election for Member {
     fn changed(&mut self, _last: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let changed = tokio::select! {
-                changed = self.standing.changed() => changed,
+                changed = self.status.changed() => changed,
                 changed = self.applied.changed() => changed,
             };
             if changed.is_err() {
@@ -396,9 +409,10 @@ impl Election for Member {
 
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Self { node, watch, .. } = *self;
-            watch.abort();
-            let _ = watch.await;
+            let Self { node, watchdog, .. } = *self;
+            watchdog.abort();
+            let _ = watchdog.await;
+
             match node.map(Arc::try_unwrap) {
                 Some(Ok(node)) => node.stop().await,
                 Some(Err(_)) => tracing::warn!(
@@ -414,23 +428,65 @@ impl Election for Member {
     }
 }
 
+fn node_settings(
+    config: &Config,
+    quorum: &Quorum,
+    last_claim: &LastClaim,
+) -> anyhow::Result<Settings> {
+    let protection = secret::protection(&quorum.secret)?;
+
+    let addresses = config.local_peer.socket_addresses();
+    let mut listen = *addresses.first().context("localPeer has no address to listen at")?;
+    if quorum.discovered {
+        // Listen on all addresses, because peers may have discovered a different one.
+        listen.set_ip(match listen.ip() {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        });
+    }
+
+    Ok(Settings {
+        directory: quorum.state_dir.join(&config.instance),
+        name: config.local_peer.id.clone(),
+        listen,
+        addresses,
+        weight: quorum.weight,
+        witness: quorum.witness,
+        peers: config.remote_peers.iter().map(peer).collect(),
+        vips: vips(config),
+        protection,
+        timing: quorum.timing,
+        bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
+        bootstrap_wait: BOOTSTRAP_WAIT,
+        lookout: bootstrap_probe::for_config(config, last_claim),
+    })
+}
+
 async fn start(settings: &Settings, fence: &Fence) -> anyhow::Result<Arc<Node>> {
-    let (clock, writer) = (Arc::new(KernelClock), Arc::new(Writer(fence.clone())));
+    let clock = Arc::new(KernelClock);
+    let writer = Arc::new(Writer { fence: fence.clone() });
     let node = Node::start(settings.clone(), clock, writer).await?;
+
     // The host is ineligible until the main loop reports otherwise.
     node.set_eligible(false);
     Ok(Arc::new(node))
 }
 
-/// IDs of the peers that are in `named` but not in `other`.
-fn missing<'a>(named: &'a Config, other: &'a Config) -> impl Iterator<Item = String> + 'a {
-    let missing = |id: &&String| other.remote_peers.iter().all(|peer| peer.id != **id);
-    named.remote_peers.iter().map(|peer| &peer.id).filter(missing).cloned()
+/// IDs of the peers that are in `config` but not in `other`.
+fn peer_difference(config: &Config, other: &Config) -> impl Iterator<Item = String> {
+    let ids = config.remote_peers.iter().map(|peer| peer.id.clone());
+    ids.filter(|id| other.remote_peers.iter().all(|peer| peer.id != *id))
 }
 
-fn eligibility_setter(node: &Arc<Node>) -> impl Fn(bool) + Send + use<> {
+fn spawn_watchdog(
+    node: &Arc<Node>,
+    eligible: watch::Receiver<bool>,
+    heartbeat: watch::Receiver<Instant>,
+) -> JoinHandle<()> {
     let node = Arc::clone(node);
-    move |eligible| node.set_eligible(eligible)
+    let watchdog =
+        forward_eligibility(move |is_eligible| node.set_eligible(is_eligible), eligible, heartbeat);
+    tokio::spawn(watchdog)
 }
 
 /// The clock that the eBPF programs use.
@@ -443,24 +499,28 @@ impl Clock for KernelClock {
 }
 
 /// Writes quorum leases to the data plane's fence.
-struct Writer(Fence);
+struct Writer {
+    fence: Fence,
+}
 
 impl node::Fence for Writer {
     fn write(&self, lease: &Lease) -> io::Result<()> {
         let result = match lease.until {
-            Boot(0) => self.0.withdraw(&lease.vip),
-            Boot(until) => self.0.offer(&lease.vip, Term { epoch: lease.epoch, until }),
+            Boot(0) => self.fence.withdraw(&lease.vip),
+            Boot(until) => self.fence.offer(&lease.vip, Term { epoch: lease.epoch, until }),
         };
         result.map_err(io::Error::other)
     }
 }
 
 fn vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
-    let elected = config.vips.iter().filter_map(|(address, vip)| {
-        let Owner::Hosts { prefer } = &vip.owner else { return None };
-        Some((*address, Vip { prefer: prefer.clone() }))
-    });
-    elected.collect()
+    let mut elected = BTreeMap::new();
+    for (address, vip) in config.vips.iter() {
+        if let Owner::Hosts { prefer } = &vip.owner {
+            elected.insert(*address, Vip { prefer: prefer.clone() });
+        }
+    }
+    elected
 }
 
 fn peer(peer: &Peer) -> node::Peer {

@@ -69,9 +69,9 @@ impl SecretWatcher {
     /// Starts watching `source`, from which `protection` was loaded.
     pub(super) fn new(source: &SecretSource, protection: &Protection) -> Self {
         let keyring = protection.keyring().cloned();
-        let mut follower = Self { keyring, exposed: watch::Sender::default(), task: None };
-        follower.start_watching(source);
-        follower
+        let mut watcher = Self { keyring, exposed: watch::Sender::default(), task: None };
+        watcher.start_watching(source);
+        watcher
     }
 
     /// Switches to a new source. Keeps the current secret if that cannot be read.
@@ -97,10 +97,13 @@ impl SecretWatcher {
             task.abort();
         }
         self.exposed.send_replace(None);
-        if let (SecretSource::File(path), Some(keyring)) = (source, &self.keyring) {
+
+        if let SecretSource::File(path) = source
+            && let Some(keyring) = &self.keyring
+        {
             set_exposure_warning(&self.exposed, exposure(path));
-            let (path, keyring, exposed) = (path.clone(), keyring.clone(), self.exposed.clone());
-            self.task = Some(tokio::spawn(watch_file(path, keyring, exposed)));
+            let watcher = watch_file(path.clone(), keyring.clone(), self.exposed.clone());
+            self.task = Some(tokio::spawn(watcher));
         }
     }
 }
@@ -114,30 +117,33 @@ impl Drop for SecretWatcher {
 }
 
 async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
-    let (mut before, mut told) = (None, None);
+    let mut previous = None;
+    let mut logged_error = None;
     loop {
         sleep(POLL_INTERVAL).await;
+
         let location = path.clone();
         // The read may block on a hung file system.
-        let look = spawn_blocking(move || {
+        let reader = spawn_blocking(move || {
             let secrets = read_path(&location).map_err(|error| format!("{error:#}"));
             (secrets, exposure(&location))
         });
-        let Ok((now, open)) = look.await else { continue };
-        set_exposure_warning(&exposed, open);
-        let agree = before.as_ref() == Some(&now);
-        match &now {
-            Ok(secrets) if agree => {
-                told = None;
+        let Ok((current, warning)) = reader.await else { continue };
+        set_exposure_warning(&exposed, warning);
+
+        let is_stable = previous.as_ref() == Some(&current);
+        match &current {
+            Ok(secrets) if is_stable => {
+                logged_error = None;
                 replace_secrets(&keyring, secrets.clone());
             }
-            Err(error) if agree && told.as_ref() != Some(error) => {
+            Err(error) if is_stable && logged_error.as_ref() != Some(error) => {
                 warn!("failed to reload the secret; keeping the current one: {error}");
-                told = Some(error.clone());
+                logged_error = Some(error.clone());
             }
             _ => {}
         }
-        before = Some(now);
+        previous = Some(current);
     }
 }
 
@@ -151,14 +157,17 @@ fn replace_secrets(keyring: &Keyring, secrets: Secrets) {
     }
 }
 
-fn set_exposure_warning(exposed: &watch::Sender<Option<String>>, now: Option<String>) {
-    exposed.send_if_modified(|known| {
-        let changed = *known != now;
-        if let (true, Some(line)) = (changed, &now) {
+fn set_exposure_warning(exposed: &watch::Sender<Option<String>>, warning: Option<String>) {
+    exposed.send_if_modified(|current| {
+        if *current == warning {
+            return false;
+        }
+
+        if let Some(line) = &warning {
             warn!("{line}");
         }
-        *known = now;
-        changed
+        *current = warning;
+        true
     });
 }
 
@@ -180,8 +189,8 @@ mod tests {
         let source = SecretSource::File(path.clone());
         let protection = protection(&source).unwrap();
         let keyring = protection.keyring().unwrap().clone();
-        let follower = SecretWatcher::new(&source, &protection);
-        assert!(follower.exposure_warning().is_some(), "mode 0644 in /tmp");
+        let watcher = SecretWatcher::new(&source, &protection);
+        assert!(watcher.exposure_warning().is_some(), "mode 0644 in /tmp");
         let both = format!("{new}\n{old}\n");
         for (text, counts) in
             [(&both, &both), (&String::new(), &both), (&"x".to_owned(), &both), (&new, &new)]

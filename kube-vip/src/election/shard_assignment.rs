@@ -13,26 +13,34 @@ use crate::plan;
 /// A Lease's name and holder.
 pub(super) type Held<'a> = (&'a str, Option<&'a str>);
 
-/// The action of `host` for each Lease shard. Spreads the shards evenly over the eligible hosts (`able`) with minimal
+/// The action of `host` for each Lease shard. Spreads the shards evenly over the `eligible` hosts with minimal
 /// movement.
 pub(super) fn shard_participations<'a>(
     host: &str,
-    able: &BTreeSet<&'a str>,
+    eligible: &BTreeSet<&'a str>,
     leases: &[Held<'a>],
 ) -> Vec<Participation> {
-    let even = target_hosts(able, leases);
-    // For each holder, the placement that would apply if it failed.
-    let mut heirs: BTreeMap<&str, Vec<Option<&str>>> = BTreeMap::new();
+    let targets = target_hosts(eligible, leases);
+    // For each holder, the targets that would apply if it failed.
+    let mut failovers = BTreeMap::new();
+
     let mut parts = Vec::new();
-    for ((at, (_, holder)), place_of) in leases.iter().enumerate().zip(&even) {
-        let heir = match *holder {
-            Some(holder) if holder != host && *place_of == Some(holder) => {
-                let others = || able.iter().copied().filter(|it| *it != holder).collect();
-                heirs.entry(holder).or_insert_with(|| target_hosts(&others(), leases))[at]
-            }
-            _ => *place_of,
-        };
-        parts.push(participation(host, *holder, heir.is_none_or(|heir| heir == host)));
+    for (index, &(_, holder)) in leases.iter().enumerate() {
+        let mut successor = targets[index];
+        if let Some(holder) = holder
+            && holder != host
+            && successor == Some(holder)
+        {
+            let failover = failovers.entry(holder).or_insert_with(|| {
+                let mut others = eligible.clone();
+                others.remove(holder);
+                target_hosts(&others, leases)
+            });
+            successor = failover[index];
+        }
+
+        let takes = successor.is_none_or(|successor| successor == host);
+        parts.push(participation(host, holder, takes));
     }
     parts
 }
@@ -41,61 +49,85 @@ pub(super) fn shard_participations<'a>(
 /// free Lease, to avoid conflicting API writes.
 pub(super) fn service_lease_participation<'a>(
     host: &str,
-    able: &BTreeSet<&'a str>,
+    eligible: &BTreeSet<&'a str>,
     (lease, holder): Held<'a>,
     near: Option<&BTreeSet<String>>,
 ) -> Participation {
-    let is_near = |host: &&str| near.is_some_and(|near| near.contains(*host));
     if holder == Some(host) {
-        let stays = is_near(&host) || !able.iter().any(is_near);
-        return participation(host, holder, stays && able.contains(host) || able.is_empty());
+        let is_well_placed =
+            is_near(near, host) || !eligible.iter().any(|other| is_near(near, other));
+        let keeps = (is_well_placed && eligible.contains(host)) || eligible.is_empty();
+        return participation(host, holder, keeps);
     }
-    let others = able.iter().copied().filter(|it| Some(*it) != holder);
-    let heir = others.max_by_key(|it| (is_near(it), score(lease, it)));
-    participation(host, holder, heir.is_none_or(|heir| heir == host))
+
+    let others = eligible.iter().copied().filter(|other| Some(*other) != holder);
+    let successor = others.max_by_key(|other| (is_near(near, other), score(lease, other)));
+    let takes = successor.is_none_or(|successor| successor == host);
+    participation(host, holder, takes)
+}
+
+fn is_near(near: Option<&BTreeSet<String>>, host: &str) -> bool {
+    near.is_some_and(|hosts| hosts.contains(host))
 }
 
 fn participation(host: &str, holder: Option<&str>, takes: bool) -> Participation {
-    match takes {
-        true => Participation::Takes,
-        false if holder == Some(host) => Participation::Leaves,
-        false => Participation::Waits,
+    if takes {
+        Participation::Takes
+    } else if holder == Some(host) {
+        Participation::Leaves
+    } else {
+        Participation::Waits
     }
 }
 
 /// The target host of each Lease: its holder, unless that holds at least two more than another host. `None` if no
 /// host is eligible.
-fn target_hosts<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a str>> {
-    let mut shares: BTreeMap<&str, usize> = able.iter().map(|host| (*host, 0)).collect();
-    let mut places = Vec::new();
+fn target_hosts<'a>(eligible: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a str>> {
+    let mut shares: BTreeMap<&str, usize> = eligible.iter().map(|host| (*host, 0)).collect();
+
+    // Eligible holders keep their Leases.
+    let mut targets = Vec::new();
     for (_, holder) in leases {
-        let stays = holder.filter(|holder| able.contains(holder));
-        stays.into_iter().for_each(|host| *shares.entry(host).or_default() += 1);
-        places.push(stays);
+        let target = holder.filter(|holder| eligible.contains(holder));
+        if let Some(host) = target {
+            *shares.entry(host).or_default() += 1;
+        }
+        targets.push(target);
     }
-    for (place, (lease, _)) in places.iter_mut().zip(leases).filter(|(place, _)| place.is_none()) {
-        let least =
-            shares.iter_mut().min_by_key(|(host, has)| (**has, Reverse(score(lease, host))));
-        if let Some((host, has)) = least {
-            (*place, *has) = (Some(*host), *has + 1);
+
+    // Each other Lease goes to the host with the fewest.
+    for (target, (lease, _)) in targets.iter_mut().zip(leases) {
+        if target.is_none()
+            && let Some(host) = least_loaded(&shares, lease)
+        {
+            *target = Some(host);
+            *shares.entry(host).or_default() += 1;
         }
     }
-    while let Some((most, least)) = find_imbalance(&shares) {
-        let of_most = places.iter_mut().zip(leases).filter(|(place, _)| **place == Some(most));
-        if let Some((place, _)) = of_most.max_by_key(|(_, (lease, _))| score(lease, least)) {
-            *place = Some(least);
+
+    while let Some((from, to)) = find_imbalance(&shares) {
+        let movable = targets.iter_mut().zip(leases).filter(|(target, _)| **target == Some(from));
+        if let Some((target, _)) = movable.max_by_key(|(_, (lease, _))| score(lease, to)) {
+            *target = Some(to);
         }
-        *shares.entry(most).or_default() -= 1;
-        *shares.entry(least).or_default() += 1;
+        *shares.entry(from).or_default() -= 1;
+        *shares.entry(to).or_default() += 1;
     }
-    places
+    targets
+}
+
+/// The host with the fewest Leases. The highest score for `lease` wins a tie.
+fn least_loaded<'a>(shares: &BTreeMap<&'a str, usize>, lease: &str) -> Option<&'a str> {
+    let (host, _) =
+        shares.iter().min_by_key(|(host, share)| (**share, Reverse(score(lease, host))))?;
+    Some(host)
 }
 
 /// The most and the least loaded host, if they differ by at least two Leases.
 fn find_imbalance<'a>(shares: &BTreeMap<&'a str, usize>) -> Option<(&'a str, &'a str)> {
-    let (most, has) = shares.iter().max_by_key(|(_, has)| **has)?;
-    let (least, lacks) = shares.iter().min_by_key(|(_, has)| **has)?;
-    (*has >= lacks + 2).then_some((*most, *least))
+    let (&most, &largest) = shares.iter().max_by_key(|(_, share)| **share)?;
+    let (&least, &smallest) = shares.iter().min_by_key(|(_, share)| **share)?;
+    if largest >= smallest + 2 { Some((most, least)) } else { None }
 }
 
 /// Pseudo-random tie-breaker that is identical on all hosts.

@@ -14,24 +14,27 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Forwards this host's eligibility to the election, and overrides it with false while the main loop is stalled.
 pub(super) async fn forward_eligibility(
     set_eligible: impl Fn(bool) + Send,
-    mut able: watch::Receiver<bool>,
+    mut eligible: watch::Receiver<bool>,
     heartbeat: watch::Receiver<Instant>,
 ) {
-    let mut told = None;
+    let mut forwarded = None;
     loop {
-        let eligible = *able.borrow_and_update();
-        let hangs = heartbeat.borrow().elapsed() > STALL_TIMEOUT;
-        if hangs && told == Some(true) {
+        let is_eligible = *eligible.borrow_and_update();
+        let is_stalled = heartbeat.borrow().elapsed() > STALL_TIMEOUT;
+        if is_stalled && forwarded == Some(true) {
             tracing::error!(
                 "main loop stalled for {STALL_TIMEOUT:?}; releasing the VIPs to other hosts"
             );
         }
-        let now = eligible && !hangs;
-        if told.replace(now) != Some(now) {
-            set_eligible(now);
+
+        let may_own = is_eligible && !is_stalled;
+        if forwarded != Some(may_own) {
+            forwarded = Some(may_own);
+            set_eligible(may_own);
         }
+
         tokio::select! {
-            changed = able.changed() => if changed.is_err() { return },
+            changed = eligible.changed() => if changed.is_err() { return },
             () = beat::sleep(ROUND) => {}
         }
     }

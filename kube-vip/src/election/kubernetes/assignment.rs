@@ -37,38 +37,47 @@ impl Assignment {
             None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
         };
 
-        for (lease, part) in &mut parts {
-            if *part != Participation::Leaves || !self.is_move_optional(lease) {
-                continue;
-            }
-
-            // Such a move is not worth the connections that it would end.
-            if self.has_cost(&store.key(lease.clone())) {
-                *part = Participation::Takes;
-            }
-        }
+        self.cancel_costly_moves(store, &mut parts);
 
         let host = store.node();
         for (lease, locality) in &self.own {
             if !self.is_eligible(host, locality) {
                 // Like Go kube-vip, release it even if no node can take over: holding it would serve no client.
                 parts.insert(lease.clone(), Participation::Leaves);
-            } else if let Some(incumbent) = self.incumbent(lease, locality) {
-                if incumbent == host {
-                    parts.insert(lease.clone(), Participation::Takes);
-                } else if holder(lease).as_deref() != Some(incumbent) {
-                    parts.insert(lease.clone(), Participation::Leaves);
-                }
+                continue;
+            }
+
+            let Some(incumbent) = self.incumbent(lease, locality) else { continue };
+            if incumbent == host {
+                parts.insert(lease.clone(), Participation::Takes);
+            } else if holder(lease).as_deref() != Some(incumbent) {
+                parts.insert(lease.clone(), Participation::Leaves);
             }
         }
         parts
     }
 
+    /// An optional move is not worth the connections that it would end.
+    fn cancel_costly_moves(
+        &self,
+        store: &ElectionStore,
+        parts: &mut BTreeMap<LeaseName, Participation>,
+    ) {
+        for (lease, part) in parts {
+            let is_optional_move = *part == Participation::Leaves && self.is_move_optional(lease);
+            if is_optional_move && self.has_cost(&store.key(lease.clone())) {
+                *part = Participation::Takes;
+            }
+        }
+    }
+
     /// True for a cordon, a failback and a move towards the Pods. Spreading shards is what `svc_leases` asks for.
     fn is_move_optional(&self, lease: &LeaseName) -> bool {
-        self.rebalancer.as_ref().is_some_and(|rebalancer| {
-            rebalancer.is_only_cordoned() || !rebalancer.is_spared() && self.own.contains_key(lease)
-        })
+        let Some(rebalancer) = &self.rebalancer else { return false };
+        if rebalancer.is_only_cordoned() {
+            return true;
+        }
+        !rebalancer.is_spared() && self.own.contains_key(lease)
     }
 
     /// Whether a move of the Lease may end connections.
@@ -87,11 +96,15 @@ impl Assignment {
         let node = self.incumbents.get(lease, Instant::now())?;
 
         // A new preference applies at once unless some Service has connections to lose.
-        let are_moves_free = self
-            .costs
-            .as_ref()
-            .is_some_and(|costs| costs.values().all(|cost| *cost == MoveCost::ControlPlane));
-        let yields = are_moves_free && locality.prefers_other(node);
-        (self.is_eligible(node, locality) && !yields).then_some(node)
+        let yields = self.are_service_moves_free() && locality.prefers_other(node);
+        if !self.is_eligible(node, locality) || yields {
+            return None;
+        }
+        Some(node)
+    }
+
+    fn are_service_moves_free(&self) -> bool {
+        let Some(costs) = &self.costs else { return false };
+        costs.values().all(|cost| *cost == MoveCost::ControlPlane)
     }
 }

@@ -1,6 +1,6 @@
 //! Settings for elections through Kubernetes Leases or etcd.
 
-use kube_vip_kubernetes::lease::{LeaseName, Settings, Shards, SharedWatch, Timing};
+use kube_vip_kubernetes::lease::{LeaseName, Settings, Shards, SharedWatch};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::{Client, etcd};
 use tokio::sync::watch;
@@ -59,19 +59,18 @@ impl ElectionStore {
 
     /// The map key of a Lease: `None` for the main Lease.
     pub(super) fn key(&self, lease: LeaseName) -> Option<LeaseName> {
-        let for_all = match self {
-            Self::Lease { settings, .. } => Some(&settings.lease),
-            Self::Etcd { .. } => None,
-        };
-        (Some(&lease) != for_all).then_some(lease)
+        match self {
+            Self::Lease { settings, .. } if settings.lease == lease => None,
+            _ => Some(lease),
+        }
     }
 
-    /// Derives the settings for one Lease. `many` is the shared watch, and `several` the Lease shards of Services.
+    /// Derives the settings for one Lease. `shards` are those of the Services.
     pub(super) fn for_lease(
         mut self,
         lease: Option<&LeaseName>,
-        many: &SharedWatch,
-        several: Option<&Shards>,
+        shared_watch: &SharedWatch,
+        shards: Option<&Shards>,
     ) -> Self {
         match &mut self {
             Self::Lease { settings, .. } => {
@@ -79,14 +78,20 @@ impl ElectionStore {
                     settings.lease = lease.clone();
                     settings.annotations.clear();
                 }
-                let several = several.filter(|several| several.number > 1);
-                let is_first = |several: &&Shards| several.first == settings.lease;
-                settings.number = several.filter(is_first).map(|several| several.number);
+
+                // Only the first of several shards advertises their number.
+                settings.number = match shards {
+                    Some(shards) if shards.number > 1 && shards.first == settings.lease => {
+                        Some(shards.number)
+                    }
+                    _ => None,
+                };
+
                 if lease.is_some() || settings.number.is_some() {
-                    settings.many = Some(many.clone());
+                    settings.many = Some(shared_watch.clone());
                     // Renew only three times per deadline, to limit the API load of many Leases.
-                    let Timing { renew, retry, .. } = &mut settings.timing;
-                    *retry = (*retry).max(*renew / 3);
+                    let timing = &mut settings.timing;
+                    timing.retry = timing.retry.max(timing.renew / 3);
                 }
             }
             Self::Etcd { settings, .. } => {

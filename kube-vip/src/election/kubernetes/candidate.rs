@@ -37,54 +37,52 @@ pub(super) struct Candidate {
 pub(super) struct Guard {
     /// Checks for conflicting holders before this host answers for any VIP.
     pub(super) inspector: ShardChecker,
-    /// This shard may be held only while the first shard advertises this shard count.
-    pub(super) under: Option<(u32, watch::Receiver<Option<ShardCount>>)>,
+    /// `None` for the first shard.
+    pub(super) required_count: Option<RequiredCount>,
+}
+
+/// A shard may be held only while the first shard advertises this shard count.
+pub(super) struct RequiredCount {
+    pub(super) number: u32,
+    pub(super) first_shard: watch::Receiver<Option<ShardCount>>,
 }
 
 impl Candidate {
     pub(super) fn start(
-        by: ElectionStore,
+        store: ElectionStore,
         writer: Writer,
         guard: Option<Guard>,
-        (carrier, is_eligible): (Carrier, bool),
+        carrier: Carrier,
+        is_eligible: bool,
         heartbeat: watch::Receiver<Instant>,
         group: Option<&SharedGroup>,
     ) -> Self {
+        let name = store.node().to_owned();
         let writer = Arc::new(writer);
-        let fence = Arc::clone(&writer);
-        let (name, elector) = match by {
-            ElectionStore::Lease { client, settings } => {
-                let (name, observer) = (settings.name.clone(), Arc::clone(&writer) as _);
-                (name, lease::stand_in_group(client, *settings, fence, Some(observer), group))
-            }
-            ElectionStore::Etcd { clients, settings } => {
-                (settings.name.clone(), etcd::stand(clients, settings, fence))
-            }
-        };
+        let elector = Arc::new(start_elector(store, &writer, group));
         elector.set_eligible(is_eligible);
-        let elector = Arc::new(elector);
+
         let eligible = watch::Sender::new(is_eligible);
-        let told = Arc::clone(&elector);
-        let watch = forward_eligibility(
-            move |eligible| told.set_eligible(eligible),
+        let watched_elector = Arc::clone(&elector);
+        let watchdog = forward_eligibility(
+            move |eligible| watched_elector.set_eligible(eligible),
             eligible.subscribe(),
             heartbeat,
         );
-        let mut tasks = vec![tokio::spawn(watch)];
-        if let Some(Guard { inspector, under }) = guard {
-            tasks.push(tokio::spawn(inspect(Arc::clone(&writer), inspector)));
-            if let Some((number, first_shard)) = under {
+        let mut tasks = vec![tokio::spawn(watchdog)];
+
+        if let Some(guard) = guard {
+            tasks.push(tokio::spawn(enable_vips_when_safe(Arc::clone(&writer), guard.inspector)));
+            if let Some(required) = guard.required_count {
                 elector.set_barred(group.is_none());
-                tasks.push(tokio::spawn(enforce_shard_count(
-                    Arc::clone(&elector),
-                    number,
-                    first_shard,
-                    group.is_some(),
-                )));
+                let enforcer = enforce_shard_count(Arc::clone(&elector), required, group.is_some());
+                tasks.push(tokio::spawn(enforcer));
             }
         }
-        let (state, tenure) = (elector.standing(), writer.tenure.subscribe());
-        Self { name, standing: state, elector, writer, tenure, eligible, tasks, carrier }
+
+        let standing = elector.standing();
+        let tenure = writer.tenure.subscribe();
+        Self { name, standing, elector, writer, tenure, eligible, tasks, carrier }
     }
 
     pub(super) fn role(&self) -> VipRole {
@@ -103,8 +101,12 @@ impl Candidate {
 
     /// The Lease's holder, which may be this host.
     pub(super) fn holder(&self) -> Option<String> {
-        match self.role() {
-            _ if self.owns() => Some(self.name.clone()),
+        let role = self.role();
+        if self.owns() {
+            return Some(self.name.clone());
+        }
+
+        match role {
             VipRole::Owner { .. } => None,
             VipRole::Follower { owner } => owner.map(|owner| owner.to_string()),
         }
@@ -138,9 +140,11 @@ impl Candidate {
 
     /// Ends ownership of all VIPs except `vips`.
     pub(super) fn keep_only(&self, vips: &CowSet<IpAddr>) {
-        let had = self.writer.vips();
-        let mut kept = had.clone();
-        had.difference(vips).for_each(|vip| kept.remove(vip));
+        let current = self.writer.vips();
+        let mut kept = current.clone();
+        for vip in current.difference(vips) {
+            kept.remove(vip);
+        }
         self.update_vips(kept);
     }
 
@@ -158,7 +162,9 @@ impl Candidate {
 
     /// Stops without releasing the Lease, so that other nodes must wait for it to expire.
     pub(super) fn abandon(self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
     }
 
     pub(super) async fn stop(self) {
@@ -173,18 +179,36 @@ impl Candidate {
     }
 }
 
+fn start_elector(
+    store: ElectionStore,
+    writer: &Arc<Writer>,
+    group: Option<&SharedGroup>,
+) -> Elector {
+    let fence = Arc::clone(writer);
+    match store {
+        ElectionStore::Lease { client, settings } => {
+            let observer = Arc::clone(writer);
+            lease::stand_in_group(client, *settings, fence, Some(observer), group)
+        }
+        ElectionStore::Etcd { clients, settings } => etcd::stand(clients, settings, fence),
+    }
+}
+
 /// After each acquisition, enables the VIPs once no node with a different `svc_leases` holds a Lease.
-async fn inspect(writer: Arc<Writer>, mut inspector: ShardChecker) {
+async fn enable_vips_when_safe(writer: Arc<Writer>, mut inspector: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
-    let mut told = None;
+    let mut logged = None;
     while let Some(number) = wait_for_unopened_term(&mut tenures).await {
-        let rival = inspector.look().await;
-        let rival = rival.unwrap_or_else(|error| Some(format!("API request failed: {error}")));
-        if rival.is_none() {
+        let obstacle = match inspector.look().await {
+            Ok(obstacle) => obstacle,
+            Err(error) => Some(format!("API request failed: {error}")),
+        };
+        if obstacle.is_none() {
             writer.open(number);
         }
-        if rival != told {
-            match &rival {
+
+        if obstacle != logged {
+            match &obstacle {
                 Some(reason) => {
                     info!(%reason, "acquired a Lease, but not serving its addresses yet");
                 }
@@ -192,9 +216,10 @@ async fn inspect(writer: Arc<Writer>, mut inspector: ShardChecker) {
                     info!("no node with a different svc_leases owns Service addresses any more");
                 }
             }
-            told = rival;
+            logged = obstacle;
         }
-        if told.is_some() {
+
+        if logged.is_some() {
             sleep(RECHECK_INTERVAL).await;
         }
     }
@@ -210,17 +235,17 @@ async fn wait_for_unopened_term(tenures: &mut watch::Receiver<Tenure>) -> Option
 /// bars nothing, since the API server may be unreachable; the inspector and the registry still apply.
 async fn enforce_shard_count(
     elector: Arc<Elector>,
-    number: u32,
-    mut first_shard: watch::Receiver<Option<ShardCount>>,
+    mut required: RequiredCount,
     is_in_group: bool,
 ) {
     loop {
-        let same = first_shard
-            .borrow_and_update()
-            .as_ref()
-            .map_or(is_in_group, |first_shard| first_shard.number == number);
-        elector.set_barred(!same);
-        if first_shard.changed().await.is_err() {
+        let is_barred = match &*required.first_shard.borrow_and_update() {
+            Some(advertised) => advertised.number != required.number,
+            None => !is_in_group,
+        };
+        elector.set_barred(is_barred);
+
+        if required.first_shard.changed().await.is_err() {
             return;
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use kube_vip_base::{CowMap, CowSet};
+use kube_vip_kubernetes::lease::LeaseName;
 
 use super::candidacy::Key;
 use crate::config::{Owner, Vip, Vips};
@@ -18,22 +19,31 @@ pub(super) struct Groups {
 
 impl Groups {
     pub(super) fn configure(&mut self, vips: &Vips, has_registry: bool) {
-        let lease = |vips, address| {
-            elected(vips, address)
-                .filter(|vip| !(has_registry && vip.of_service))
-                .map(|vip| vip.lease().cloned())
-        };
         for address in self.vips.differences(vips) {
-            if let Some(old) = lease(&self.vips, address) {
+            if let Some(old) = group_key(&self.vips, address, has_registry) {
                 self.by_lease.entry(old).or_default().remove(address);
             }
-            if let Some(new) = lease(vips, address) {
+            if let Some(new) = group_key(vips, address, has_registry) {
                 self.by_lease.entry(new).or_default().insert(*address);
             }
         }
+
         self.by_lease.retain(|_, group| !group.is_empty());
         self.vips = vips.clone();
     }
+
+    pub(super) fn vips_of(&self, lease: &Key) -> CowSet<IpAddr> {
+        self.by_lease.get(lease).cloned().unwrap_or_default()
+    }
+}
+
+/// The Lease that an address follows; `None` if it is not elected, or if the registry grants it.
+fn group_key(vips: &Vips, address: &IpAddr, has_registry: bool) -> Option<Key> {
+    let vip = elected(vips, address)?;
+    if has_registry && vip.of_service {
+        return None;
+    }
+    Some(vip.lease().cloned())
 }
 
 fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
@@ -42,14 +52,14 @@ fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
 
 /// The last computed election states and their inputs.
 #[derive(Default)]
-pub(super) struct LastStandings {
-    standings: VipRoles,
+pub(super) struct RoleCache {
+    roles: VipRoles,
     by_lease: BTreeMap<Key, VipRole>,
     vips: Vips,
     grants: CowMap<IpAddr, u64>,
 }
 
-impl LastStandings {
+impl RoleCache {
     /// Returns the election state of each VIP. `grants` come from the address registry, if there is one.
     pub(super) fn update(
         &mut self,
@@ -57,28 +67,59 @@ impl LastStandings {
         vips: &Vips,
         grants: Option<CowMap<IpAddr, u64>>,
     ) -> VipRoles {
-        const UNOWNED: VipRole = VipRole::Follower { owner: None };
-        let (has_registry, grants) = (grants.is_some(), grants.unwrap_or_default());
-        let borrowed: BTreeMap<_, _> =
-            by_lease.iter().map(|(key, it)| (key.as_ref(), *it)).collect();
-        let of = |address: &IpAddr| {
-            let vip = elected(vips, address)?;
-            Some(match (grants.get(address), borrowed.get(&vip.lease())) {
-                (Some(&epoch), _) => VipRole::Owner { epoch },
-                (None, Some(VipRole::Owner { .. })) if has_registry && vip.of_service => UNOWNED,
-                (None, state) => state.copied().unwrap_or(UNOWNED),
-            })
+        let inputs = RoleInputs {
+            by_lease: by_lease.iter().map(|(key, role)| (key.as_ref(), *role)).collect(),
+            vips,
+            has_registry: grants.is_some(),
+            grants: grants.unwrap_or_default(),
         };
+
         if by_lease == self.by_lease {
-            for address in
-                self.vips.differences(vips).chain(self.grants.changes(&grants).map(|it| it.key))
-            {
-                self.standings.set(address, of(address));
+            let changed_grants = self.grants.changes(&inputs.grants).map(|change| change.key);
+            for address in self.vips.differences(vips).chain(changed_grants) {
+                self.roles.set(address, inputs.role(address));
             }
         } else {
-            self.standings = vips.addresses().filter_map(|it| Some((*it, of(it)?))).collect();
+            self.roles = inputs.all_roles();
         }
-        (self.by_lease, self.vips, self.grants) = (by_lease, vips.clone(), grants);
-        self.standings.clone()
+
+        self.grants = inputs.grants;
+        self.by_lease = by_lease;
+        self.vips = vips.clone();
+        self.roles.clone()
+    }
+}
+
+struct RoleInputs<'a> {
+    by_lease: BTreeMap<Option<&'a LeaseName>, VipRole>,
+    vips: &'a Vips,
+    has_registry: bool,
+    grants: CowMap<IpAddr, u64>,
+}
+
+impl RoleInputs<'_> {
+    /// `None` if the address has no elected owner.
+    fn role(&self, address: &IpAddr) -> Option<VipRole> {
+        const UNOWNED: VipRole = VipRole::Follower { owner: None };
+
+        let vip = elected(self.vips, address)?;
+        if let Some(&epoch) = self.grants.get(address) {
+            return Some(VipRole::Owner { epoch });
+        }
+
+        let needs_grant = self.has_registry && vip.of_service;
+        match self.by_lease.get(&vip.lease()) {
+            Some(VipRole::Owner { .. }) if needs_grant => Some(UNOWNED),
+            Some(role) => Some(*role),
+            None => Some(UNOWNED),
+        }
+    }
+
+    fn all_roles(&self) -> VipRoles {
+        let roles = self.vips.addresses().filter_map(|address| {
+            let role = self.role(address)?;
+            Some((*address, role))
+        });
+        roles.collect()
     }
 }

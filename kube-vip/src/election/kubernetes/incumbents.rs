@@ -45,8 +45,11 @@ impl Incumbents {
             return;
         }
 
-        for (address, old) in before.iter().filter(|(_, old)| old.owner != Owner::Everyone) {
-            if let Some(nodes) = vips.lease(address).and_then(|lease| owners.get_mut(lease)) {
+        for (address, old) in before.iter() {
+            if old.owner != Owner::Everyone
+                && let Some(lease) = vips.lease(address)
+                && let Some(nodes) = owners.get_mut(lease)
+            {
                 nodes.extend(holder(old.lease()));
             }
         }

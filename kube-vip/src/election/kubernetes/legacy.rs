@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube_vip_base::CowMap;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::ownership::Legacy;
 use tokio::sync::watch;
@@ -53,58 +52,105 @@ impl LegacyOwners {
     /// False where the shared Lease may be in use for other Services indefinitely.
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
-        let services = services.borrow();
-        let mut classes = services.iter().flat_map(CowMap::values).map(|it| it.class.as_deref());
-        rules.elect_each
-            && rules.namespace.is_none()
-            && rules.class.serves(None)
-            && classes.all(|it| rules.class.serves(it))
+        if !rules.elect_each || rules.namespace.is_some() || !rules.class.serves(None) {
+            return false;
+        }
+
+        match &*services.borrow() {
+            Some(all) => all.values().all(|service| rules.class.serves(service.class.as_deref())),
+            None => true,
+        }
     }
 
     fn segments(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Segment> {
-        let (config, links) = (self.config.borrow(), self.links.borrow());
+        let config = self.config.borrow();
+        let links = self.links.borrow();
         if !config.conflict_detection || links.contains_key(IPVS_DEVICE) {
             return BTreeMap::new();
         }
-        let segment = |address: &IpAddr| {
-            let vip = config.vips.get(address).filter(|vip| !vip.is_routed())?;
-            Some((*address, Segment::of(*address, links.get(config.interface_for(vip)?)?)?))
-        };
-        addresses.iter().filter_map(segment).collect()
+
+        let mut segments = BTreeMap::new();
+        for &address in addresses {
+            if let Some(segment) = segment_of(address, &config, &links) {
+                segments.insert(address, segment);
+            }
+        }
+        segments
     }
 
     /// Each of these addresses, with the address on its segment of the node that `vipHost` names.
     fn last_owners(&self, segments: &BTreeMap<IpAddr, Segment>) -> Vec<(IpAddr, IpAddr)> {
-        let (config, objects) = (self.config.borrow(), self.settings.services.borrow());
+        let config = self.config.borrow();
+        let objects = self.settings.services.borrow();
+        let Some(objects) = objects.as_ref() else { return Vec::new() };
+
         let mut owners = Vec::new();
         for service in config.services.values() {
-            for (vip, segment) in service.vips.iter().filter_map(|it| segments.get_key_value(it)) {
-                let object = objects.as_ref().and_then(|all| all.get(&service.name));
-                let Some(node) = object.and_then(|it| it.annotations.get("vipHost")) else {
-                    continue;
-                };
-                let peer = config.remote_peers.iter().filter(|peer| peer.id == node);
-                let further = config.link_addresses.get(node).into_iter().flatten();
-                let mut addresses = peer.flat_map(|peer| &peer.addresses).chain(further);
-                owners.extend(
-                    addresses.find(|it| segment.network.contains(*it)).map(|it| (*vip, *it)),
-                );
+            for vip in &service.vips {
+                let Some(segment) = segments.get(vip) else { continue };
+                let Some(object) = objects.get(&service.name) else { continue };
+                let Some(node) = object.annotations.get("vipHost") else { continue };
+                if let Some(address) = node_address(&config, node, segment) {
+                    owners.push((*vip, address));
+                }
             }
         }
         owners
     }
+
+    /// Removes from `in_use` the `silent` addresses whose incumbent was the node in `vipHost`. A kube-vip agent that
+    /// falls silent has handed over, so waiting for it would only prolong the outage.
+    async fn release_handed_over(
+        &mut self,
+        silent: &BTreeMap<IpAddr, Segment>,
+        in_use: &mut BTreeMap<IpAddr, Mac>,
+    ) {
+        let owners = self.last_owners(silent);
+        let nodes = owners.iter().map(|(vip, node)| (*node, silent[vip])).collect();
+        let macs = foreign_answers(nodes, self.links.clone()).await;
+
+        for (vip, node) in owners {
+            if macs.get(&node) == in_use.get(&vip) {
+                in_use.remove(&vip);
+                self.incumbents.release(&vip);
+            }
+        }
+    }
+}
+
+fn segment_of(address: IpAddr, config: &Config, links: &Links) -> Option<Segment> {
+    let vip = config.vips.get(&address)?;
+    if vip.is_routed() {
+        return None;
+    }
+
+    let interface = config.interface_for(vip)?;
+    Segment::of(address, links.get(interface)?)
+}
+
+/// A node's address on a segment.
+fn node_address(config: &Config, node: &str, segment: &Segment) -> Option<IpAddr> {
+    let peers = config.remote_peers.iter().filter(|peer| peer.id == node);
+    let primary = peers.flat_map(|peer| &peer.addresses);
+    let further = config.link_addresses.get(node).into_iter().flatten();
+    primary.chain(further).copied().find(|address| segment.network.contains(address))
 }
 
 impl Legacy for LegacyOwners {
     fn leases(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, LeaseName)> {
-        let shared = self.shared_lease_covers_all().then_some(&self.settings.shared_lease);
-        let (config, mut leases) = (self.config.borrow(), Vec::new());
+        let shared_covers_all = self.shared_lease_covers_all();
+        let config = self.config.borrow();
+
+        let mut leases = Vec::new();
         for service in config.services.values() {
-            for address in service.vips.iter().filter(|it| addresses.contains(it)) {
-                let own = Some(LeaseName::of_service(&service.name))
-                    .filter(|own| config.vips.lease(address) != Some(own));
-                leases
-                    .extend(own.into_iter().chain(shared.cloned()).map(|lease| (*address, lease)));
+            for address in service.vips.iter().filter(|vip| addresses.contains(vip)) {
+                let service_lease = LeaseName::of_service(&service.name);
+                if config.vips.lease(address) != Some(&service_lease) {
+                    leases.push((*address, service_lease));
+                }
+                if shared_covers_all {
+                    leases.push((*address, self.settings.shared_lease.clone()));
+                }
             }
         }
         leases
@@ -115,27 +161,24 @@ impl Legacy for LegacyOwners {
     }
 
     async fn probe(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, String> {
-        let mut segments = self.segments(addresses);
+        let segments = self.segments(addresses);
         let answers = foreign_answers(segments.clone(), self.links.clone()).await;
-        let (mut in_use, now) = (BTreeMap::new(), Instant::now());
-        for address in segments.keys() {
-            let incumbent =
-                self.incumbents.record_probe(*address, answers.get(address).copied(), now);
-            in_use.extend(incumbent.map(|mac| (*address, mac)));
-        }
-        // A kube-vip agent that falls silent has handed over, so waiting for it would only prolong the outage.
-        segments
-            .retain(|address, _| in_use.contains_key(address) && !answers.contains_key(address));
-        if !segments.is_empty() {
-            let owners = self.last_owners(&segments);
-            let nodes = owners.iter().map(|(vip, node)| (*node, segments[vip])).collect();
-            let macs = foreign_answers(nodes, self.links.clone()).await;
-            for (vip, node) in owners {
-                if macs.get(&node) == in_use.get(&vip) {
-                    in_use.remove(&vip);
-                    self.incumbents.release(&vip);
+
+        let now = Instant::now();
+        let mut in_use = BTreeMap::new();
+        let mut silent = BTreeMap::new();
+        for (address, segment) in segments {
+            let answer = answers.get(&address).copied();
+            if let Some(incumbent) = self.incumbents.record_probe(address, answer, now) {
+                in_use.insert(address, incumbent);
+                if answer.is_none() {
+                    silent.insert(address, segment);
                 }
             }
+        }
+
+        if !silent.is_empty() {
+            self.release_handed_over(&silent, &mut in_use).await;
         }
         in_use.into_iter().map(|(address, mac)| (address, mac.to_string())).collect()
     }
@@ -143,6 +186,7 @@ impl Legacy for LegacyOwners {
     fn returned(&mut self, is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
         let mut answers = self.check.try_join_next().and_then(Result::ok).unwrap_or_default();
         answers.retain(|address, _| is_granted(address));
+
         if self.check.is_empty() {
             let mut due = self.incumbents.take_due(Instant::now());
             due.retain(|address| is_granted(address) && !answers.contains_key(address));
@@ -151,6 +195,7 @@ impl Legacy for LegacyOwners {
                 self.check.spawn(foreign_answers(segments, self.links.clone()));
             }
         }
+
         answers.into_iter().map(|(address, mac)| (address, mac.to_string())).collect()
     }
 }
@@ -160,11 +205,14 @@ async fn foreign_answers(
     segments: BTreeMap<IpAddr, Segment>,
     links: watch::Receiver<Links>,
 ) -> BTreeMap<IpAddr, Mac> {
-    let mut answers =
-        duplicates::find_in_use(segments, BTreeSet::new()).await.unwrap_or_else(|error| {
+    let mut answers = match duplicates::find_in_use(segments, BTreeSet::new()).await {
+        Ok(answers) => answers,
+        Err(error) => {
             warn!(%error, "failed to probe the link for other owners");
-            BTreeMap::new()
-        });
+            return BTreeMap::new();
+        }
+    };
+
     let links = links.borrow();
     answers.retain(|_, mac| links.values().all(|link| link.mac != *mac));
     answers

@@ -32,36 +32,47 @@ pub(super) struct PodNodes {
 }
 
 pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLeases {
-    let of_dhcp = config.network.dhcp.values().filter_map(|client| client.lease.as_ref());
-    let own = config
-        .vips
-        .records()
-        .filter_map(Vip::lease)
-        .chain(of_dhcp)
-        .filter(|it| !shared.contains(it));
-    let mut own: OwnLeases = own.map(|lease| (lease.clone(), Locality::default())).collect();
-    if own.is_empty() {
-        return own;
+    let vip_leases = config.vips.records().filter_map(Vip::lease);
+    let dhcp_leases = config.network.dhcp.values().filter_map(|client| client.lease.as_ref());
+
+    let mut own = OwnLeases::new();
+    for lease in vip_leases.chain(dhcp_leases) {
+        if !shared.contains(lease) {
+            own.insert(lease.clone(), Locality::default());
+        }
     }
+
+    if !own.is_empty() {
+        add_node_rules(&mut own, config);
+        add_local_addresses(&mut own, config);
+    }
+    own
+}
+
+fn add_node_rules(own: &mut OwnLeases, config: &Config) {
     for (address, rule) in config.features.rules.iter() {
         if let Some(rule) = &rule.nodes
-            && let Some(locality) = config.vips.lease(address).and_then(|lease| own.get_mut(lease))
+            && let Some(lease) = config.vips.lease(address)
+            && let Some(locality) = own.get_mut(lease)
             && !locality.rules.contains(rule)
         {
             locality.rules.push(rule.clone());
             locality.labels = Arc::clone(&config.features.node_labels);
         }
     }
+}
+
+fn add_local_addresses(own: &mut OwnLeases, config: &Config) {
     let local = config.services.values().filter(|service| service.policy == "Local");
     for address in local.flat_map(|service| &service.vips) {
         if let Some(vip) = config.vips.get(address)
-            && let Some(locality) = vip.lease().and_then(|lease| own.get_mut(lease))
+            && let Some(lease) = vip.lease()
+            && let Some(locality) = own.get_mut(lease)
         {
             locality.addresses.push(*address);
             locality.is_routed |= vip.is_routed() || config.routes_of(address).is_some();
         }
     }
-    own
 }
 
 impl Locality {
@@ -92,7 +103,7 @@ impl Locality {
         let mut is_required = self.is_routed;
         for address in &self.addresses {
             let ports = placement.ports.starting_at(&(*address, 0, Protocol::Tcp));
-            for (_, balancer) in ports.take_while(|((it, ..), _)| it == address) {
+            for (_, balancer) in ports.take_while(|((vip, ..), _)| vip == address) {
                 // A Service with policy Cluster may share the address, and works on any node.
                 if balancer.nat_source != NatSource::Nobody {
                     continue;
@@ -103,13 +114,18 @@ impl Locality {
 
                 for pod in balancer.serving_endpoints() {
                     let Some(node) = pod.node.as_deref() else { continue };
-                    if pod.weight > 0 || is_proxied && holder == Some(node) {
+                    let counts_while_terminating = is_proxied && holder == Some(node);
+                    if pod.weight > 0 || counts_while_terminating {
                         nodes.insert(node.to_owned());
                     }
                 }
             }
         }
-        (!nodes.is_empty()).then_some(PodNodes { nodes, is_required })
+
+        if nodes.is_empty() {
+            return None;
+        }
+        Some(PodNodes { nodes, is_required })
     }
 }
 

@@ -39,25 +39,32 @@ impl Preference {
             *self = Self::default();
             return Participation::Takes;
         }
+
         let owns = holder == Some(host);
-        self.available_since = (owns && can_succeed).then(|| self.available_since.unwrap_or(now));
-        if !owns {
-            // No failover should wait for a dead node.
-            return if is_absent && holder.is_some() {
-                Participation::Takes
-            } else {
-                Participation::Waits
-            };
+        if owns && can_succeed {
+            return self.fail_back(preferred.failback, now);
         }
-        let is_due = |(since, delay): (Instant, Duration)| now >= since + delay.max(RELEASE_DELAY);
-        if !self.available_since.zip(preferred.failback).is_some_and(is_due) {
+        self.available_since = None;
+
+        // No failover should wait for a dead node.
+        if owns || (is_absent && holder.is_some()) {
+            Participation::Takes
+        } else {
+            Participation::Waits
+        }
+    }
+
+    /// Releases the Lease once the preferred node has been available for `delay`. Backs off if it is not taken.
+    fn fail_back(&mut self, delay: Option<Duration>, now: Instant) -> Participation {
+        let available_since = *self.available_since.get_or_insert(now);
+        let Some(delay) = delay else { return Participation::Takes };
+        if now < available_since + delay.max(RELEASE_DELAY) {
             return Participation::Takes;
         }
-        self.released.take_if(|at| now >= *at + REBALANCE_BACKOFF);
-        match now < *self.released.get_or_insert(now) + RELEASE_DELAY {
-            true => Participation::Leaves,
-            false => Participation::Takes,
-        }
+
+        self.released.take_if(|released| now >= *released + REBALANCE_BACKOFF);
+        let released = *self.released.get_or_insert(now);
+        if now < released + RELEASE_DELAY { Participation::Leaves } else { Participation::Takes }
     }
 }
 

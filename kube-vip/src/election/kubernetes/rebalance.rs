@@ -20,12 +20,21 @@ pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(3);
 /// A released Lease that no other node took is kept for this long.
 pub(super) const REBALANCE_BACKOFF: Duration = Duration::from_secs(300);
 
+/// The action for a Lease, before it is debounced.
+struct Proposal {
+    lease: LeaseName,
+    holder: Option<String>,
+    part: Participation,
+    /// The delay of a failback, or else zero.
+    delay: Duration,
+}
+
 pub(super) struct Rebalancer {
     services: ServiceElection,
     /// The time since which each held Lease has been surplus.
-    excess: BTreeMap<LeaseName, Instant>,
+    surplus_since: BTreeMap<LeaseName, Instant>,
     /// Released Leases that have no new holder yet.
-    given: BTreeSet<LeaseName>,
+    released: BTreeSet<LeaseName>,
     keeps_until: BTreeMap<LeaseName, Instant>,
 }
 
@@ -33,8 +42,8 @@ impl Rebalancer {
     pub(super) fn new(services: ServiceElection) -> Self {
         Self {
             services,
-            excess: BTreeMap::new(),
-            given: BTreeSet::new(),
+            surplus_since: BTreeMap::new(),
+            released: BTreeSet::new(),
             keeps_until: BTreeMap::new(),
         }
     }
@@ -53,7 +62,8 @@ impl Rebalancer {
 
     fn is_own_node(&self, condition: impl Fn(&Node) -> bool) -> bool {
         let nodes = self.services.nodes.borrow();
-        nodes.as_ref().and_then(|nodes| nodes.get(&self.services.node)).is_some_and(condition)
+        let Some(nodes) = nodes.as_ref() else { return false };
+        nodes.get(&self.services.node).is_some_and(condition)
     }
 
     /// Decides this host's action for each Lease. `holder` returns a Lease's current holder.
@@ -63,40 +73,48 @@ impl Rebalancer {
         placement: &Placement,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> Vec<(LeaseName, Participation)> {
-        let able = self.eligible_nodes(&placement.peers);
-        let able: BTreeSet<&str> = able.iter().map(String::as_str).collect();
+        let eligible = self.eligible_nodes(&placement.peers);
+        let eligible: BTreeSet<&str> = eligible.iter().map(String::as_str).collect();
         let host = self.services.node.as_str();
-        let shared: Vec<_> = self.leases().names().map(|lease| (holder(&lease), lease)).collect();
-        let named: Vec<_> =
-            shared.iter().map(|(by, lease)| (&*lease.name, by.as_deref())).collect();
-        let parts = shard_assignment::shard_participations(host, &able, &named);
-        let usual = if able.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
-        let own = own.iter().map(|(lease, locality)| {
+        let min_delay = if eligible.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
+
+        let mut proposals = self.shard_proposals(&eligible, &holder);
+        for (lease, locality) in own {
             let holder = holder(lease);
-            let (part, delay) = service_lease_participation(
-                host,
-                &able,
-                (&lease.name, holder.as_deref()),
-                locality,
-                placement,
-            );
-            (holder, lease.clone(), part, delay.max(usual))
-        });
-        let shared = shared
-            .into_iter()
-            .zip(parts)
-            .map(|((holder, lease), part)| (holder, lease, part, usual));
-        let (all, now) = (shared.chain(own).collect::<Vec<_>>(), Instant::now());
-        all.into_iter()
-            .map(|(holder, lease, part, delay)| {
-                let part = self.settled(&lease, holder.as_deref(), part, delay, now);
-                (lease, part)
-            })
-            .collect()
+            let held = (&*lease.name, holder.as_deref());
+            let (part, delay) =
+                service_lease_participation(host, &eligible, held, locality, placement);
+            proposals.push(Proposal { lease: lease.clone(), holder, part, delay });
+        }
+
+        let now = Instant::now();
+        let mut parts = Vec::new();
+        for Proposal { lease, holder, part, delay } in proposals {
+            let part = self.debounce(&lease, holder.as_deref(), part, delay.max(min_delay), now);
+            parts.push((lease, part));
+        }
+        parts
+    }
+
+    fn shard_proposals(
+        &self,
+        eligible: &BTreeSet<&str>,
+        holder: impl Fn(&LeaseName) -> Option<String>,
+    ) -> Vec<Proposal> {
+        let shards: Vec<_> = self.leases().names().map(|lease| (holder(&lease), lease)).collect();
+        let held: Vec<Held<'_>> =
+            shards.iter().map(|(holder, lease)| (&*lease.name, holder.as_deref())).collect();
+        let parts = shard_assignment::shard_participations(&self.services.node, eligible, &held);
+
+        let mut proposals = Vec::new();
+        for ((holder, lease), part) in shards.into_iter().zip(parts) {
+            proposals.push(Proposal { lease, holder, part, delay: Duration::ZERO });
+        }
+        proposals
     }
 
     /// Debounces `part`: keeps a surplus Lease until the release delay and any backoff have passed.
-    fn settled(
+    fn debounce(
         &mut self,
         lease: &LeaseName,
         holder: Option<&str>,
@@ -104,20 +122,23 @@ impl Rebalancer {
         delay: Duration,
         now: Instant,
     ) -> Participation {
-        let is_ours = holder == Some(&self.services.node);
-        // A release takes time, during which the Lease still names this host.
-        if holder.is_none() && self.excess.contains_key(lease) {
-            self.given.insert(lease.clone());
+        if let Some(holder) = holder {
+            let was_released = self.released.remove(lease);
+            if was_released && holder == self.services.node {
+                self.keeps_until.retain(|_, until| now < *until);
+                self.keeps_until.insert(lease.clone(), now + REBALANCE_BACKOFF);
+            }
+        } else if self.surplus_since.contains_key(lease) {
+            // A release counts only now, because the Lease still names this host while it is under way.
+            self.released.insert(lease.clone());
         }
-        if holder.is_some() && self.given.remove(lease) && is_ours {
-            self.keeps_until.retain(|_, until| now < *until);
-            self.keeps_until.insert(lease.clone(), now + REBALANCE_BACKOFF);
-        }
+
         if part != Participation::Leaves {
-            self.excess.remove(lease);
+            self.surplus_since.remove(lease);
             return part;
         }
-        let since = *self.excess.entry(lease.clone()).or_insert(now);
+
+        let since = *self.surplus_since.entry(lease.clone()).or_insert(now);
         let keeps = self.keeps_until.get(lease).is_some_and(|until| now < *until);
         if keeps || now < since + delay {
             return Participation::Takes;
@@ -129,53 +150,82 @@ impl Rebalancer {
     fn eligible_nodes(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
         let ServiceElection { leases, node: host, nodes } = &self.services;
         let nodes = nodes.borrow();
-        let is_there = |node: &Node| {
-            node.ready && peer_annotation::services_leases(node) == Some(leases.number)
-        };
         let Some(nodes) = nodes.as_ref().filter(|nodes| nodes.contains_key(host)) else {
             return [host.clone()].into();
         };
-        let able = peers.iter().chain([host]).filter(|name| {
-            nodes.get(*name).is_some_and(|node| !node.spared && (*name == host || is_there(node)))
-        });
-        able.cloned().collect()
+
+        let mut eligible = BTreeSet::new();
+        for name in peers.iter().chain([host]) {
+            if let Some(node) = nodes.get(name)
+                && !node.spared
+                && (name == host || is_ready_for(node, leases))
+            {
+                eligible.insert(name.clone());
+            }
+        }
+        eligible
     }
+}
+
+/// Whether a node is ready, and its agent has the same number of shards.
+fn is_ready_for(node: &Node, shards: &Shards) -> bool {
+    node.ready && peer_annotation::services_leases(node) == Some(shards.number)
+}
+
+/// How well a node suits a Lease. The fields are in order of precedence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    has_pod: bool,
+    score: u32,
+}
+
+/// `None` if the node rules exclude the node.
+fn rank(node: &str, locality: &Locality, pod_nodes: Option<&BTreeSet<String>>) -> Option<Rank> {
+    let score = locality.score(node)?;
+    let has_pod = pod_nodes.is_some_and(|nodes| nodes.contains(node));
+    Some(Rank { has_pod, score })
 }
 
 /// The action for the Lease of a Service or pool, and the delay of a failback.
 fn service_lease_participation(
     host: &str,
-    able: &BTreeSet<&str>,
-    lease @ (_, holder): Held<'_>,
+    eligible: &BTreeSet<&str>,
+    lease: Held<'_>,
     locality: &Locality,
     placement: &Placement,
 ) -> (Participation, Duration) {
-    let near = locality.pod_nodes(placement, holder).map(|it| it.nodes);
-    let rank = |node: &str| {
-        locality.score(node).map(|score| (near.as_ref().is_some_and(|it| it.contains(node)), score))
-    };
-    let best =
-        able.iter().filter(|node| Some(**node) != holder).filter_map(|node| rank(node)).max();
-    let is_candidate =
-        |node: &&str| rank(node).is_some_and(|it| Some(it) == best || Some(*node) == holder);
-    let candidates = able.iter().copied().filter(is_candidate).collect();
-    // Only the eBPF programs keep connections across a handover.
-    let failback = locality.failback().filter(|_| placement.forwards && best > rank(host));
-    match (
-        shard_assignment::service_lease_participation(host, &candidates, lease, near.as_ref()),
-        failback,
-    ) {
-        (Participation::Takes, Some(delay)) if holder == Some(host) => {
-            (Participation::Leaves, delay)
-        }
-        // Agents that start together have not connected yet.
-        (Participation::Takes, _)
-            if holder.is_none() && placement.peers.is_empty() && locality.prefers_other(host) =>
-        {
-            (Participation::Waits, Duration::ZERO)
-        }
-        (part, _) => (part, Duration::ZERO),
+    let (_, holder) = lease;
+    let pods = locality.pod_nodes(placement, holder);
+    let pod_nodes = pods.as_ref().map(|pods| &pods.nodes);
+
+    // The holder competes with the best of the other nodes.
+    let others = eligible.iter().filter(|node| Some(**node) != holder);
+    let best = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
+    let mut candidates = eligible.clone();
+    candidates.retain(|&node| {
+        let rank = rank(node, locality, pod_nodes);
+        rank.is_some() && (rank == best || Some(node) == holder)
+    });
+
+    let part = shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
+    if part != Participation::Takes {
+        return (part, Duration::ZERO);
     }
+
+    // Only the eBPF programs keep connections across a handover.
+    let can_hand_over = holder == Some(host) && placement.forwards;
+    if can_hand_over
+        && let Some(delay) = locality.failback()
+        && best > rank(host, locality, pod_nodes)
+    {
+        return (Participation::Leaves, delay);
+    }
+
+    // Agents that start together have not connected yet.
+    if holder.is_none() && placement.peers.is_empty() && locality.prefers_other(host) {
+        return (Participation::Waits, Duration::ZERO);
+    }
+    (Participation::Takes, Duration::ZERO)
 }
 
 #[cfg(test)]
@@ -201,7 +251,7 @@ mod tests {
     fn decide(rebalancer: &mut Rebalancer, name: &str, holders: &[Option<&str>]) -> Participation {
         holders.iter().fold(Takes, |_, holder| {
             let wanted = if *holder == Some("n1") { Leaves } else { Waits };
-            rebalancer.settled(&lease(name), *holder, wanted, Duration::ZERO, Instant::now())
+            rebalancer.debounce(&lease(name), *holder, wanted, Duration::ZERO, Instant::now())
         })
     }
 

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube_vip_base::CowMap;
 use kube_vip_kubernetes::lease::{self, LeaseName, Settings, Snapshot};
 use kube_vip_kubernetes::ownership::{
     ANNOTATION, Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared,
@@ -86,7 +87,8 @@ impl Registry {
         group: Option<AgentGroup>,
     ) -> Self {
         let store = Store::new(main.server.clone(), settings.name.clone());
-        let recorded = group.as_ref().map(|_| store.follow());
+        let recorded = if group.is_some() { Some(store.follow()) } else { None };
+
         let ownership = Shared::new(fence, main.timing);
         let api =
             RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
@@ -94,14 +96,16 @@ impl Registry {
         let config = watch::Sender::new(config.clone());
         let legacy = LegacyOwners::new(settings, config.subscribe(), links, group);
         let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
-        let (wake, (notices, notice)) = (Arc::new(Notify::new()), watch::channel(None));
+
+        let wake = Arc::new(Notify::new());
+        let (notices, notice) = watch::channel(None);
         let mut task = JoinSet::new();
         task.spawn(run(claimer, ownership.clone(), Arc::clone(&wake), notices));
-        let (node, main_lease) = (main.name.as_str().into(), main.lease.clone());
+
         Self {
             ownership,
-            node,
-            main_lease,
+            node: main.name.as_str().into(),
+            main_lease: main.lease.clone(),
             vips: Vips::default(),
             config,
             wake,
@@ -113,16 +117,18 @@ impl Registry {
 
     pub(super) fn configure(&mut self, config: &Config) {
         self.config.send_replace(config.clone());
-        let (old, mut ownership) =
-            (std::mem::replace(&mut self.vips, config.vips.clone()), self.ownership.lock());
+        let old = std::mem::replace(&mut self.vips, config.vips.clone());
+
+        let mut ownership = self.ownership.lock();
         for address in old.differences(&config.vips) {
-            let leases =
-                match config.vips.get(address).filter(|vip| vip.of_service).map(|vip| &vip.owner) {
-                    Some(Owner::Lease { name, tied }) => {
-                        Some((name.as_ref().unwrap_or(&self.main_lease), tied))
-                    }
-                    _ => None,
-                };
+            let leases = if let Some(vip) = config.vips.get(address)
+                && vip.of_service
+                && let Owner::Lease { name, tied } = &vip.owner
+            {
+                Some((name.as_ref().unwrap_or(&self.main_lease), tied))
+            } else {
+                None
+            };
             ownership.assign(*address, leases);
             self.wake.notify_one();
         }
@@ -137,6 +143,11 @@ impl Registry {
             wake: Arc::clone(&self.wake),
             recorded: self.recorded.clone(),
         }
+    }
+
+    /// The epoch of each address that this node may answer for.
+    pub(super) fn grants(&self) -> CowMap<IpAddr, u64> {
+        self.ownership.lock().grants().clone()
     }
 
     pub(super) fn notice(&self) -> Option<String> {
@@ -157,40 +168,53 @@ async fn run(
     wake: Arc<Notify>,
     notices: watch::Sender<Option<String>>,
 ) {
-    let (mut backoff, mut clear_at) = (MIN_BACKOFF, Instant::now());
+    let mut backoff = MIN_BACKOFF;
+    let mut last_without_notice = Instant::now();
     let mut grants = ownership.lock().grants().clone();
+
     loop {
         let outcome = claimer.round().await;
-        let notice = claimer.notice();
+
+        let mut notice = claimer.notice();
         if notice.is_none() {
-            clear_at = Instant::now();
+            last_without_notice = Instant::now();
+        } else if last_without_notice.elapsed() <= REPORT_AFTER {
+            notice = None;
         }
-        let notice = notice.filter(|_| clear_at.elapsed() > REPORT_AFTER);
         let is_new = *notices.borrow() != notice;
-        match &notice {
-            Some(notice) if is_new => warn!("{notice}"),
-            None if is_new => {
-                info!("all addresses of this node's Leases are recorded in the address registry");
-            }
-            _ => {}
+        if is_new {
+            log_notice(notice.as_deref());
         }
+
         let before = std::mem::replace(&mut grants, ownership.lock().grants().clone());
         if is_new || !before.ptr_eq(&grants) {
             notices.send_replace(notice);
         }
+
         backoff =
             if outcome == Outcome::Blocked { MAX_BACKOFF.min(2 * backoff) } else { MIN_BACKOFF };
         let pause = match outcome {
             Outcome::Progress => continue,
             // Jitter separates nodes whose writes have conflicted.
-            Outcome::Blocked => {
-                backoff * u32::from(RandomState::new().hash_one(()) as u8 | 0x40) / 256
-            }
+            Outcome::Blocked => with_jitter(backoff),
             // Keep polling, because ownership can expire without an event.
             Outcome::Idle => MAX_BACKOFF,
         };
         let _ = timeout(pause, wake.notified()).await;
     }
+}
+
+fn log_notice(notice: Option<&str>) {
+    match notice {
+        Some(notice) => warn!("{notice}"),
+        None => info!("all addresses of this node's Leases are recorded in the address registry"),
+    }
+}
+
+/// A random part of `backoff`, at least a quarter.
+fn with_jitter(backoff: Duration) -> Duration {
+    let random = RandomState::new().hash_one(()) as u8;
+    backoff * u32::from(random | 0x40) / 256
 }
 
 /// An elector's access to the state of its Lease.
@@ -205,11 +229,15 @@ pub(super) struct LeaseHandle {
 impl LeaseHandle {
     pub(super) fn keep(&self, uid: &str, term: lease::Term) {
         let recorded = self.recorded.as_ref().map(watch::Receiver::borrow);
-        let text = match recorded.as_deref() {
-            Some(Some(None)) => None,
-            Some(Some(Some(Entries(all)))) => Some(all.get(ANNOTATION).map_or("", String::as_str)),
-            Some(None) | None => Some(""),
+        let last_seen = recorded.as_deref().and_then(Option::as_ref);
+        let text = match last_seen {
+            Some(Some(Entries(all))) => Some(all.get(ANNOTATION).map_or("", String::as_str)),
+            // The registry does not exist.
+            Some(None) => None,
+            // Nothing is inherited from a registry that was never read.
+            None => Some(""),
         };
+
         if self.ownership.lock().keep(&self.lease, uid, term, text) {
             self.wake.notify_one();
         }

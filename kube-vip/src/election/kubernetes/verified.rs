@@ -10,12 +10,18 @@ use kube_vip_kubernetes::lease::Snapshot;
 
 /// Whether each control-plane address has passed conflict detection. Clones share the state.
 #[derive(Clone, Default)]
-pub(super) struct Verified(Arc<Mutex<BTreeMap<IpAddr, bool>>>);
+pub(super) struct Verified {
+    shared: Arc<Mutex<BTreeMap<IpAddr, bool>>>,
+}
 
 impl Verified {
     pub(super) fn configure<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) {
         let mut known = self.lock();
-        *known = addresses.map(|it| (*it, known.get(it) == Some(&true))).collect();
+        let previous = std::mem::take(&mut *known);
+        for address in addresses {
+            let is_verified = previous.get(address) == Some(&true);
+            known.insert(*address, is_verified);
+        }
     }
 
     /// A legacy holder keeps no list, and a probe could not tell it from a foreign host.
@@ -24,9 +30,9 @@ impl Verified {
     }
 
     pub(super) fn mark(&self, has_passed: impl Fn(&IpAddr) -> bool) {
-        self.lock()
-            .iter_mut()
-            .for_each(|(address, is_verified)| *is_verified |= has_passed(address));
+        for (address, is_verified) in self.lock().iter_mut() {
+            *is_verified |= has_passed(address);
+        }
     }
 
     pub(super) fn get(&self, address: &IpAddr) -> Option<bool> {
@@ -36,12 +42,15 @@ impl Verified {
     /// The verified addresses; `None` if there are no control-plane addresses.
     pub(super) fn addresses(&self) -> Option<BTreeSet<IpAddr>> {
         let known = self.lock();
-        let verified =
-            known.iter().filter_map(|(address, is_verified)| is_verified.then_some(*address));
-        (!known.is_empty()).then(|| verified.collect())
+        if known.is_empty() {
+            return None;
+        }
+
+        let verified = known.iter().filter(|(_, is_verified)| **is_verified);
+        Some(verified.map(|(address, _)| *address).collect())
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, bool>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

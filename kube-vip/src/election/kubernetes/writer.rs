@@ -70,8 +70,9 @@ impl Writer {
         let mut held = self.lock();
         let old = std::mem::replace(&mut held.vips, vips);
         self.withdraw_all(old.difference(&held.vips))?;
+
         let Some((term, _)) = self.open_term(&held) else { return Ok(()) };
-        all(held.vips.difference(&old).map(|vip| self.fence.offer(vip, kernel_term(*term))))
+        self.offer_all(held.vips.difference(&old), *term)
     }
 
     /// An elector that is still stopping must not affect the next one for the same Lease.
@@ -81,29 +82,44 @@ impl Writer {
         }
     }
 
+    /// Enables the VIPs, unless the tenure with this number has ended.
     pub(super) fn open(&self, number: u64) {
         let held = self.lock();
-        let is_it = |tenure: &Tenure| tenure.begun && tenure.number == number;
         let opened = self.tenure.send_if_modified(|tenure| {
-            tenure.open |= is_it(tenure);
-            is_it(tenure)
+            let is_current = tenure.begun && tenure.number == number;
+            tenure.open |= is_current;
+            is_current
         });
+
         if opened && let Err(error) = self.publish_term(&held) {
             error!(%error, "failed to enable the VIPs of a Lease");
         }
     }
 
+    /// Tries every VIP, and returns the first error.
+    fn offer_all<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>, term: Term) -> io::Result<()> {
+        let mut result = Ok(());
+        for vip in vips {
+            let offered = self.fence.offer(vip, kernel_term(term));
+            result = result.and(offered);
+        }
+        result.map_err(io::Error::other)
+    }
+
     fn withdraw_all<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>) -> io::Result<()> {
-        self.fence.withdraw_all(&Vec::from_iter(vips.copied())).map_err(io::Error::other)
+        let vips: Vec<IpAddr> = vips.copied().collect();
+        self.fence.withdraw_all(&vips).map_err(io::Error::other)
     }
 
     fn open_term<'a>(&self, held: &'a Held) -> Option<&'a (Term, String)> {
-        held.term.as_ref().filter(|_| self.tenure.borrow().open)
+        let term = held.term.as_ref()?;
+        if self.tenure.borrow().open { Some(term) } else { None }
     }
 
     fn publish_term(&self, held: &Held) -> io::Result<()> {
         let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
-        let result = all(held.vips.iter().map(|vip| self.fence.offer(vip, kernel_term(*term))));
+
+        let result = self.offer_all(held.vips.iter(), *term);
         match &held.registry {
             Some(registry) if held.is_kept => registry.keep(uid, *term),
             Some(registry) => registry.offer(uid, *term),
@@ -115,7 +131,9 @@ impl Writer {
     fn accept(&self, term: Term, is_kept: bool) -> io::Result<()> {
         let mut held = self.lock();
         let continues = held.term.as_ref().is_some_and(|(last, _)| last.until > now());
-        (held.term, held.is_kept) = (Some((term, held.last_uid.clone())), is_kept);
+        held.term = Some((term, held.last_uid.clone()));
+        held.is_kept = is_kept;
+
         if self.guarded && !continues {
             self.tenure.send_modify(|tenure| {
                 *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
@@ -124,11 +142,15 @@ impl Writer {
         if is_kept {
             // The inspector needs the API server. The registry still gives each address to one Lease only.
             self.tenure.send_if_modified(|tenure| !std::mem::replace(&mut tenure.open, true));
+
+            if held.last_uid.is_empty()
+                && let Some(verified) = &self.verified
+            {
+                // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
+                verified.mark(|_| true);
+            }
         }
-        if let Some(verified) = self.verified.as_ref().filter(|_| held.last_uid.is_empty()) {
-            // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
-            verified.mark(|_| is_kept);
-        }
+
         self.publish_term(&held)
     }
 
@@ -154,10 +176,18 @@ impl kube_vip_kubernetes::Fence for Writer {
         let mut held = self.lock();
         held.term = None;
         if self.guarded {
-            self.tenure.send_modify(|tenure| (tenure.begun, tenure.open) = (false, false));
+            self.tenure.send_modify(|tenure| {
+                tenure.begun = false;
+                tenure.open = false;
+            });
         }
-        let services = held.registry.as_ref().map_or(Ok(()), LeaseHandle::withdraw);
-        self.withdraw_all(held.vips.iter()).and(services)
+
+        let services = match &held.registry {
+            Some(registry) => registry.withdraw(),
+            None => Ok(()),
+        };
+        let control_plane = self.withdraw_all(held.vips.iter());
+        control_plane.and(services)
     }
 }
 
@@ -186,12 +216,4 @@ impl Observer for Writer {
 
 fn now() -> Duration {
     Duration::from_nanos(boot_time())
-}
-
-/// Consumes all results and returns the first error.
-fn all<E>(results: impl Iterator<Item = Result<(), E>>) -> io::Result<()>
-where
-    E: std::error::Error + Send + Sync + 'static,
-{
-    results.fold(Ok(()), Result::and).map_err(io::Error::other)
 }

@@ -26,44 +26,69 @@ impl LeaseLinks<'_> {
     fn without_addresses(has_carrier: bool) -> Self {
         Self { interfaces: BTreeMap::new(), has_carrier: Some(has_carrier) }
     }
+
+    /// Whether the Lease has several interfaces, and one of them is down.
+    fn has_lost_link(&self) -> bool {
+        self.interfaces.len() > 1 && self.interfaces.values().any(|is_up| !is_up)
+    }
+
+    /// The longest time for which one of the interfaces was dead before that was noticed.
+    fn detection_time(
+        &self,
+        group: Option<&AgentGroup>,
+        eligibility: &Eligibility<'_>,
+    ) -> Duration {
+        let Some(group) = group else { return Duration::ZERO };
+
+        let mut longest = Duration::ZERO;
+        for &name in self.interfaces.keys() {
+            if let Some(link) = eligibility.links.get(name) {
+                longest = longest.max(group.dead_port_detection_time(link.index));
+            }
+        }
+        longest
+    }
 }
 
 impl Candidates {
     pub(super) fn follow_carriers(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
         let mut by_lease = self.links_by_lease(config, eligibility);
-        let unused = || LeaseLinks::without_addresses(eligibility.has_carrier(&config.interface));
-
+        let has_uplink = eligibility.has_carrier(&config.interface);
         let now = Instant::now();
         let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
         let group = self.group().cloned();
-        let detection_time = |name: &&str| {
-            Some(group.as_ref()?.dead_port_detection_time(eligibility.links.get(*name)?.index))
-        };
 
         for (lease, candidate) in &mut self.candidates {
-            let LeaseLinks { interfaces, has_carrier } =
-                by_lease.remove(&lease.as_ref()).unwrap_or_else(unused);
+            let links = by_lease
+                .remove(&lease.as_ref())
+                .unwrap_or(LeaseLinks::without_addresses(has_uplink));
             let owns = candidate.owns();
 
-            let elapsed = interfaces.keys().filter_map(detection_time).max().unwrap_or_default();
-            let delay = self.failover_delay.saturating_sub(elapsed);
-            let delay = if self.assignment.has_cost(lease) { delay } else { Duration::ZERO };
+            let elapsed = links.detection_time(group.as_ref(), eligibility);
+            let delay = if self.assignment.has_cost(lease) {
+                self.failover_delay.saturating_sub(elapsed)
+            } else {
+                Duration::ZERO
+            };
             candidate.carrier.min_timeout = if owns { delay } else { Duration::ZERO };
             candidate.carrier.return_delay = if owns { Duration::ZERO } else { delay };
 
-            let has_lost_link = interfaces.len() > 1 && interfaces.values().any(|is_up| !is_up);
-            let is_lost_everywhere = group
-                .as_ref()
-                .is_some_and(|group| group.share_lost_link(lease.as_ref(), has_lost_link));
-            if owns && is_lost_everywhere {
-                candidate.carrier.postpone_handover(now);
+            if let Some(group) = &group {
+                let is_lost_everywhere =
+                    group.share_lost_link(lease.as_ref(), links.has_lost_link());
+                if owns && is_lost_everywhere {
+                    candidate.carrier.postpone_handover(now);
+                }
             }
 
             let has_other_owner = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
             let carrier = &mut candidate.carrier;
-            let may_own = has_carrier.is_some_and(|up| carrier.may_own(up, has_other_owner, now));
-            let hands_over = carrier.should_hand_over(&interfaces, has_peer && owns, now);
-            candidate.set_eligible(self.able && may_own && !hands_over);
+            let may_own = match links.has_carrier {
+                Some(is_up) => carrier.update_eligibility(is_up, has_other_owner, now),
+                None => false,
+            };
+            let hands_over = carrier.update_handover(&links.interfaces, has_peer && owns, now);
+            candidate.set_eligible(self.is_eligible && may_own && !hands_over);
         }
     }
 
@@ -78,7 +103,7 @@ impl Candidates {
             if let Some(name) = config.interface_for(vip) {
                 let is_up = eligibility.has_carrier(name);
                 links.interfaces.insert(name, is_up);
-                links.has_carrier = links.has_carrier.max(Some(is_up));
+                *links.has_carrier.get_or_insert(false) |= is_up;
             }
         }
 
@@ -88,7 +113,8 @@ impl Candidates {
 
         // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
         for client in config.network.dhcp.values() {
-            if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())
+            if let Some(lease) = &client.lease
+                && let Some(name) = &client.interface
                 && self.assignment.own.contains_key(lease)
             {
                 let name = primary_name(name, eligibility.links).unwrap_or(name);

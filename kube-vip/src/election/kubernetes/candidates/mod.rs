@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture, join_all, select_all};
-use kube_vip_base::CowSet;
 use kube_vip_kubernetes::Participation;
 use kube_vip_kubernetes::lease::{LeaseName, ShardChecker, ShardCount, SharedWatch};
 use tokio::sync::watch;
@@ -18,17 +17,17 @@ use tracing::warn;
 use self::links::has_local_interface;
 use super::assignment::Assignment;
 use super::candidacy::Key;
-use super::candidate::{Candidate, Guard};
+use super::candidate::{Candidate, Guard, RequiredCount};
 use super::group::{AgentGroup, GroupTasks};
-use super::groups::{Groups, LastStandings};
+use super::groups::{Groups, RoleCache};
 use super::locality::own_leases;
 use super::preference::{Preference, Situation};
 use super::rebalance::Rebalancer;
 use super::registry::Registry;
 use super::verified::Verified;
 use super::writer::Writer;
-use super::{Candidacy, ElectionStore, ServiceElection};
-use crate::config::{self, Config, ServicePorts};
+use super::{Candidacy, ElectionStore};
+use crate::config::{Config, ServicePorts};
 use crate::drivers::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::{self, LocalServer};
@@ -50,7 +49,7 @@ pub struct Candidates {
     /// By Lease name; the main Lease has the key `None`.
     candidates: BTreeMap<Key, Candidate>,
     groups: Groups,
-    standings: Mutex<LastStandings>,
+    roles: Mutex<RoleCache>,
     registry: Option<Registry>,
     /// `None` with etcd or `vip_strictlease`.
     group: Option<GroupTasks>,
@@ -60,14 +59,14 @@ pub struct Candidates {
     assignment: Assignment,
     /// The configuration has changed since the Leases were last placed.
     is_placement_due: bool,
-    many: SharedWatch,
-    unlinked: LinkDownPolicy,
+    shared_watch: SharedWatch,
+    link_down_policy: LinkDownPolicy,
     failover_delay: Duration,
-    able: bool,
+    is_eligible: bool,
     reserve: bool,
     /// Health history of this node's API server.
     server: LocalServer,
-    server_part: Participation,
+    server_participation: Participation,
     preference: Preference,
     /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
@@ -84,11 +83,11 @@ impl Candidates {
         config: &Config,
         candidacy: Candidacy,
         fence: Fence,
-        unlinked: LinkDownPolicy,
+        link_down_policy: LinkDownPolicy,
         links: watch::Receiver<Links>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
-        Self::in_group(config, candidacy, fence, unlinked, links, heartbeat, None)
+        Self::in_group(config, candidacy, fence, link_down_policy, links, heartbeat, None)
     }
 
     /// Like [`Self::new`]. With a `group`, Leases are also kept and taken over without the API server.
@@ -96,57 +95,60 @@ impl Candidates {
         config: &Config,
         candidacy: Candidacy,
         fence: Fence,
-        unlinked: LinkDownPolicy,
+        link_down_policy: LinkDownPolicy,
         links: watch::Receiver<Links>,
         heartbeat: watch::Receiver<Instant>,
         group: Option<GroupTasks>,
     ) -> anyhow::Result<Self> {
         fence.end_left()?;
         let all_links = links.borrow().clone();
-        let many = SharedWatch::default();
+        let shared_watch = SharedWatch::default();
         let rebalancer = candidacy.services.clone().map(Rebalancer::new);
-        let first_shard = match (&candidacy.by, &candidacy.services) {
-            (ElectionStore::Lease { settings, .. }, Some(ServiceElection { leases, .. }))
-                if leases.number > 1 =>
+        let shared =
+            candidacy.services.iter().flat_map(|services| services.leases.names()).collect();
+
+        let mut first_shard = None;
+        let mut registry = None;
+        if let ElectionStore::Lease { settings: main, .. } = &candidacy.by {
+            if let Some(services) = &candidacy.services
+                && services.leases.number > 1
             {
-                Some(leases.follow(&many, &settings.server))
+                first_shard = Some(services.leases.follow(&shared_watch, &main.server));
             }
-            _ => None,
-        };
-        let registry = match (&candidacy.by, candidacy.registry.clone()) {
-            (ElectionStore::Lease { settings, .. }, Some(registry)) => {
-                let group = group.as_ref().map(|it| it.handle.clone());
-                Some(Registry::start(registry, settings, config, fence.clone(), links, group))
+            if let Some(settings) = candidacy.registry.clone() {
+                let group = group.as_ref().map(|tasks| tasks.handle.clone());
+                registry =
+                    Some(Registry::start(settings, main, config, fence.clone(), links, group));
             }
-            _ => None,
-        };
-        let shared = candidacy.services.iter().flat_map(|it| it.leases.names()).collect();
-        let mut all = Self {
+        }
+
+        let mut candidates = Self {
             candidacy,
             fence,
             candidates: BTreeMap::new(),
             groups: Groups::default(),
-            standings: Mutex::default(),
+            roles: Mutex::default(),
             registry,
             group,
             verified: Verified::default(),
             shared,
             assignment: Assignment { rebalancer, ..Assignment::default() },
             is_placement_due: true,
-            many,
-            unlinked,
+            shared_watch,
+            link_down_policy,
             failover_delay: Duration::ZERO,
-            able: true,
+            is_eligible: true,
             reserve: false,
             server: LocalServer::default(),
-            server_part: Participation::default(),
+            server_participation: Participation::default(),
             preference: Preference::default(),
             heartbeat,
             first_shard,
         };
-        all.configure(config, config);
-        all.set_links(config, &all_links);
-        Ok(all)
+
+        candidates.configure(config, config);
+        candidates.set_links(config, &all_links);
+        Ok(candidates)
     }
 
     /// Like [`Self::new`], but does not probe links for legacy owners.
@@ -155,74 +157,110 @@ impl Candidates {
         config: &Config,
         candidacy: Candidacy,
         fence: Fence,
-        unlinked: LinkDownPolicy,
+        link_down_policy: LinkDownPolicy,
         _probes: watch::Receiver<Probes>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
-        Self::new(config, candidacy, fence, unlinked, watch::channel(Links::new()).1, heartbeat)
+        let (_sender, links) = watch::channel(Links::new());
+        Self::new(config, candidacy, fence, link_down_policy, links, heartbeat)
+    }
+
+    fn key(&self, lease: &LeaseName) -> Key {
+        self.candidacy.by.key(lease.clone())
     }
 
     /// The Leases that this host must be a candidate for.
-    fn wanted(&self, config: &Config) -> BTreeSet<Key> {
-        let key = |lease: &LeaseName| self.candidacy.by.key(lease.clone());
+    fn wanted_leases(&self, config: &Config) -> BTreeSet<Key> {
         let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
-        wanted.extend(self.candidacy.always.then_some(None));
+        if self.candidacy.always {
+            wanted.insert(None);
+        }
         wanted.extend(config.network.dhcp.values().map(|client| client.lease.clone()));
+
         if self.first_shard.is_some() {
-            wanted.extend(self.shared.iter().map(key));
+            wanted.extend(self.shared.iter().map(|lease| self.key(lease)));
         }
         if let Some(registry) = &self.registry {
-            wanted.extend(registry.ownership.lock().leases().map(key));
+            wanted.extend(registry.ownership.lock().leases().map(|lease| self.key(lease)));
         }
         wanted
     }
 
     /// Starts and stops candidates.
     fn sync_candidates(&mut self, config: &Config) {
-        let wanted = self.wanted(config);
-        for (lease, gone) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease)) {
-            gone.retire();
-            if lease.is_none_or(|lease| self.shared.contains(&lease)) {
-                tokio::spawn(gone.stop());
-            } else {
-                // A legacy agent that still sees the Service would take a released Lease, and answer at once.
-                gone.abandon();
-            }
-        }
+        let wanted = self.wanted_leases(config);
+        self.stop_unwanted(&wanted);
+
         let mut services = None;
         for lease in wanted {
             if self.candidates.contains_key(&lease) {
                 continue;
             }
-            let several = self.assignment.rebalancer.as_ref().map(Rebalancer::leases);
-            let mut by = self.candidacy.by.clone().for_lease(lease.as_ref(), &self.many, several);
-            if let (ElectionStore::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
-                settings.service =
-                    services.get_or_insert_with(|| with_leases(config)).get(lease).cloned();
+
+            let shards = self.assignment.rebalancer.as_ref().map(Rebalancer::leases);
+            let mut store =
+                self.candidacy.by.clone().for_lease(lease.as_ref(), &self.shared_watch, shards);
+            if let ElectionStore::Lease { settings, .. } = &mut store
+                && let Some(lease) = &lease
+            {
+                let services = services.get_or_insert_with(|| services_by_lease(config));
+                settings.service = services.get(lease).cloned();
             }
-            let guard = self.shard_count_guard(&by);
-            let registry = self.registry.as_ref().map(|it| it.handle(lease.as_ref()));
-            let verified = lease.is_none().then(|| self.verified.clone());
-            let roster = self.group().filter(|_| lease.is_none()).cloned();
-            let writer =
-                Writer::new(self.fence.clone(), guard.is_some(), registry, verified, roster);
-            let fitness = (
-                Carrier::new(self.unlinked),
-                self.able && has_local_interface(config, lease.as_ref()),
-            );
-            let (heartbeat, group) = (self.heartbeat.clone(), self.group().map(AgentGroup::group));
-            let candidate = Candidate::start(by, writer, guard, fitness, heartbeat, group);
-            candidate.set_reserve(self.reserve);
-            if lease.as_ref().is_some_and(|lease| !self.shared.contains(lease)) {
-                // Defer to other nodes until `assign_leases` knows where the Pods are.
-                candidate.set_participation(Participation::Waits);
-            }
+
+            let candidate = self.start_candidate(config, store, lease.as_ref());
             self.candidates.insert(lease, candidate);
         }
     }
 
+    fn stop_unwanted(&mut self, wanted: &BTreeSet<Key>) {
+        for (lease, candidate) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease))
+        {
+            candidate.retire();
+            if lease.is_none_or(|lease| self.shared.contains(&lease)) {
+                tokio::spawn(candidate.stop());
+            } else {
+                // A legacy agent that still sees the Service would take a released Lease, and answer at once.
+                candidate.abandon();
+            }
+        }
+    }
+
+    fn start_candidate(
+        &self,
+        config: &Config,
+        store: ElectionStore,
+        lease: Option<&LeaseName>,
+    ) -> Candidate {
+        let guard = self.shard_count_guard(&store);
+        let writer = self.new_writer(lease, guard.is_some());
+        let carrier = Carrier::new(self.link_down_policy);
+        let is_eligible = self.is_eligible && has_local_interface(config, lease);
+        let heartbeat = self.heartbeat.clone();
+        let group = self.group().map(AgentGroup::group);
+
+        let candidate =
+            Candidate::start(store, writer, guard, carrier, is_eligible, heartbeat, group);
+        candidate.set_reserve(self.reserve);
+        if lease.is_some_and(|lease| !self.shared.contains(lease)) {
+            // Defer to other nodes until `assign_leases` knows where the Pods are.
+            candidate.set_participation(Participation::Waits);
+        }
+        candidate
+    }
+
+    fn new_writer(&self, lease: Option<&LeaseName>, is_guarded: bool) -> Writer {
+        let fence = self.fence.clone();
+        let registry = self.registry.as_ref().map(|registry| registry.handle(lease));
+
+        // Only the main Lease lists the verified addresses and the agents.
+        if lease.is_some() {
+            return Writer::new(fence, is_guarded, registry, None, None);
+        }
+        Writer::new(fence, is_guarded, registry, Some(self.verified.clone()), self.group().cloned())
+    }
+
     fn group(&self) -> Option<&AgentGroup> {
-        self.group.as_ref().map(|it| &it.handle)
+        self.group.as_ref().map(|tasks| &tasks.handle)
     }
 
     fn set_links(&self, config: &Config, links: &Links) {
@@ -231,73 +269,106 @@ impl Candidates {
         }
     }
 
-    fn set_participations(&self, parts: BTreeMap<LeaseName, Participation>) {
-        for (lease, part) in parts {
+    fn set_participations(&self, participations: BTreeMap<LeaseName, Participation>) {
+        for (lease, participation) in participations {
             if let Some(candidate) = self.candidates.get(&self.candidacy.by.key(lease)) {
-                candidate.set_participation(part);
+                candidate.set_participation(participation);
             }
         }
     }
 
     /// The guard against `svc_leases` mismatches; `None` unless the Lease is a Service shard.
-    fn shard_count_guard(&self, by: &ElectionStore) -> Option<Guard> {
-        let (ElectionStore::Lease { settings, .. }, Some(rebalancer)) =
-            (by, &self.assignment.rebalancer)
-        else {
-            return None;
-        };
-        let leases = rebalancer.leases();
+    fn shard_count_guard(&self, store: &ElectionStore) -> Option<Guard> {
+        let ElectionStore::Lease { settings, .. } = store else { return None };
+        let leases = self.assignment.rebalancer.as_ref()?.leases();
         if !leases.names().any(|lease| lease == settings.lease) {
             return None;
         }
+
         let timeout = settings.timing.request();
         let inspector = ShardChecker::new(leases.clone(), settings.server.clone(), timeout);
-        let is_first = settings.lease == leases.first;
-        let under = self
-            .first_shard
-            .clone()
-            .filter(|_| !is_first)
-            .map(|first_shard| (leases.number, first_shard));
-        Some(Guard { inspector, under })
+        let required_count = match &self.first_shard {
+            Some(first_shard) if settings.lease != leases.first => {
+                Some(RequiredCount { number: leases.number, first_shard: first_shard.clone() })
+            }
+            _ => None,
+        };
+        Some(Guard { inspector, required_count })
     }
 
     fn assign_leases(&mut self) {
         let store = &self.candidacy.by;
-        let parts = self.assignment.participations(store, |lease| {
+        let participations = self.assignment.participations(store, |lease| {
             self.candidates.get(&store.key(lease.clone()))?.holder()
         });
-        self.set_participations(parts);
+        self.set_participations(participations);
+    }
+
+    /// Lets the health of this node's API server decide about the main Lease.
+    fn apply_server_health(&mut self, config: &Config, priority: Priority<'_>) {
+        let Some(check) = plan::local_server(config) else { return };
+        let Some(main) = self.candidates.get(&None) else { return };
+
+        // If all nodes announce the VIP, the health check controls each node's route instead.
+        if config.routing.is_some() && config.vips.records().any(|vip| vip.needs_local_server) {
+            return;
+        }
+
+        if let Some(group) = self.group() {
+            group.announce_reserves();
+        }
+
+        let situation = local_server::Situation {
+            health: priority.health.get(&check),
+            owns: main.owns(),
+            reaches_api: self.group().is_none_or(AgentGroup::reaches_api),
+            has_better_peer: self.group().and_then(AgentGroup::has_better_owner),
+            check_time: check.how.period + check.how.timeout,
+        };
+        let participation = self.server.participation(situation, Instant::now());
+        if config.features.preferred_node.is_none() {
+            main.set_participation(participation);
+        }
+
+        if participation == Participation::Leaves && self.server_participation != participation {
+            warn!(
+                "the local API server failed its health check; releasing the VIP to another node"
+            );
+        }
+        self.server_participation = participation;
     }
 
     /// Applies `cp_preferred_node` to the main Lease, unless this node's API server decides.
-    fn prefer(&mut self, config: &Config) {
-        let Some((preferred, main)) =
-            config.features.preferred_node.as_ref().zip(self.candidates.get(&None))
-        else {
-            return;
-        };
-        let (holder, Placement { peers, forwards, .. }) =
-            (main.holder(), &self.assignment.placement);
+    fn apply_preference(&mut self, config: &Config) {
+        let Some(preferred) = &config.features.preferred_node else { return };
+        let Some(main) = self.candidates.get(&None) else { return };
+
+        let holder = main.holder();
+        let placement = &self.assignment.placement;
         let situation = Situation {
             host: self.candidacy.by.node(),
             holder: holder.as_deref(),
             is_absent: self.group().is_some_and(|group| group.misses(&preferred.name)),
-            can_succeed: *forwards && peers.contains(&preferred.name),
+            can_succeed: placement.forwards && placement.peers.contains(&preferred.name),
         };
-        let part = self.preference.participation(preferred, situation, Instant::now());
-        main.set_participation(if self.server_part == Participation::Takes {
-            part
+        let participation = self.preference.participation(preferred, situation, Instant::now());
+
+        if self.server_participation == Participation::Takes {
+            main.set_participation(participation);
         } else {
-            self.server_part
-        });
+            main.set_participation(self.server_participation);
+        }
     }
 
     /// A warning if the current holder's `svc_leases` differs from this node's.
     fn shard_count_warning(&self) -> Option<String> {
         let number = self.assignment.rebalancer.as_ref()?.leases().number;
         let first_shard = self.first_shard.as_ref()?.borrow();
-        let ShardCount { holder, number: other } =
-            first_shard.as_ref().filter(|first_shard| first_shard.number != number)?;
+        let ShardCount { holder, number: other } = first_shard.as_ref()?;
+        if *other == number {
+            return None;
+        }
+
         let who = if holder.is_empty() { "(unknown node)" } else { holder };
         Some(format!(
             "this node owns no Service addresses: it has svc_leases={number}, but their owner \
@@ -313,15 +384,16 @@ impl Election for Candidates {
             group.configure(config);
         }
         self.groups.configure(&config.vips, self.registry.is_some());
-        let (groups, none) = (self.groups.by_lease.clone(), CowSet::new());
-        let vips = |lease: &Key| groups.get(lease).unwrap_or(&none);
+
         // A VIP ends under its old Lease before it starts under the new one.
-        self.candidates.iter().for_each(|(lease, candidate)| candidate.keep_only(vips(lease)));
+        for (lease, candidate) in &self.candidates {
+            candidate.keep_only(&self.groups.vips_of(lease));
+        }
         if let Some(registry) = &mut self.registry {
             registry.configure(config);
         }
         if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
-            self.verified.configure(vips(&None).iter());
+            self.verified.configure(self.groups.vips_of(&None).iter());
         }
 
         self.assignment.own = own_leases(config, &self.shared);
@@ -333,30 +405,34 @@ impl Election for Candidates {
         self.is_placement_due = true;
 
         self.sync_candidates(config);
-        self.candidates
-            .iter()
-            .for_each(|(lease, candidate)| candidate.update_vips(vips(lease).clone()));
+        for (lease, candidate) in &self.candidates {
+            candidate.update_vips(self.groups.vips_of(lease));
+        }
     }
 
     fn settle(&mut self, config: &Config) {
         let Some(registry) = &self.registry else { return };
         let mut ownership = registry.ownership.lock();
         ownership.refresh();
-        let mut parts = ownership.companion_parts();
+        let mut participations = ownership.companion_parts();
         drop(ownership);
+
         // A Service's `leaseName` must not affect who holds a Lease that others depend on.
-        parts.retain(|lease, _| {
-            !self.shared.contains(lease) && self.candidacy.by.key(lease.clone()).is_some()
-        });
-        self.set_participations(parts);
+        participations.retain(|lease, _| !self.shared.contains(lease) && self.key(lease).is_some());
+
+        self.set_participations(participations);
         self.sync_candidates(config);
     }
 
     fn standings(&self, config: &Config) -> VipRoles {
-        let by_lease = self.candidates.iter().map(|(lease, it)| (lease.clone(), it.role()));
-        let mut last = self.standings.lock().unwrap_or_else(PoisonError::into_inner);
-        let grants = self.registry.as_ref().map(|it| it.ownership.lock().grants().clone());
-        last.update(by_lease.collect(), &config.vips, grants)
+        let mut cache = self.roles.lock().unwrap_or_else(PoisonError::into_inner);
+        let grants = self.registry.as_ref().map(Registry::grants);
+
+        let mut by_lease = BTreeMap::new();
+        for (lease, candidate) in &self.candidates {
+            by_lease.insert(lease.clone(), candidate.role());
+        }
+        cache.update(by_lease, &config.vips, grants)
     }
 
     fn holds(&self, lease: Option<&LeaseName>) -> bool {
@@ -365,7 +441,9 @@ impl Election for Candidates {
 
     fn summary(&self) -> Summary {
         let now = Instant::now();
-        let links = self.candidates.values().filter_map(|it| it.carrier.changes_in(now));
+        let timeouts =
+            self.candidates.values().filter_map(|candidate| candidate.carrier.changes_in(now));
+
         Summary {
             can_hand_over: self.candidates.values().any(Candidate::owns),
             leads: self.candidates.get(&None).map(Candidate::owns),
@@ -373,7 +451,7 @@ impl Election for Candidates {
             first_epoch: 0,
             seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
             notice: self.shard_count_warning().or_else(|| self.registry.as_ref()?.notice()),
-            changes_in: links.min(),
+            changes_in: timeouts.min(),
         }
     }
 
@@ -382,7 +460,7 @@ impl Election for Candidates {
         // etcd needs the kernel fence, because peers take over as soon as the lease ends. A Kubernetes Lease leaves
         // the owner time to step down.
         let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
-        self.able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
+        self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.set_links(config, eligibility.links);
         self.follow_carriers(config, &eligibility);
     }
@@ -390,32 +468,12 @@ impl Election for Candidates {
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
         // Ignore `degraded`: if all candidates were degraded, all would wait for each other.
         self.reserve = priority.catching_up;
-        self.candidates.values().for_each(|candidate| candidate.set_reserve(self.reserve));
-        // If all nodes announce the VIP, the health check controls each node's route instead.
-        let is_elected =
-            || config.routing.is_none() || !config.vips.records().any(|it| it.needs_local_server);
-        let check = plan::local_server(config).filter(|_| is_elected());
-        let Some((check, main)) = check.zip(self.candidates.get(&None)) else {
-            return self.prefer(config);
-        };
-        self.group().into_iter().for_each(AgentGroup::announce_reserves);
-        let situation = local_server::Situation {
-            health: priority.health.get(&check),
-            owns: main.owns(),
-            reaches_api: self.group().is_none_or(AgentGroup::reaches_api),
-            has_better_peer: self.group().and_then(AgentGroup::has_better_owner),
-            check_time: check.how.period + check.how.timeout,
-        };
-        let part = self.server.participation(situation, Instant::now());
-        if config.features.preferred_node.is_none() {
-            main.set_participation(part);
+        for candidate in self.candidates.values() {
+            candidate.set_reserve(self.reserve);
         }
-        if std::mem::replace(&mut self.server_part, part) != part && part == Participation::Leaves {
-            warn!(
-                "the local API server failed its health check; releasing the VIP to another node"
-            );
-        }
-        self.prefer(config);
+
+        self.apply_server_health(config, priority);
+        self.apply_preference(config);
     }
 
     fn set_placement(&mut self, placement: Placement) {
@@ -444,19 +502,20 @@ impl Election for Candidates {
     fn tick<'a>(&'a mut self, config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
         Box::pin(async {
             self.assign_leases();
-            self.prefer(config);
+            self.apply_preference(config);
         })
     }
 
     fn changed(&mut self, LoopIteration { began, ended }: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            sleep_until(ended + MAX_DEBOUNCE.min((ended - began) * DEBOUNCE_FACTOR)).await;
-            let any = (!self.candidates.is_empty())
-                .then(|| select_all(self.candidates.values_mut().map(|it| Box::pin(it.changed()))));
+            let debounce = MAX_DEBOUNCE.min((ended - began) * DEBOUNCE_FACTOR);
+            sleep_until(ended + debounce).await;
+
+            let registry_changed =
+                OptionFuture::from(self.registry.as_mut().map(Registry::changed));
             tokio::select! {
-                Some(_) = OptionFuture::from(any) => {}
-                Some(()) = OptionFuture::from(self.registry.as_mut().map(Registry::changed)) => {}
-                else => std::future::pending().await,
+                () = any_changed(&mut self.candidates) => {}
+                Some(()) = registry_changed => {}
             }
         })
     }
@@ -464,16 +523,30 @@ impl Election for Candidates {
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             join_all(self.candidates.into_values().map(Candidate::stop)).await;
-            OptionFuture::from(self.group.map(GroupTasks::stop)).await;
+            if let Some(group) = self.group {
+                group.stop().await;
+            }
         })
     }
 }
 
+/// Waits until the state of any candidate has changed. Cancel safe.
+async fn any_changed(candidates: &mut BTreeMap<Key, Candidate>) {
+    if candidates.is_empty() {
+        return std::future::pending().await;
+    }
+
+    let changes = candidates.values_mut().map(|candidate| Box::pin(candidate.changed()));
+    select_all(changes).await;
+}
+
 /// Maps each per-Service Lease name to the Service's name and UID.
-fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
-    let services = config.services.values();
-    let of = |it: &Arc<config::Service>| {
-        (LeaseName::of_service(&it.name), (Arc::clone(&it.name.name), Arc::clone(&it.uid)))
-    };
-    services.map(of).collect()
+fn services_by_lease(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
+    let mut services = HashMap::new();
+    for service in config.services.values() {
+        let name = Arc::clone(&service.name.name);
+        let uid = Arc::clone(&service.uid);
+        services.insert(LeaseName::of_service(&service.name), (name, uid));
+    }
+    services
 }
