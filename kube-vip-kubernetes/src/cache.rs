@@ -198,15 +198,15 @@ where
     O: kube::Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
     let page = Arc::new(AtomicU32::new(PAGE_SIZE));
-    let next = Arc::clone(&page);
-    let events = relist::watch(server, relist::Connection::Shared, move |client| {
-        watcher(api(client), config.clone().page_size(next.load(Ordering::Relaxed)))
-    });
-    let too_long = ResponseTooLarge.to_string();
-    events.inspect(move |event| {
-        if event.as_ref().is_err_and(|error| *error == too_long) {
-            page.store(SMALL_PAGE_SIZE, Ordering::Relaxed);
-        }
+    relist::watch(server, relist::Connection::Shared, move |client| {
+        let page = Arc::clone(&page);
+        let config = config.clone().page_size(page.load(Ordering::Relaxed));
+
+        watcher(api(client), config).inspect(move |event| {
+            if event.as_ref().is_err_and(ResponseTooLarge::has_caused) {
+                page.store(SMALL_PAGE_SIZE, Ordering::Relaxed);
+            }
+        })
     })
 }
 

@@ -17,6 +17,13 @@ type Answer = Response<Box<DynBody>>;
 #[error("response larger than 64 MiB; retrying with a smaller page size")]
 pub(crate) struct ResponseTooLarge;
 
+impl ResponseTooLarge {
+    pub(crate) fn has_caused(error: &impl std::error::Error) -> bool {
+        let mut causes = std::iter::successors(error.source(), |cause| cause.source());
+        causes.any(<dyn std::error::Error>::is::<Self>)
+    }
+}
+
 /// Limits the size of all responses except watches, which are unbounded streams.
 pub(super) struct ResponseLimitLayer;
 

@@ -4,7 +4,7 @@
 
 mod definitions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use kube_vip_common::stats::Reason;
@@ -16,8 +16,8 @@ use self::definitions::{
 };
 pub use self::definitions::{Definition, Kind, Metric};
 use super::{
-    BackendState, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole, SessionState,
-    Status, XdpMode,
+    BackendState, Condition, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole,
+    SessionState, Status, XdpMode,
 };
 use crate::features;
 
@@ -35,17 +35,16 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
 
 pub(super) fn render(
     status: &Status,
-    conditions: &[super::Condition],
+    conditions: &[Condition],
     details: bool,
 ) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
 
-    let labels =
-        conditions.iter().map(|each| [each.code.name(), each.severity.name(), each.effect.name()]);
-    page.put(
-        CONDITION,
-        std::collections::BTreeSet::from_iter(labels).into_iter().map(|labels| (labels, 1.0)),
-    )?;
+    let mut kinds = BTreeSet::new();
+    for Condition { code, severity, effect, .. } in conditions {
+        kinds.insert([code.name(), severity.name(), effect.name()]);
+    }
+    page.put(CONDITION, kinds.into_iter().map(|labels| (labels, 1.0)))?;
 
     let node = status.host.as_str();
     let build = if cfg!(debug_assertions) { "debug" } else { "release" };

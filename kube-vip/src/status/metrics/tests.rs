@@ -75,7 +75,7 @@ fn the_page_has_exactly_the_defined_metrics() {
     let routing = Some(RoutingStatus { table: None, drained: false, routers: vec![router] });
     let mut status = example();
     status.frontends[0].backends[1].connections.problem =
-        Some(crate::status::Topic::Backend.error("", ""));
+        Some(crate::status::Code::HandshakesFail.about("", "").error_if(true).into());
     let egress = r#"[{"service": "a/b", "address": "10.0.0.1", "pods": [], "ports": 0, "error": "no ports"}]"#;
     status.egress = serde_json::from_str(egress).unwrap();
     let page = page(
