@@ -80,7 +80,7 @@ async fn run(
             }
             Err(ErrorKind::ConnectionRefused) => counts.refused += 1,
             Err(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof) => {
-                counts.cut_off += 1
+                counts.cut_off += 1;
             }
             Err(_) => counts.unanswered += 1,
         }

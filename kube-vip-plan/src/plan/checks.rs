@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use kube_vip_quorum::readiness::CheckResult;
 
-use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer};
+use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer, Probe};
 use crate::view::{Check, Health};
 
 /// All configured health checks, deduplicated.
@@ -80,4 +80,23 @@ pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>
         let check = Check { backend, how: how.clone() };
         health.get(&check).is_some_and(Health::is_unreachable)
     })
+}
+
+/// The regular backends whose check does nothing but connect to the balanced port.
+pub fn checked_by_connecting(config: &Config, balancer: &LoadBalancer) -> Vec<SocketAddr> {
+    let options = config.options_of(&balancer.name);
+
+    let mut addresses = Vec::new();
+    for backend in balancer.backends.iter() {
+        let Some(check) = of(config, balancer, backend) else { continue };
+        let how = &check.how;
+        let only_connects =
+            how.probe == Probe::Tcp && how.test().is_none() && how.trust().is_none() && !how.held;
+        let is_backup = options.backup_rank(&check.backend).is_some();
+
+        if only_connects && !is_backup && check.address() == check.backend {
+            addresses.push(check.backend);
+        }
+    }
+    addresses
 }

@@ -82,16 +82,17 @@ pub mod publish {
     pub use crate::status::{
         AgentHealth, AgentSocket, Answer, BackendPath, BackendState, BackendStatus, ClientsPath,
         ClientsStatus, ConfigStatus, ConflictStatus, ConnectionStatus, DataPlaneKind,
-        DataPlaneStatus, EgressMode, FailoverStatus, FenceStatus, FenceStrength, Finding,
-        FrontendStatus, HandshakeStatus, HealthStatus, HttpQuery, HttpServer, InstanceLock,
-        KubernetesStatus, LeaseStatus, LockError, LongStatus, OutageRule, OutageStatus, Overview,
-        Parts, PeerPath, PeerStatus, ProcessStatus, ProxyBackendStatus, ProxyStatus,
-        QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
-        Reply, ReplyDeviceStatus, Request, RequestError, RequestStatus, RouteStatus, RouterStatus,
-        RoutingStatus, ServiceProblem, ServiceStatus, SessionState, Severity, SocketError, Status,
-        Style, TableStatus, Topic, TrackerStatus, UplinkStatus, VipLocks, VipStatus, VrrpStatus,
-        WatchStatus, XdpMode, copy_json, dump, fetch, fetch_findings, fetch_service, instances,
-        left_instances, metrics, order, remove_left, render, silence,
+        DataPlaneStatus, EgressMode, FailoverDelay, FailoverStatus, FenceStatus, FenceStrength,
+        Finding, FrontendStatus, HandshakeStatus, HealthStatus, HttpQuery, HttpServer,
+        InstanceLock, KubernetesStatus, LeaseStatus, LockError, LongStatus, OutageRule,
+        OutageStatus, Overview, Parts, PeerPath, PeerStatus, ProcessStatus, ProxyBackendStatus,
+        ProxyStatus, QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus,
+        ReplicationStatus, Reply, ReplyDeviceStatus, Request, RequestError, RequestStatus,
+        RouteStatus, RouterStatus, RoutingStatus, ServiceProblem, ServiceStatus, SessionState,
+        Severity, SocketError, Status, Style, TableStatus, Topic, TrackerStatus, UplinkStatus,
+        VipLocks, VipStatus, VrrpStatus, WatchStatus, XdpMode, copy_json, dump, fetch,
+        fetch_findings, fetch_service, instances, left_instances, metrics, order, remove_left,
+        render, silence,
     };
 
     #[deprecated = "renamed to `HttpServer`"]

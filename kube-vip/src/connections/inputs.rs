@@ -10,7 +10,7 @@ use kube_vip_kubernetes::services::Name;
 use super::Port;
 use super::report::Target;
 use crate::config::{Config, Service, ServicePorts, TransportAddr};
-use crate::plan::{DataPlane, ForwardingPath, Frontend, Vip};
+use crate::plan::{self, DataPlane, ForwardingPath, Frontend, Vip};
 use crate::view::{ProxyPorts, View};
 
 pub(crate) type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
@@ -142,6 +142,20 @@ impl Inputs {
         let pods =
             ready.map(|it| backend((it.address, it.port).into(), it.node, is_here(it.node), true));
         pods.chain([(address, proxy)]).collect()
+    }
+
+    /// The backends that only a plain TCP check keeps out. A client's connection tests as much as that check does.
+    pub(super) fn reserves(&self, port: Port) -> Vec<SocketAddr> {
+        let Some(frontend) = self.frontends.get(&port.key()) else { return Vec::new() };
+        let mut balancers = self.config.load_balancers.iter();
+        let balancer = balancers.find(|balancer| balancer.name == frontend.name);
+        let (Port::Tcp(_), Some(balancer)) = (port, balancer) else { return Vec::new() };
+
+        let mut reserves = plan::checked_by_connecting(&self.config, balancer);
+        reserves.retain(|address| {
+            frontend.backends.get(address).is_some_and(|backend| backend.excluded)
+        });
+        reserves
     }
 
     /// The host that probes a backend, and whose verdict counts.

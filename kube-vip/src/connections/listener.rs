@@ -47,7 +47,8 @@ pub(super) async fn probe(
         return Err(fault);
     }
 
-    let is_urgent = inputs.may_exclude(port) && inputs.backends(port).len() > 1;
+    let is_urgent =
+        inputs.may_exclude(port) && inputs.backends(port).len() + inputs.reserves(port).len() > 1;
     let result = match port {
         Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
             match tcp(backend.address, Some(vip.ip()), is_urgent).await {

@@ -15,6 +15,10 @@ const LISTENER_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between probes for withheld refusals, which clients can cause at any rate.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The pause between probes of a TCP port that refuses. If the next server of a rolling restart stops, this one's
+/// return must be known before clients retransmit.
+const REFUSED_INTERVAL: Duration = Duration::from_millis(400);
+
 /// A trace changes the ruleset, so the pause between two grows while their result stays the same.
 const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(60);
@@ -260,8 +264,11 @@ impl Schedule {
         for entry in self.0.values_mut().filter(|entry| entry.is_urgent) {
             entry.listener.refresh(URGENT_INTERVAL, now);
         }
-        for entry in self.0.values_mut().filter(|entry| entry.is_alarm()) {
+        for ((port, _), entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
             match entry.listener.result {
+                Some(Err(Fault::Refused)) if !port.is_udp() => {
+                    entry.listener.refresh(REFUSED_INTERVAL, now);
+                }
                 Some(Err(_)) => entry.listener.refresh(LISTENER_INTERVAL, now),
                 _ => entry.path.refresh(entry.path.backoff(), now),
             }

@@ -1,6 +1,6 @@
 //! The verdicts of all hosts, and their effect on the tables. No I/O: hosts with the same reports agree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -15,6 +15,8 @@ use crate::status::{Condition, Severity};
 pub(crate) struct Verdicts {
     ports: BTreeMap<Port, BTreeMap<SocketAddr, Judgement>>,
     alarms: BTreeMap<Port, bool>,
+    /// The frontends whose backends all refuse, so that their [reserves](Inputs::reserves) take over.
+    refusing: BTreeSet<Port>,
     /// The nodes that forward to no Pod.
     pub(crate) faulty_nodes: BTreeMap<String, Fault>,
     /// A peer has shown that it forwards.
@@ -49,6 +51,13 @@ impl Verdicts {
         for (port, judgements) in &mut merged.ports {
             let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
             compare(judgements, may_exclude.then(|| backends[port].len() / 2));
+
+            let refusals = judgements
+                .values()
+                .filter(|judgement| judgement.evidence.verdict == Verdict::Fails(Fault::Refused));
+            if may_exclude && refusals.count() == backends[port].len() {
+                merged.refusing.insert(*port);
+            }
         }
         merged
     }
@@ -89,7 +98,7 @@ impl Verdicts {
             judgements(port)
                 .map(move |(address, it)| (port, address, it.effect, it.evidence.verdict.failure()))
         });
-        (alarms.collect::<Vec<_>>(), &self.faulty_nodes, self.has_working_peer)
+        (alarms.collect::<Vec<_>>(), &self.refusing, &self.faulty_nodes, self.has_working_peer)
     }
 
     /// The planned frontends, without failing backends and paths.
@@ -125,10 +134,22 @@ impl Verdicts {
             let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
             backends.insert(port.address(), proxy);
         } else {
-            judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
-            for (address, backend) in &mut backends {
-                backend.excluded |= self.is_excluded((port, *address));
+            if self.refusing.contains(&port) {
+                let reserves = inputs.reserves(port);
+                if reserves.is_empty() {
+                    return None;
+                }
+                for (address, backend) in &mut backends {
+                    backend.excluded &= !reserves.contains(address);
+                    backend.excluded |= self.verdict(port, *address).is_some();
+                }
+            } else {
+                judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
+                for (address, backend) in &mut backends {
+                    backend.excluded |= self.is_excluded((port, *address));
+                }
             }
+
             // The plan may be newer than the verdicts.
             backends
                 .values()
@@ -174,10 +195,10 @@ impl Verdicts {
     }
 
     pub(super) fn without_exclusions(mut self) -> Self {
-        self.ports
-            .values_mut()
-            .flatten()
-            .for_each(|(_, judgement)| judgement.effect = Effect::None);
+        self.refusing.clear();
+        for (_, judgement) in self.ports.values_mut().flatten() {
+            judgement.effect = Effect::None;
+        }
         self
     }
 }

@@ -78,13 +78,13 @@ pub(super) fn session_affinity(cluster: &mut Services) -> Result<()> {
 }
 
 /// One backend is on the agent's host, and the other is reached by NAT.
-fn start_agent(lab: &Lab, more: &str) -> Result<Agent> {
+fn start_agent(lab: &Lab, check: &str, more: &str) -> Result<Agent> {
     let backends = lab::backends([lab.host("n1"), lab.host("x1")], BACKEND_PORT);
     let backends =
         Vec::from_iter(backends.iter().map(|backend| format!("{{address: '{}'}}", backend.ip())));
     let config = format!(
         "{{interface: eth0, singleNode: true, vip: [{}, '{}'], loadBalancers: [{{port: 80, bindToVip: true, \
-         healthCheck: {{type: none}}, backendPort: {BACKEND_PORT}, backends: [{}]}}], {more}}}",
+         healthCheck: {{{check}}}, backendPort: {BACKEND_PORT}, backends: [{}]}}], {more}}}",
         VIPS[0],
         VIPS[1],
         backends.join(", ")
@@ -124,7 +124,7 @@ fn expect_prompt_refusals(lab: &Lab) -> Result<()> {
 fn a_refusal_is_withheld_only_while_a_retry_can_help() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
     let client = lab.host("c1");
-    let mut agent = start_agent(&lab, "")?;
+    let mut agent = start_agent(&lab, "type: none", "")?;
 
     for (stopped, other) in [("x1", "n1"), ("n1", "x1")] {
         let server = Server::on_port(lab.host(stopped), BACKEND_PORT)?;
@@ -143,7 +143,7 @@ fn a_refusal_is_withheld_only_while_a_retry_can_help() -> Result<()> {
     println!("outlier detection is off");
     let _local = Server::on_port(lab.host("n1"), BACKEND_PORT)?;
     agent.stop()?;
-    agent = start_agent(&lab, "outlierDetection: false")?;
+    agent = start_agent(&lab, "type: none", "outlierDetection: false")?;
     expect_prompt_refusals(&lab)?;
     let status = agent.status()?;
     ensure!(
@@ -153,7 +153,7 @@ fn a_refusal_is_withheld_only_while_a_retry_can_help() -> Result<()> {
     println!("the backend passes its probe, so the second refusal is final");
     let remote = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
     agent.stop()?;
-    agent = start_agent(&lab, "")?;
+    agent = start_agent(&lab, "type: none", "")?;
     expect_reached(&lab, "x1")?;
     set_firewall(
         lab.host("n1"),
@@ -171,4 +171,32 @@ fn a_refusal_is_withheld_only_while_a_retry_can_help() -> Result<()> {
     agent.process().kill()?;
     drop(remote);
     expect_prompt_refusals(&lab)
+}
+
+#[test]
+fn a_rolling_restart_of_two_servers_refuses_no_client() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
+    let mut servers = vec![
+        Server::on_port(lab.host("n1"), BACKEND_PORT)?,
+        Server::on_port(lab.host("x1"), BACKEND_PORT)?,
+    ];
+
+    // With the check, the first server is still waiting for `rise` when the second stops.
+    for check in ["type: none", "type: tcp, period: 500ms, fall: 3, rise: 5"] {
+        println!("{check}");
+        let mut agent = start_agent(&lab, check, "")?;
+        expect_reached(&lab, "n1")?;
+        expect_reached(&lab, "x1")?;
+
+        expect_no_refusal(lab.host("c1"), VIPS, || {
+            for (host, downtime) in [("n1", 2500), ("x1", 900)] {
+                servers.remove(0);
+                sleep(Duration::from_millis(downtime));
+                servers.push(Server::on_port(lab.host(host), BACKEND_PORT)?);
+            }
+            Ok(())
+        })?;
+        agent.stop()?;
+    }
+    Ok(())
 }

@@ -42,6 +42,7 @@ pub(crate) struct Prober {
     tls: Option<tls::Settings>,
     /// For a database whose check leaves the use of TLS open.
     tls_choice: Option<TlsChoice>,
+    mysql_user: databases::mysql::UnknownUser,
     held: Option<Stream>,
     api_server: Option<Readiness>,
 }
@@ -60,6 +61,7 @@ impl Prober {
             check: check.clone(),
             tls: tls_settings(check),
             tls_choice: has_choice.then(TlsChoice::default),
+            mysql_user: databases::mysql::UnknownUser::default(),
             held: None,
             api_server: api_server::readiness(check),
         }
@@ -182,7 +184,13 @@ impl Prober {
             }
             (_, Some(Test::MySql { user })) => {
                 *stage = "mysql".into();
-                Box::pin(databases::mysql::check(stream, user.as_deref(), tls)).await
+                Box::pin(databases::mysql::check(
+                    stream,
+                    user.as_deref(),
+                    &mut self.mysql_user,
+                    tls,
+                ))
+                .await
             }
             (_, Some(Test::PostgreSql { user })) => {
                 *stage = "postgresql".into();

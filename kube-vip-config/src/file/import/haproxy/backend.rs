@@ -137,7 +137,13 @@ impl Choice {
             match (balance.peek(1), balance.peek(2)) {
                 ("" | "roundrobin" | "static-rr", _) => {}
                 (random, _) if random.starts_with("random") => {}
-                ("source", _) | ("hash", "src") => choice.has_affinity = true,
+                ("source", _) | ("hash", "src") => {
+                    choice.has_affinity = true;
+                    balance.differs(
+                        "a client does not return to a server that has recovered, and may get other servers on the \
+                         ports of other sections; to prevent the latter, give them one `affinityGroup`",
+                    );
+                }
                 ("leastconn", _) => choice.algorithm = Some("leastconn"),
                 ("first", _) if !lines.iter().any(|it| it.has("maxconn")) => {
                     servers.iter_mut().skip(1).for_each(|it| it.is_backup = true);

@@ -47,6 +47,12 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
     {
         server.line.differs("the check verifies no certificate; set `caFile` for that");
     }
+    if connection.is_tls {
+        server.line.differs(
+            "the check needs TLS 1.3, or 1.2 with ECDHE; use `type: tls-hello` for an older server",
+        );
+    }
+
     let period = server.time("inter")?.unwrap_or(Duration::from_secs(2));
     let timeout = backend.get("timeout check").map(|it| it.parse::<Time>(2)).transpose()?;
     let is_http = option.is_some_and(|option| option.is("option httpchk"));

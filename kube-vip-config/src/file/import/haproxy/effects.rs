@@ -28,7 +28,8 @@ const NOTICEABLE: [(&str, &str); 10] = [
     (
         "timeout connect|contimeout|retries|retry-on|redispatch|option redispatch",
         "a connection goes to another server if one refuses it (in the kernel, after a second) or is silent \
-         (after up to 4 s), but never to the same one again; servers on another kube-vip host need `secretFile` for that",
+         (after up to 4 s), and its affinity moves along; a backup or a single server is not retried; this needs \
+         eBPF or the TCP proxy, and `secretFile` for servers on another kube-vip host",
     ),
     ("maxconn", UNLIMITED),
     ("hash-*", "clients are hashed to other servers than before"),

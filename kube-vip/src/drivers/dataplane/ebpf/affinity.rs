@@ -167,6 +167,9 @@ impl Sessions {
             records.visits(delivered, |flow, server, seen| {
                 found.extend(session(flow, server, seen).filter(|it| ports.contains(&it.port)));
             })?;
+            if !delivered {
+                self.table_state().remove_superseded(&mut found);
+            }
             self.note(found, delivered);
         }
         self.expire();
@@ -220,6 +223,20 @@ impl Sessions {
 }
 
 impl SessionTable {
+    /// A NAT flow has the time of its last packet, so an old connection looks like the client's latest. It must not
+    /// take the client away from a backend that serves.
+    fn remove_superseded(&self, nat_sessions: &mut Vec<Session>) {
+        let mut serving = BTreeMap::new();
+        nat_sessions.retain(|session| {
+            let Some(clients) = self.ports.get(&session.port) else { return true };
+            let Some(last) = clients.last.get(&session.client) else { return true };
+
+            let serving = serving.entry(session.port).or_insert_with(|| clients.serving_backends());
+            let may_move = last.server == session.server || !serving.contains(&last.server);
+            may_move && serving.contains(&session.server)
+        });
+    }
+
     /// Records sessions, and returns whether `AFFINITIES` needs an update.
     fn record_sessions(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
         let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
@@ -312,6 +329,12 @@ impl LastConnection {
 }
 
 impl Clients {
+    fn serving_backends(&self) -> HashSet<SocketAddr> {
+        let entries = self.recipe.iter().flat_map(|recipe| recipe.entries());
+        let serving = entries.filter(|entry| entry.weight > 0 && !entry.is_down);
+        serving.map(|entry| SocketAddr::new(entry.address, entry.port)).collect()
+    }
+
     fn has_backend(&self, server: SocketAddr) -> bool {
         let Some(recipe) = &self.recipe else { return true };
         recipe.entries().any(|entry| SocketAddr::new(entry.address, entry.port) == server)
@@ -457,6 +480,20 @@ mod tests {
         let again = Session { seen: 200_000, ..first };
         sessions.note([again], true);
         assert_eq!(sessions.news(), [again]);
+    }
+
+    #[test]
+    fn a_nat_flow_moves_a_client_only_off_a_backend_that_does_not_serve() {
+        let (sessions, came) = visited(&[1]);
+        let [stayed, moved] =
+            [1, 2].map(|number| Session { server: server(number), seen: 200, ..came[0] });
+
+        for (servers, expected) in [(&[1, 2][..], stayed), (&[2], moved)] {
+            sessions.configure_frontend(PORT, DAY, &recipe(servers));
+            let mut found = vec![stayed, moved];
+            sessions.table_state().remove_superseded(&mut found);
+            assert_eq!(found, [expected]);
+        }
     }
 
     #[test]

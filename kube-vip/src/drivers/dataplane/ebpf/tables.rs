@@ -146,10 +146,13 @@ impl TableSpec {
         let mut serving = self.entries().filter(|entry| entry.weight > 0);
         let Some(first) = serving.next() else { return false };
 
+        // A backend that is down may have returned.
+        if serving.next().is_some() || self.entries().any(|entry| entry.is_down) {
+            return true;
+        }
+
         // A peer with an older table still reaches a draining local backend.
-        serving.next().is_some()
-            || first.node != THIS_NODE
-                && self.entries().any(|entry| entry.node == THIS_NODE && !entry.is_down)
+        first.node != THIS_NODE && self.entries().any(|entry| entry.node == THIS_NODE)
     }
 
     /// The inputs that peers used before this host joined; `None` if it has no backend.

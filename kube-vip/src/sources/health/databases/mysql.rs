@@ -32,13 +32,30 @@ const TLS_ERRORS: [u16; 2] = [1045, 3159];
 /// An account may have several authentication plugins.
 const MAX_SWITCHES: usize = 4;
 
+/// The user of a check that has none.
+///
+/// MySQL gives an unknown user a random plugin, and remembers it (`decoy_user` in `sql_authentication.cc`). It logs a
+/// warning for each use of `sha256_password`, so a name that gets this plugin is given up.
+#[derive(Default)]
+pub(in super::super) struct UnknownUser(u8);
+
+impl UnknownUser {
+    fn name(&self) -> String {
+        match self.0 {
+            0 => String::new(),
+            number => format!("kube-vip-{number}"),
+        }
+    }
+}
+
 /// Passes on a greeting or, with a user, if that user is admitted without a password.
 pub(in super::super) async fn check(
     stream: &mut Stream,
     user: Option<&str>,
+    unknown_user: &mut UnknownUser,
     tls: Option<&Tls>,
 ) -> io::Result<()> {
-    let mut session = Session { stream, sequence: 0 };
+    let mut session = Session { stream, sequence: 0, has_deprecated_plugin: false };
     let greeting = session.read().await?;
     if greeting.first() != Some(&PROTOCOL_VERSION) {
         return Err(io::Error::other("not a MySQL greeting"));
@@ -55,7 +72,11 @@ pub(in super::super) async fn check(
         tls.start(session.stream).await?;
     }
 
-    let login = session.log_in(capabilities, user.unwrap_or_default()).await;
+    let login = session.log_in(capabilities, user.unwrap_or(&unknown_user.name())).await;
+    if session.has_deprecated_plugin {
+        unknown_user.0 = unknown_user.0.wrapping_add(1);
+    }
+
     if let Some(tls) = tls
         && !offers_tls
     {
@@ -81,6 +102,7 @@ struct Session<'a> {
     stream: &'a mut Stream,
     /// The number of the next packet in either direction.
     sequence: u8,
+    has_deprecated_plugin: bool,
 }
 
 impl Session<'_> {
@@ -96,7 +118,10 @@ impl Session<'_> {
                     let _ = self.write(&[COM_QUIT]).await;
                     return Ok(());
                 }
-                [AUTH_SWITCH, plugin @ ..] => self.write(empty_password(plugin)).await?,
+                [AUTH_SWITCH, plugin @ ..] => {
+                    self.has_deprecated_plugin |= plugin.starts_with(b"sha256_password");
+                    self.write(empty_password(plugin)).await?;
+                }
                 _ => break,
             }
         }

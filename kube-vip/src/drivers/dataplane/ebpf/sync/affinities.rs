@@ -116,17 +116,18 @@ impl MapSync {
         }
 
         let id = self.frontends.get_or_take(&(entries.port, size), "frontends")?;
-        let used: usize = self.affinities.written.values().map(BTreeMap::len).sum();
+        let mut used: usize = self.affinities.written.values().map(BTreeMap::len).sum();
         let written = self.affinities.written.entry((entries.port, id)).or_default();
 
         let mut new = Vec::new();
         for (client, affinity) in &entries.by_client {
-            if used + new.len() >= CLIENTS {
-                break;
+            match written.get(client) {
+                Some(known) if known == affinity => continue,
+                Some(_) => {}
+                None if used >= CLIENTS => continue,
+                None => used += 1,
             }
-            if written.get(client) != Some(affinity) {
-                new.push((*client, *affinity));
-            }
+            new.push((*client, *affinity));
         }
 
         let keys: Vec<_> = new.iter().map(|(client, _)| key(*client, id)).collect();

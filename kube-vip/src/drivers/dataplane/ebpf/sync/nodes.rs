@@ -30,6 +30,12 @@ impl<'a> HopEncoder<'a> {
         Self { desired, default_source: local_hop.map(|hop| hop.mac).unwrap_or_default() }
     }
 
+    fn nat_entry(&self, name: &str, hop: &NextHop) -> Node {
+        let hop = self.encode(Some(hop));
+        let (v4, v6) = first_addresses(self.desired.hop_sources.get(name).into_iter().flatten());
+        Node { hop4: hop, hop6: hop, v4, v6, ..Node::default() }
+    }
+
     fn encode(&self, hop: Option<&NextHop>) -> Hop {
         let Some(hop) = hop else { return Hop::default() };
         let source = uplink_mac(self.desired, hop).unwrap_or(self.default_source);
@@ -80,6 +86,7 @@ impl MapSync {
     ) -> Result<(), SyncError> {
         let encoder = HopEncoder::new(desired);
         self.adopt_nodes(desired);
+        self.adopt_hops(desired, &encoder);
         self.inherited_hops.expire(Instant::now());
         self.omitted_paths = 0;
 
@@ -216,26 +223,26 @@ impl MapSync {
         encoder: &HopEncoder<'_>,
     ) -> Result<(), SyncError> {
         for (name, hop) in &desired.hops {
-            let hop = encoder.encode(Some(hop));
-            let sources = desired.hop_sources.get(name).into_iter().flatten();
-            let (v4, v6) = first_addresses(sources);
-            let value = Node { hop4: hop, hop6: hop, v4, v6, ..Node::default() };
-
-            let leftover = self.leftover_nodes.iter().find(|(_, old)| **old == value);
-            if let Some((&id, _)) = leftover {
-                self.leftover_nodes.remove(&id);
-                self.nodes.adopt(name.clone(), id);
+            if let Some(id) = self.take_node_id(name) {
+                self.write_node(maps, id, encoder.nat_entry(name, hop))?;
             }
-
-            let Some(id) = self.take_node_id(name) else { continue };
-            self.write_node(maps, id, value)?;
         }
         Ok(())
     }
 
+    /// Restores the ids of a previous agent's NAT next hops, before a new host can take one.
+    fn adopt_hops(&mut self, desired: &DataPlane, encoder: &HopEncoder<'_>) {
+        for (name, hop) in &desired.hops {
+            let entry = encoder.nat_entry(name, hop);
+            if let Some((&id, _)) = self.leftover_nodes.iter().find(|(_, old)| **old == entry) {
+                self.leftover_nodes.remove(&id);
+                self.nodes.adopt(name.clone(), id);
+            }
+        }
+    }
+
     /// Restores the node ids of a previous agent. Unmatched ids stay reserved until nothing references them.
     fn adopt_nodes(&mut self, desired: &DataPlane) {
-        // `add_hops` adopts the NAT next hops.
         let hosts: Vec<_> =
             self.leftover_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
         if hosts.is_empty() {
