@@ -1,10 +1,10 @@
 //! Determines a Service's addresses from its annotation, spec and status.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use kube_vip_kubernetes::services::{Ingress, IngressPort, Service};
 
-use super::quota::{MAX_NAMES_PER_NAMESPACE, counted as annotated};
+use super::quota::{MAX_NAMES_PER_NAMESPACE, annotated};
 use crate::config::{ServiceCondition, unfit_as_vip};
 use crate::plan::features;
 use crate::sources::dns::Names;
@@ -19,7 +19,7 @@ pub(super) fn names(service: &Service) -> impl Iterator<Item = &str> {
 /// that it does not cover, the status. Empty if none has been allocated yet.
 ///
 /// If a name does not resolve, the addresses in the status are used and the error is returned with them.
-pub(super) fn of(
+pub(super) fn resolve(
     service: &Service,
     names: &Names,
 ) -> Result<(Vec<IpAddr>, Option<ServiceCondition>), ServiceCondition> {
@@ -28,90 +28,160 @@ pub(super) fn of(
     if !is_annotated {
         words.extend(service.address.as_deref());
     }
-    let (mut vips, mut lost): (Vec<IpAddr>, _) = (Vec::new(), None);
+
+    let mut vips = Vec::new();
+    let mut dns_error = None;
     for word in words {
-        let found = match word.parse::<IpAddr>() {
+        if let Ok(vip) = word.parse::<IpAddr>() {
             // Normalise IPv4-mapped IPv6 addresses.
-            Ok(vip) => vec![check(vip.to_canonical())?],
-            Err(_) if is_annotated && looks_like_a_name(word) => {
-                let place = names.get(word).cloned().unwrap_or_default();
-                if place.addresses.is_empty() {
-                    lost = Some(not_found(word, place.trouble));
-                }
-                place.addresses
+            let vip = check(vip.to_canonical())?;
+            extend_unique(&mut vips, &[vip]);
+        } else if is_annotated && looks_like_a_name(word) {
+            let resolution = names.get(word).cloned().unwrap_or_default();
+            if resolution.addresses.is_empty() {
+                dns_error = Some(not_found(word, resolution.trouble));
             }
-            Err(_) => {
-                return Err(refused(format!(
-                    "invalid address {}: expected an IP address or a DNS name",
-                    quote(word)
-                )));
-            }
-        };
-        for vip in found {
-            if !vips.contains(&vip) {
-                vips.push(vip);
-            }
+            extend_unique(&mut vips, &resolution.addresses);
+        } else {
+            let why =
+                format!("invalid address {}: expected an IP address or a DNS name", quote(word));
+            return Err(refused(why));
         }
     }
-    if !is_annotated || lost.is_some() {
-        let in_status = service.ingress.iter().filter_map(Ingress::address);
-        let in_status = in_status
-            .filter(|it| Some(*it) != features::external_address(service))
-            .map(|address| address.to_canonical());
-        let given = vips.clone();
-        vips.extend(in_status.filter(|it| !given.iter().any(|own| own.is_ipv4() == it.is_ipv4())));
+
+    if !is_annotated || dns_error.is_some() {
+        vips.extend(other_families_in_status(service, &vips));
     }
+
     vips.shrink_to_fit();
-    Ok((vips, lost))
+    Ok((vips, dns_error))
+}
+
+fn extend_unique(vips: &mut Vec<IpAddr>, new: &[IpAddr]) {
+    for vip in new {
+        if !vips.contains(vip) {
+            vips.push(*vip);
+        }
+    }
+}
+
+/// The addresses in the Service's status whose family none of `vips` has.
+fn other_families_in_status(service: &Service, vips: &[IpAddr]) -> Vec<IpAddr> {
+    let mut addresses = Vec::new();
+    for address in in_status(service) {
+        if Some(address) == features::external_address(service) {
+            continue;
+        }
+
+        let address = address.to_canonical();
+        if !has_family_of(vips, address) {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
+/// Whether one of `addresses` has the same IP version as `other`.
+pub(super) fn has_family_of(addresses: &[IpAddr], other: IpAddr) -> bool {
+    addresses.iter().any(|address| address.is_ipv4() == other.is_ipv4())
+}
+
+pub(super) fn in_status(service: &Service) -> impl Iterator<Item = IpAddr> {
+    service.ingress.iter().filter_map(Ingress::address)
+}
+
+/// Formats addresses as the value of an annotation.
+pub(super) fn join(addresses: &[IpAddr]) -> String {
+    let words: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    words.join(",")
 }
 
 /// The status of an admitted Service that waits for endpoints. `None` if other Services hold all its ports.
 pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<Ingress>> {
-    let ports = service.ports.iter().map(|it| IngressPort { port: it.port, protocol: it.protocol });
-    let ports: Vec<IngressPort> = ports.collect();
-    let entry = |vip: &IpAddr| Ingress { place: vip.to_string().into(), ports: ports.clone() };
-    (!ports.is_empty()).then(|| vips.iter().map(entry).collect())
+    if service.ports.is_empty() {
+        return None;
+    }
+
+    let ports: Vec<IngressPort> = service
+        .ports
+        .iter()
+        .map(|port| IngressPort { port: port.port, protocol: port.protocol })
+        .collect();
+    let status = vips
+        .iter()
+        .map(|vip| Ingress { place: vip.to_string().into(), ports: ports.clone() })
+        .collect();
+    Some(status)
 }
 
 /// Whether the Service already has this status. Another load balancer's entries, which list no ports, count: it may
 /// still be running, and would revert a change.
 pub(super) fn is_published(service: &Service, status: &[Ingress]) -> bool {
-    let matches = |(old, new): (&Ingress, &Ingress)| {
-        old.place == new.place && (old.ports.is_empty() || old.ports == new.ports)
-    };
-    service.ingress.len() == status.len() && service.ingress.iter().zip(status).all(matches)
+    if service.ingress.len() != status.len() {
+        return false;
+    }
+
+    service.ingress.iter().zip(status).all(|(old, new)| {
+        let ports_match = old.ports.is_empty() || old.ports == new.ports;
+        old.place == new.place && ports_match
+    })
 }
 
 /// The status to write for a refused Service: only the addresses that are recorded nowhere else. `None` if nothing
 /// would be removed, or if another controller wrote the status.
 pub(super) fn corrected_status(service: &Service) -> Option<Vec<Ingress>> {
-    // A Service that never had an owner has no `vipHost`, but unlike other load balancers, kube-vip lists ports.
-    let lists_ports = |it: &Ingress| it.address().is_some() && !it.ports.is_empty();
-    if service.annotations.get("vipHost").is_none() && !service.ingress.iter().all(lists_ports) {
+    if !has_kube_vip_status(service) {
         return None;
     }
+
+    let mut kept = Vec::new();
     let is_annotated = annotated(service).next().is_some();
-    let own = service.address.as_ref().and_then(|text| text.parse::<IpAddr>().ok());
-    let own = own.map(|address| address.to_canonical());
-    let is_only_here = |entry: &&Ingress| match (entry.address(), own) {
-        (address @ Some(_), _) if address == features::external_address(service) => false,
-        (Some(address), Some(own)) => address.is_ipv4() != own.is_ipv4(),
-        _ => true,
-    };
-    let left = service.ingress.iter().filter(|entry| !is_annotated && is_only_here(entry));
-    let left: Vec<Ingress> = left.cloned().collect();
-    (left.len() < service.ingress.len()).then_some(left)
+    if !is_annotated {
+        for entry in &service.ingress {
+            if is_only_in_status(service, entry) {
+                kept.push(entry.clone());
+            }
+        }
+    }
+
+    if kept.len() == service.ingress.len() {
+        return None;
+    }
+    Some(kept)
+}
+
+fn has_kube_vip_status(service: &Service) -> bool {
+    if service.annotations.get("vipHost").is_some() {
+        return true;
+    }
+
+    // A Service that never had an owner has no `vipHost`, but unlike other load balancers, kube-vip lists ports.
+    service.ingress.iter().all(|entry| entry.address().is_some() && !entry.ports.is_empty())
+}
+
+/// Whether `entry` is neither the Service's external address nor in the family of its `spec.loadBalancerIP`.
+fn is_only_in_status(service: &Service, entry: &Ingress) -> bool {
+    let Some(address) = entry.address() else { return true };
+    if Some(address) == features::external_address(service) {
+        return false;
+    }
+
+    let Some(in_spec) = &service.address else { return true };
+    let Ok(in_spec) = in_spec.parse::<IpAddr>() else { return true };
+    address.is_ipv4() != in_spec.to_canonical().is_ipv4()
 }
 
 fn check(vip: IpAddr) -> Result<IpAddr, ServiceCondition> {
     if vip.is_unspecified() {
         return Err(refused(format!("{vip} has not been replaced by a leased address")));
     }
-    let is_for_all = matches!(vip, IpAddr::V4(v4) if v4.is_broadcast());
-    match unfit_as_vip(vip).or(is_for_all.then_some("broadcast")) {
-        Some(kind) => Err(refused(format!("{vip} is a {kind} address, which no Service can have"))),
-        None => Ok(vip),
-    }
+
+    let kind = match unfit_as_vip(vip) {
+        Some(kind) => kind,
+        None if vip == Ipv4Addr::BROADCAST => "broadcast",
+        None => return Ok(vip),
+    };
+    Err(refused(format!("{vip} is a {kind} address, which no Service can have")))
 }
 
 fn refused(why: String) -> ServiceCondition {
@@ -120,10 +190,10 @@ fn refused(why: String) -> ServiceCondition {
 
 fn not_found(name: &str, why: Option<String>) -> ServiceCondition {
     let waits = why.is_none();
-    let none = || {
+    let why = why.unwrap_or_else(|| {
         format!("no answer yet; at most {MAX_NAMES_PER_NAMESPACE} names per namespace are resolved")
-    };
-    let why = why.unwrap_or_else(none);
+    });
+
     ServiceCondition {
         reason: "NameNotFound",
         text: format!("failed to resolve {name}: {why}"),
@@ -158,7 +228,7 @@ mod tests {
         let of = |annotation: &str, own: Option<&str>, status: &[&str]| {
             let service =
                 Service { address: own.map(str::to_owned), ..service(annotation, status) };
-            let (found, lost) = of(&service, &Names::new()).unwrap();
+            let (found, lost) = resolve(&service, &Names::new()).unwrap();
             assert_eq!(lost, None);
             found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
@@ -220,13 +290,13 @@ mod tests {
             ),
             ("new.example", &[], &[], Some(true)),
         ] {
-            let (found, why) = of(&service(annotation, in_status), &names).unwrap();
+            let (found, why) = resolve(&service(annotation, in_status), &names).unwrap();
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected, "{annotation}");
             assert_eq!(why.map(|why| why.waits), error, "{annotation}");
         }
         for word in ["10.0.0.300", "a b", "127.0.0.1", "::ffff:127.0.0.1", "255.255.255.255"] {
-            assert_eq!(of(&service(word, &[]), &names).unwrap_err().reason, "AddressRefused");
+            assert_eq!(resolve(&service(word, &[]), &names).unwrap_err().reason, "AddressRefused");
         }
     }
 }

@@ -9,14 +9,16 @@ use super::link_addresses::LinkAddresses;
 /// Up to this size all nodes are probed, which also finds agents that cannot annotate their Node.
 const SMALL_CLUSTER: usize = 32;
 
-/// The same while no agent has done so, which suggests that none is permitted to.
+/// Replaces [`SMALL_CLUSTER`] while no agent has annotated its Node, which suggests that none is permitted to.
 const UNANNOTATED_CLUSTER: usize = 250;
 
 /// `published` has every node with an annotation, even while its agent restarts.
 pub(super) fn nodes(own: &str, nodes: &Nodes, published: &LinkAddresses) -> BTreeSet<String> {
-    if nodes.len() <= if published.is_empty() { UNANNOTATED_CLUSTER } else { SMALL_CLUSTER } {
+    let max_probed = if published.is_empty() { UNANNOTATED_CLUSTER } else { SMALL_CLUSTER };
+    if nodes.len() <= max_probed {
         return BTreeSet::new();
     }
+
     nodes.keys().filter(|name| *name != own && !published.contains_key(*name)).cloned().collect()
 }
 

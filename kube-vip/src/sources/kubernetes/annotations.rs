@@ -7,23 +7,31 @@ use crate::text::{nearest, quote};
 
 /// One warning for each unknown or invalid annotation.
 pub(super) fn warnings(service: &Service) -> impl Iterator<Item = ServiceCondition> {
-    let unknown = service.unknown.iter().map(|name| {
+    let annotations = &service.annotations;
+    let mut messages = Vec::new();
+
+    for name in &service.unknown {
         let why = match nearest(name, Annotations::NAMES) {
             Some(meant) => format!("is not known; did you mean kube-vip.io/{meant}?"),
             None => "is not known".to_owned(),
         };
-        format!("the annotation kube-vip.io/{name} {why}")
-    });
-    let unclear = service.annotations.invalid_switches().map(|(name, text)| {
-format!(
-            "the annotation kube-vip.io/{name} is {}, which is neither true nor false, so it is ignored",
-            quote(text))
-    });
-    let is_alone =
-        service.annotations.is_on("egress-strict") && !service.annotations.is_on("egress");
-    let alone = is_alone
-        .then(|| "kube-vip.io/egress-strict has no effect; also set kube-vip.io/egress".to_owned());
-    unknown.chain(unclear).chain(alone).map(|why| ServiceCondition::new("AnnotationUnclear", why))
+        messages.push(format!("the annotation kube-vip.io/{name} {why}"));
+    }
+
+    for (name, text) in annotations.invalid_switches() {
+        messages.push(format!(
+            "the annotation kube-vip.io/{name} is {}, which is neither true nor false, so it is \
+             ignored",
+            quote(text)
+        ));
+    }
+
+    if annotations.is_on("egress-strict") && !annotations.is_on("egress") {
+        let message = "kube-vip.io/egress-strict has no effect; also set kube-vip.io/egress";
+        messages.push(message.to_owned());
+    }
+
+    messages.into_iter().map(|message| ServiceCondition::new("AnnotationUnclear", message))
 }
 
 #[cfg(test)]

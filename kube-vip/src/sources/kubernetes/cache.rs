@@ -30,14 +30,12 @@ pub(super) struct CacheEntry {
 impl CacheEntry {
     /// Whether this entry was derived from exactly these objects.
     pub(super) fn is_derived_from(&self, service: &Arc<Service>, slices: &[Arc<Slice>]) -> bool {
-        Arc::ptr_eq(&self.service, service)
-            && self.slices.len() == slices.len()
-            && self.slices.iter().zip(slices).all(|(old, new)| Arc::ptr_eq(old, new))
+        Arc::ptr_eq(&self.service, service) && all_ptr_eq(&self.slices, slices)
     }
 }
 
 impl Cache {
-    pub(super) fn of(&self, name: &Name) -> Option<&CacheEntry> {
+    pub(super) fn get(&self, name: &Name) -> Option<&CacheEntry> {
         self.services.get(name)
     }
 
@@ -48,15 +46,17 @@ impl Cache {
         ours: &[(&Name, &Arc<Service>)],
         spare: Option<usize>,
     ) {
-        let are_most = 2 * changed.len() > self.services.len();
+        let most_have_changed = 2 * changed.len() > self.services.len();
         self.services.extend(changed);
-        if are_most {
+        if most_have_changed {
             pack(&mut self.services);
         }
+
         if self.services.len() > ours.len() {
             let ours: HashSet<&Name> = ours.iter().map(|(name, _)| *name).collect();
             self.services.retain(|name, _| ours.contains(name));
         }
+
         self.spare = spare;
     }
 
@@ -79,31 +79,52 @@ impl Cache {
         name: &Name,
         slices: &[Arc<Slice>],
     ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
-        // This agent does not serve the Service.
-        let Some(known) = self.services.get_mut(name) else { return Some(Vec::new()) };
-        let evaluated = known.evaluated.as_ref()?;
-        let is_balanced = |it: &Arc<LoadBalancer>| it.protocol != Protocol::Sctp;
-        if !slices.iter().any(|it| it.serves()) || !known.balancers.iter().all(is_balanced) {
+        let Some(entry) = self.services.get_mut(name) else {
+            // This agent does not serve the Service.
+            return Some(Vec::new());
+        };
+        let evaluated = entry.evaluated.as_ref()?;
+        if !affects_only_backends(slices, &entry.balancers) {
             return None;
         }
-        // A rejected slice must be reported on its Service, which takes a full evaluation.
-        if slices.iter().any(|it| matches!(it.lacks, Some(Omission::Sense(_) | Omission::Room))) {
-            return None;
-        }
-        let (mut changed, mut balancers) = (Vec::new(), known.balancers.clone());
+
+        let mut changed = Vec::new();
+        let mut balancers = entry.balancers.clone();
         let mut spare = self.spare?;
-        for (port, balancer) in known.service.ports.iter().zip(&mut balancers) {
+        for (port, balancer) in entry.service.ports.iter().zip(&mut balancers) {
             let backends = backends(port, slices);
             if backends == balancer.backends {
                 continue;
             }
+
             spare = (spare + balancer.backends.len()).checked_sub(backends.len())?;
             *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
-            let address = |vip| ((vip, balancer.port, balancer.protocol), Arc::clone(balancer));
-            changed.extend(evaluated.vips.iter().copied().map(address));
+            for vip in &evaluated.vips {
+                let address = (*vip, balancer.port, balancer.protocol);
+                changed.push((address, Arc::clone(balancer)));
+            }
         }
+
         self.spare = Some(spare);
-        (known.slices, known.balancers) = (slices.into(), balancers);
+        entry.slices = slices.into();
+        entry.balancers = balancers;
         Some(changed)
     }
+}
+
+fn affects_only_backends(slices: &[Arc<Slice>], balancers: &[Arc<LoadBalancer>]) -> bool {
+    if !slices.iter().any(|slice| slice.serves()) {
+        return false;
+    }
+    if balancers.iter().any(|balancer| balancer.protocol == Protocol::Sctp) {
+        return false;
+    }
+
+    // A rejected slice must be reported on its Service, which takes a full evaluation.
+    !slices.iter().any(|slice| matches!(slice.lacks, Some(Omission::Sense(_) | Omission::Room)))
+}
+
+/// [`Arc::ptr_eq`] for lists.
+pub(super) fn all_ptr_eq<T>(old: &[Arc<T>], new: &[Arc<T>]) -> bool {
+    old.len() == new.len() && old.iter().zip(new).all(|(old, new)| Arc::ptr_eq(old, new))
 }

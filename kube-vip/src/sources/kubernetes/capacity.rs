@@ -62,37 +62,61 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
 }
 
 /// The limits for an agent that serves no Services.
-pub(super) fn of_api_servers(limits: &Limits, balances: bool) -> Limits {
+pub(super) fn for_api_servers(limits: &Limits, balances: bool) -> Limits {
     let flows = if balances { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
     let limits = Limits { flows, half_open: flows, nat: flows, grows: true, ..limits.clone() };
-    match balances {
-        true => limits,
-        false => Limits { frontends: UNUSED_ENTRIES, backends: UNUSED_ENTRIES, ..limits },
+    if balances {
+        return limits;
     }
+
+    Limits { frontends: UNUSED_ENTRIES, backends: UNUSED_ENTRIES, ..limits }
 }
 
 /// Like [`default_limits`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.
-pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
+pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
     let limits = default_limits(limits);
     let Some((services, slices)) = known else { return limits };
-    let mut all: HashMap<&str, (usize, usize)> = HashMap::new();
+
+    let demand = total_demand(services, slices);
+    let frontends = map_size(limits.frontends, demand.frontends);
+    let pod_backends = map_size(for_pods(&limits) as u32, demand.backends);
+    Limits { frontends, backends: pod_backends.saturating_add(frontends), ..limits }
+}
+
+#[derive(Default)]
+struct Demand {
+    frontends: usize,
+    backends: usize,
+}
+
+/// The map entries that the Services need, with each namespace's contribution capped.
+fn total_demand(services: &Services, slices: &Slices) -> Demand {
+    let mut by_namespace: HashMap<&str, Demand> = HashMap::new();
     for (name, service) in services.iter() {
-        let served = slices.of(name).iter().map(|slice| slice.ports.len() * slice.backends.len());
-        let (ports, backends) = all.entry(&name.namespace).or_default();
+        let demand = by_namespace.entry(&name.namespace).or_default();
         // Assume dual-stack.
-        *ports += 2 * service.ports.len();
-        *backends += served.sum::<usize>();
+        demand.frontends += 2 * service.ports.len();
+        for slice in slices.of(name) {
+            demand.backends += slice.ports.len() * slice.backends.len();
+        }
     }
-    let ports = all.values().map(|(ports, _)| (*ports).min(MAX_FRONTENDS_PER_NAMESPACE)).sum();
-    let backends =
-        all.values().map(|(_, backends)| (*backends).min(MAX_BACKENDS_PER_NAMESPACE)).sum();
-    let capacity = |usual: u32, need: usize| match need > usual as usize / 4 * 3 {
-        true => u32::try_from((2 * need).next_power_of_two()).unwrap_or(u32::MAX),
-        false => usual,
-    };
-    let frontends = capacity(limits.frontends, ports);
-    let backends = capacity(for_pods(&limits) as u32, backends).saturating_add(frontends);
-    Limits { frontends, backends, ..limits }
+
+    let mut total = Demand::default();
+    for demand in by_namespace.values() {
+        total.frontends += demand.frontends.min(MAX_FRONTENDS_PER_NAMESPACE);
+        total.backends += demand.backends.min(MAX_BACKENDS_PER_NAMESPACE);
+    }
+    total
+}
+
+fn map_size(default: u32, needed: usize) -> u32 {
+    let threshold = default as usize / 4 * 3;
+    if needed <= threshold {
+        return default;
+    }
+
+    let size = (2 * needed).next_power_of_two();
+    u32::try_from(size).unwrap_or(u32::MAX)
 }
 
 /// Counts the backends in use. Shared backends are deduplicated only once the plain sum reaches the capacity.
@@ -100,80 +124,113 @@ pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits
 pub(super) struct Backends {
     /// The sum over all ports, including duplicates.
     total: usize,
-    different: Option<HashSet<Server>>,
+    distinct: Option<HashSet<Server>>,
     /// The current Service's additions, for rollback.
-    new: New,
+    pending: Pending,
 }
 
 type Server = (Protocol, SocketAddr);
 
 #[derive(Default)]
-struct New {
+struct Pending {
     total: usize,
     ports: Vec<(Protocol, Arc<[Backend]>)>,
-    different: Vec<Server>,
+    distinct: Vec<Server>,
 }
 
 fn servers(protocol: Protocol, all: &[Backend]) -> impl Iterator<Item = Server> + '_ {
-    all.iter().map(move |it| (protocol, SocketAddr::new(it.address, it.port)))
+    all.iter().map(move |backend| (protocol, SocketAddr::new(backend.address, backend.port)))
 }
 
 impl Backends {
     /// A lower bound on the remaining capacity.
     pub(super) fn spare(&self, capacity: usize) -> usize {
-        if self.different.is_some() { 0 } else { capacity.saturating_sub(self.total + 1) }
+        if self.distinct.is_some() { 0 } else { capacity.saturating_sub(self.total + 1) }
     }
 
     /// Reserves a port's backends, or returns false if they do not fit. `others` are the ports of Services already
     /// added.
-    pub(super) fn take(
+    pub(super) fn reserve(
         &mut self,
         port: &LoadBalancer,
         others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
         capacity: usize,
     ) -> bool {
-        let (protocol, all, new) = (port.protocol, &port.backends, &mut self.new);
-        let total = self.total + all.len();
-        if self.different.is_none() && total < capacity {
-            self.total = total;
-            new.total += all.len();
-            new.ports.push((protocol, Arc::clone(all)));
-            return true;
+        let count = port.backends.len();
+        let total = self.total + count;
+
+        if self.distinct.is_none() && total < capacity {
+            self.pending.ports.push((port.protocol, Arc::clone(&port.backends)));
+        } else {
+            let fits = total < MAX_SHARING_FACTOR * capacity
+                && self.reserve_distinct(port, others, capacity);
+            if !fits {
+                return false;
+            }
         }
-        if total >= MAX_SHARING_FACTOR * capacity {
-            return false;
-        }
-        let different = self.different.get_or_insert_with(|| {
-            let others = others.values().filter(|port| !port.lacks_frontend());
-            let mut known: HashSet<Server> =
-                others.flat_map(|it| servers(it.protocol, &it.backends)).collect();
-            let added = new.ports.iter().flat_map(|(protocol, all)| servers(*protocol, all));
-            new.different.extend(added.filter(|it| known.insert(*it)));
-            known
-        });
-        let more: Vec<Server> =
-            servers(protocol, all).filter(|it| !different.contains(it)).collect();
-        if different.len() + more.len() >= capacity {
-            return false;
-        }
-        different.extend(&more);
-        new.different.extend(more);
+
         self.total = total;
-        new.total += all.len();
+        self.pending.total += count;
         true
     }
 
-    /// Commits the current Service's reservations if `stays`, and otherwise rolls them back.
-    pub(super) fn commit_or_roll_back(&mut self, stays: bool) {
-        let New { total, different, .. } = std::mem::take(&mut self.new);
-        if !stays {
-            self.total -= total;
-            if let Some(all) = &mut self.different {
-                for server in &different {
-                    all.remove(server);
+    /// Reserves the backends that no other port has, or returns false if they do not fit.
+    fn reserve_distinct(
+        &mut self,
+        port: &LoadBalancer,
+        others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
+        capacity: usize,
+    ) -> bool {
+        let distinct = self.distinct.get_or_insert_with(|| self.pending.deduplicate(others));
+        let added: Vec<Server> = servers(port.protocol, &port.backends)
+            .filter(|server| !distinct.contains(server))
+            .collect();
+        if distinct.len() + added.len() >= capacity {
+            return false;
+        }
+
+        distinct.extend(&added);
+        self.pending.distinct.extend(added);
+        true
+    }
+
+    /// Commits the current Service's reservations if `commit`, and otherwise rolls them back.
+    pub(super) fn commit_or_roll_back(&mut self, commit: bool) {
+        let pending = std::mem::take(&mut self.pending);
+        if commit {
+            return;
+        }
+
+        self.total -= pending.total;
+        if let Some(distinct) = &mut self.distinct {
+            for server in &pending.distinct {
+                distinct.remove(server);
+            }
+        }
+    }
+}
+
+impl Pending {
+    /// Returns all backends in use, and records which of them only the current Service has.
+    fn deduplicate(
+        &mut self,
+        others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
+    ) -> HashSet<Server> {
+        let mut in_use = HashSet::new();
+        for port in others.values() {
+            if !port.lacks_frontend() {
+                in_use.extend(servers(port.protocol, &port.backends));
+            }
+        }
+
+        for (protocol, backends) in &self.ports {
+            for server in servers(*protocol, backends) {
+                if in_use.insert(server) {
+                    self.distinct.push(server);
                 }
             }
         }
+        in_use
     }
 }
 
@@ -194,8 +251,9 @@ mod tests {
             let service = Service { ports: vec![port.clone()], ..Service::default() };
             (0..count).map(|it| (name(it), Arc::new(service.clone()))).collect()
         };
-        let frontends = |count| of(&limits, Some((&services(count), &Slices::default()))).frontends;
-        assert_eq!(of(&limits, None), default_limits(&limits));
+        let frontends =
+            |count| for_services(&limits, Some((&services(count), &Slices::default()))).frontends;
+        assert_eq!(for_services(&limits, None), default_limits(&limits));
         assert_eq!(
             [10, 1536, 1537].map(frontends),
             [DEFAULT_FRONTENDS, DEFAULT_FRONTENDS, 2 * DEFAULT_FRONTENDS]
@@ -217,7 +275,7 @@ mod tests {
         balancer.backends = (0..50).map(backend).collect();
         let (mut backends, mut others, capacity) = (Backends::default(), BTreeMap::new(), 100);
         let mut count = 0;
-        while backends.take(&balancer, &others, capacity) {
+        while backends.reserve(&balancer, &others, capacity) {
             count += 1;
             let vip = std::net::Ipv4Addr::from(count).into();
             others.insert((vip, 80, Protocol::Tcp), Arc::new(balancer.clone()));
@@ -227,7 +285,7 @@ mod tests {
 
     #[test]
     fn an_agent_that_balances_nothing_has_minimal_limits() {
-        let [idle, balancing] = [false, true].map(|it| of_api_servers(&Limits::default(), it));
+        let [idle, balancing] = [false, true].map(|it| for_api_servers(&Limits::default(), it));
         let sizes = |it: &Limits| [it.frontends, it.backends, it.flows, it.half_open, it.nat];
         assert_eq!(sizes(&idle), [UNUSED_ENTRIES; 5]);
         assert!(sizes(&balancing).iter().all(|size| *size >= 1024));

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::node::even_number;
 
+use super::addresses::has_family_of;
 use super::routing;
 use crate::config::vrrp::{Group, Tracked, Tracker, Vrrp};
 use crate::config::{
@@ -16,7 +17,7 @@ use crate::config::{
     Peer, Probe, Protocol, Quorum, Trust, Vip,
 };
 use crate::instance;
-use crate::settings::{Balancer, ControlPlane, ElectionBackend, Manager, Raft};
+use crate::settings::{ControlPlane, ElectionBackend, Manager, Raft};
 use crate::sources::dns::Names;
 use crate::sources::health::api_server::readyz;
 
@@ -40,10 +41,15 @@ pub(crate) struct Host {
 
 /// The addresses that the control plane's DNS names resolve to.
 pub(super) fn resolved_vips(manager: &Manager, names: &Names) -> Vec<IpAddr> {
-    let plane = manager.control_plane.iter();
-    let places = plane.flat_map(|plane| &plane.names).filter_map(|name| names.get(name));
-    let found: BTreeSet<IpAddr> = places.flat_map(|place| &place.addresses).copied().collect();
-    found.into_iter().collect()
+    let Some(plane) = &manager.control_plane else { return Vec::new() };
+
+    let mut vips = BTreeSet::<IpAddr>::new();
+    for name in &plane.names {
+        if let Some(resolution) = names.get(name) {
+            vips.extend(&resolution.addresses);
+        }
+    }
+    vips.into_iter().collect()
 }
 
 /// Builds and validates the configuration without Services. `nodes` may be empty, because the VIP must work while the
@@ -56,15 +62,17 @@ pub(super) fn config(
 ) -> Result<Config, ConfigError> {
     let plane = manager.control_plane.as_ref();
     let raft = plane.and_then(ControlPlane::raft);
-    let balanced = plane.and_then(|plane| Some((plane, plane.balancer.as_ref()?)));
-    let has_peers = balanced.is_some() || manager.services.is_some();
     let nodes = &deduplicate_addresses(nodes, manager, vips, host);
+    let balancer = load_balancer(manager, host, nodes);
+
+    let has_peers = balancer.is_some() || manager.services.is_some();
     let local_peer = Peer {
         id: manager.node.clone(),
         addresses: host.addresses.clone(),
         port: if has_peers { manager.peer_port } else { Peer::DEFAULT_PORT },
         pods: nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default(),
     };
+
     let mut local_server = local_server(manager, host);
     let election = match plane.map(|plane| &plane.agreement) {
         Some(ElectionBackend::Vrrp(group)) => vrrp(group, vips, local_server.take()),
@@ -73,17 +81,9 @@ pub(super) fn config(
         }
         _ => Election::Lease { keeps_address: manager.keeps_address },
     };
-    let vip = |address: &IpAddr| {
-        let named = plane.is_some_and(|plane| !plane.vips.contains(address));
-        let announce = plane.map(|plane| plane.announce).unwrap_or_default();
-        let holding = routing::control_plane_vip_device(manager, host.device.as_ref());
-        let needs_local_server = plane.is_some_and(|plane| !plane.elected);
-        let owner = if needs_local_server { Owner::Everyone } else { Owner::by(&election) };
-        (*address, Vip { announce, named, holding, needs_local_server, ..Vip::new(owner) })
-    };
-    let balancer = balanced.map(|(plane, balancer)| balance(manager, plane, balancer, host, nodes));
+
     let config = Config {
-        vips: vips.iter().map(vip).collect(),
+        vips: vips.iter().map(|vip| (*vip, vip_record(manager, host, &election, vip))).collect(),
         election,
         remote_peers: if has_peers { peers(manager, vips, host, nodes) } else { Vec::new() },
         start_as_leader: raft.is_some_and(|raft| may_bootstrap(manager, raft, nodes)),
@@ -99,11 +99,26 @@ pub(super) fn config(
         cgroup_root: manager.cgroup_root.clone(),
         ..Config::new(instance::file_name(&manager.instance), host.interface.clone(), local_peer)
     };
+
     let mut config = config.checked(NAME)?;
     if raft.is_some() {
         config.notices.extend(even_number(config.remote_peers.len() + 1));
     }
     Ok(config)
+}
+
+fn vip_record(manager: &Manager, host: &Host, election: &Election, address: &IpAddr) -> Vip {
+    let plane = manager.control_plane.as_ref();
+    let needs_local_server = plane.is_some_and(|plane| !plane.elected);
+    let owner = if needs_local_server { Owner::Everyone } else { Owner::by(election) };
+
+    Vip {
+        announce: plane.map(|plane| plane.announce).unwrap_or_default(),
+        named: plane.is_some_and(|plane| !plane.vips.contains(address)),
+        holding: routing::control_plane_vip_device(manager, host.device.as_ref()),
+        needs_local_server,
+        ..Vip::new(owner)
+    }
 }
 
 /// A node whose API server is down becomes the last resort or, since that needs preemption, ineligible.
@@ -117,6 +132,7 @@ fn vrrp(
         target: Tracked::Server(address, HealthCheck { held: false, ..check }),
         weight: if group.preempt_delay.is_some() { -i16::from(group.priority) } else { 0 },
     });
+
     let group =
         Group { vips: vips.to_vec(), track: tracker.into_iter().collect(), ..group.clone() };
     Election::Vrrp(Box::new(Vrrp { groups: vec![group], secret: None, discovered: true }))
@@ -124,75 +140,107 @@ fn vrrp(
 
 /// The other nodes that this one can reach, and the hosts of `vip_peers` that the API does not know.
 fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<Peer> {
-    let known = nodes.iter().map(|(name, node)| Peer {
-        id: name.clone(),
-        addresses: reachable_addresses(node, host),
-        port: manager.peer_port,
-        pods: pods(node, vips),
-    });
-    let raft = manager.control_plane.as_ref().and_then(ControlPlane::raft);
-    let given = raft.into_iter().flat_map(|raft| &raft.peers);
-    let all = known.chain(given.filter(|peer| !nodes.contains_key(&peer.id)).cloned());
-    all.filter(|peer| peer.id != manager.node && !peer.addresses.is_empty()).collect()
+    let mut peers = Vec::new();
+    for (name, node) in nodes {
+        peers.push(Peer {
+            id: name.clone(),
+            addresses: reachable_addresses(node, host),
+            port: manager.peer_port,
+            pods: pods(node, vips),
+        });
+    }
+
+    if let Some(raft) = manager.control_plane.as_ref().and_then(ControlPlane::raft) {
+        let unknown = raft.peers.iter().filter(|peer| !nodes.contains_key(&peer.id));
+        peers.extend(unknown.cloned());
+    }
+
+    peers.retain(|peer| peer.id != manager.node && !peer.addresses.is_empty());
+    peers
 }
 
 /// The local API server's health check. Needed if the VIP is not balanced, or if this node's route depends on it.
 fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
-    let plane = manager
-        .control_plane
-        .as_ref()
-        .filter(|plane| plane.balancer.is_none() || !plane.elected)?;
-    let mut address = SocketAddr::new(*host.addresses.first()?, plane.port);
-    let mut http = readyz();
-    let (mut period, mut timeout, mut fall) = (PERIOD, PERIOD / 2, FALL);
-    if let Some(wanted) = &plane.health {
-        // A host name may resolve to another node. For a routed VIP, probe this node with that name as `Host`.
-        let url: Uri = wanted.url.parse().ok()?;
-        let tls = url.scheme_str() == Some("https");
-        let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
-        let ip = match url.host()?.trim_matches(['[', ']']) {
-            "localhost" => Ipv4Addr::LOCALHOST.into(),
-            name if !plane.elected && name.parse::<IpAddr>().is_err() => {
-                http.host = Some(name.to_owned());
-                address.ip()
-            }
-            ip => ip.parse().ok()?,
-        };
-        address = SocketAddr::new(ip, port);
-        let trust = wanted.ca.clone().map_or(Trust::Anybody, Trust::CaFile);
-        let path = url.path_and_query().map_or("/", |it| it.as_str()).to_owned();
-        http = HttpProbe { path, status: (200, 200), tls: tls.then_some(trust), ..http };
-        (period, timeout, fall) = (wanted.period, wanted.timeout, wanted.failures);
+    let plane = manager.control_plane.as_ref()?;
+    if plane.balancer.is_some() && plane.elected {
+        return None;
     }
-    let probe = Probe::Http(http);
-    let timeout = timeout.min(period);
-    Some((
-        address,
-        HealthCheck { probe, period, timeout, fall, rise: 1, held: true, ..HealthCheck::TCP },
-    ))
+
+    let node_address = *host.addresses.first()?;
+    if plane.health.is_some() {
+        return configured_check(plane, node_address);
+    }
+
+    let check = http_check(readyz(), PERIOD, PERIOD / 2, FALL);
+    Some((SocketAddr::new(node_address, plane.port), check))
+}
+
+/// The health check from the settings; `None` if its URL is unusable.
+fn configured_check(
+    plane: &ControlPlane,
+    node_address: IpAddr,
+) -> Option<(SocketAddr, HealthCheck)> {
+    let health = plane.health.as_ref()?;
+    let url: Uri = health.url.parse().ok()?;
+    let is_tls = url.scheme_str() == Some("https");
+
+    let trust = health.ca.clone().map_or(Trust::Anybody, Trust::CaFile);
+    let path = url.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+    let mut probe =
+        HttpProbe { path, status: (200, 200), tls: is_tls.then_some(trust), ..readyz() };
+
+    let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+    let ip = match url.host()?.trim_matches(['[', ']']) {
+        "localhost" => Ipv4Addr::LOCALHOST.into(),
+        // A host name may resolve to another node. For a routed VIP, probe this node with that name as `Host`.
+        name if !plane.elected && name.parse::<IpAddr>().is_err() => {
+            probe.host = Some(name.to_owned());
+            node_address
+        }
+        ip => ip.parse().ok()?,
+    };
+
+    let check = http_check(probe, health.period, health.timeout, health.failures);
+    Some((SocketAddr::new(ip, port), check))
+}
+
+fn http_check(probe: HttpProbe, period: Duration, timeout: Duration, fall: u32) -> HealthCheck {
+    HealthCheck {
+        probe: Probe::Http(probe),
+        period,
+        timeout: timeout.min(period),
+        fall,
+        rise: 1,
+        held: true,
+        ..HealthCheck::TCP
+    }
 }
 
 /// A node's Pod CIDRs: at most one per family, excluding any that contains a VIP.
 fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
-    let of = |v4: bool| {
-        let fits = |it: &&IpNet| {
-            it.addr().is_ipv4() == v4
-                && it.prefix_len() > 0
-                && !vips.iter().any(|vip| it.contains(vip))
-        };
-        node.pods.iter().find(fits).map(IpNet::trunc)
-    };
-    [of(true), of(false)].into_iter().flatten().collect()
+    let mut ipv4 = None;
+    let mut ipv6 = None;
+    for network in &node.pods {
+        if network.prefix_len() == 0 || vips.iter().any(|vip| network.contains(vip)) {
+            continue;
+        }
+
+        let first = if network.addr().is_ipv4() { &mut ipv4 } else { &mut ipv6 };
+        first.get_or_insert(network.trunc());
+    }
+
+    ipv4.into_iter().chain(ipv6).collect()
 }
 
 /// Whether this node may bootstrap the Raft cluster: a lone node with `vip_startleader`, or else the oldest Node, on
 /// which all agents agree. The quorum still checks for an existing cluster first.
 fn may_bootstrap(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
-    let oldest = nodes.iter().min_by_key(|(name, node)| (&node.created, *name));
-    match oldest {
-        Some((name, _)) if nodes.len() > 1 || !raft.first => *name == manager.node,
-        _ => raft.first,
+    if raft.first && nodes.len() <= 1 {
+        return true;
     }
+
+    let oldest = nodes.iter().min_by_key(|(name, node)| (&node.created, *name));
+    oldest.is_some_and(|(name, _)| *name == manager.node)
 }
 
 /// Removes VIPs and duplicates from the nodes' addresses. The newest Node keeps a duplicate, because a node that was
@@ -201,6 +249,7 @@ fn deduplicate_addresses(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host
     let mut taken: BTreeSet<IpAddr> = vips.iter().chain(&host.addresses).copied().collect();
     let mut newest: Vec<_> = nodes.iter().collect();
     newest.sort_by(|(_, a), (_, b)| b.created.cmp(&a.created));
+
     let mut distinct = Nodes::new();
     for (name, node) in newest {
         let mut node = node.clone();
@@ -214,36 +263,43 @@ fn deduplicate_addresses(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host
 
 /// The node's addresses in the families that this host also has.
 fn reachable_addresses(node: &Node, host: &Host) -> Vec<IpAddr> {
-    let has = |it: &&IpAddr| host.addresses.iter().any(|own| own.is_ipv4() == it.is_ipv4());
-    node.addresses.iter().filter(has).copied().collect()
+    node.addresses
+        .iter()
+        .copied()
+        .filter(|address| has_family_of(&host.addresses, *address))
+        .collect()
 }
 
-fn balance(
-    manager: &Manager,
-    plane: &ControlPlane,
-    balancer: &Balancer,
-    host: &Host,
-    nodes: &Nodes,
-) -> LoadBalancer {
+/// The API servers as backends. Those on nodes that are not Ready are drained.
+fn api_servers(manager: &Manager, port: u16, host: &Host, nodes: &Nodes) -> Vec<Backend> {
     // During bootstrap no node is Ready, because the CNI plugin is installed later.
-    let serving = || nodes.iter().filter(|(_, node)| node.control_plane);
-    let any_ready = serving().any(|(_, node)| node.ready);
-    let mut servers: Vec<(IpAddr, bool)> = Vec::new();
-    for (name, node) in serving() {
+    let any_ready = nodes.values().any(|node| node.control_plane && node.ready);
+
+    let mut backends = Vec::new();
+    for (name, node) in nodes.iter().filter(|(_, node)| node.control_plane) {
         let addresses =
             if *name == manager.node { &host.addresses } else { &reachable_addresses(node, host) };
-        servers.extend(addresses.iter().map(|it| (*it, any_ready && !node.ready)));
+        let weight = if any_ready && !node.ready { 0 } else { 1 };
+        for &address in addresses {
+            backends.push(Backend { address, port, weight, node: None });
+        }
     }
-    if serving().all(|(name, _)| *name != manager.node) {
-        servers.extend(host.addresses.iter().map(|it| (*it, false)));
+
+    let includes_this_node = nodes.get(&manager.node).is_some_and(|node| node.control_plane);
+    if !includes_this_node {
+        for &address in &host.addresses {
+            backends.push(Backend { address, port, weight: 1, node: None });
+        }
     }
-    let backend = |(address, drains): (IpAddr, bool)| Backend {
-        address,
-        port: plane.port,
-        weight: u16::from(!drains),
-        node: None,
-    };
-    let backends = servers.into_iter().map(backend).collect();
+    backends
+}
+
+/// The API servers' load balancer, if it is enabled.
+fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBalancer> {
+    let plane = manager.control_plane.as_ref()?;
+    let balancer = plane.balancer.as_ref()?;
+
+    let backends = api_servers(manager, plane.port, host, nodes).into();
     let check = HealthCheck {
         probe: Probe::Http(readyz()),
         period: balancer.interval,
@@ -252,13 +308,14 @@ fn balance(
         held: true,
         ..HealthCheck::TCP
     };
-    LoadBalancer {
+
+    Some(LoadBalancer {
         forwarding: balancer.forwarding,
         health_check: Some(Box::new(check)),
         // The API server may listen on `lb_port` itself while `port` is unset, as in MicroK8s' values.
         all_down: if balancer.port == plane.port { AllDown::Keep } else { AllDown::Local },
         ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
-    }
+    })
 }
 
 #[cfg(test)]

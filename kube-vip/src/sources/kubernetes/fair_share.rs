@@ -20,6 +20,9 @@ pub(super) type Need = [u64; 5];
 /// Counts of addresses, ports, backends, source ranges and extra Maglev slots.
 pub(super) type Amounts = [usize; 5];
 
+/// The index of addresses in [`Amounts`].
+pub(super) const ADDRESSES: usize = 0;
+
 /// The index of backends in [`Amounts`].
 pub(super) const BACKENDS: usize = 2;
 
@@ -35,20 +38,24 @@ pub(super) fn required_share(
     slices: &[Arc<Slice>],
     limits: &Limits,
 ) -> Need {
-    let (asked, all) = (demand(service, vips, slices), totals(limits));
-    std::array::from_fn(|kind| asked[kind] as u64 * 1_000_000 / all[kind].max(1) as u64)
+    let demand = demand(service, vips, slices);
+    let totals = totals(limits);
+    std::array::from_fn(|kind| demand[kind] as u64 * 1_000_000 / totals[kind].max(1) as u64)
 }
 
 /// An upper bound on the resources that a Service with `vips` addresses uses.
 pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> Amounts {
+    let mut backends = 0;
+    for slice in slices {
+        let served_ports = service.ports.iter().filter(|port| slice.has(port)).count();
+        backends += served_ports * slice.backends.len();
+    }
+
+    let (table_size, _) = table_size(service);
     let ports = vips * service.ports.len();
-    let serving = |slice: &Arc<Slice>| {
-        let served = service.ports.iter().filter(|port| slice.has(port));
-        served.count() * slice.backends.len()
-    };
-    let slots = capacity::extra_slots(table_size(service).0);
-    let backends = slices.iter().map(serving).sum();
-    [vips, ports, backends, ports * service.source_ranges.len(), ports * slots]
+    let ranges = ports * service.source_ranges.len();
+    let slots = ports * capacity::extra_slots(table_size);
+    [vips, ports, backends, ranges, slots]
 }
 
 /// Sorts Services by their namespace's cumulative share of its dominant resource. The order within a namespace is
@@ -57,19 +64,20 @@ pub(super) fn fair_order<'a>(
     ours: &[(&'a Name, &'a Arc<Service>)],
     need: impl Fn(&Name, &Service) -> Need,
 ) -> Vec<(&'a Name, &'a Arc<Service>)> {
-    let mut had: HashMap<&str, Need> = HashMap::new();
-    let mut all: Vec<_> = ours
-        .iter()
-        .map(|(name, service)| {
-            let has = had.entry(&name.namespace).or_default();
-            for (has, more) in has.iter_mut().zip(need(name, service)) {
-                *has = has.saturating_add(more);
-            }
-            (has.iter().copied().max(), (*name, *service))
-        })
-        .collect();
-    all.sort_by_key(|(most, _)| *most);
-    all.into_iter().map(|(_, service)| service).collect()
+    let mut by_namespace: HashMap<&str, Need> = HashMap::new();
+    let mut ranked = Vec::with_capacity(ours.len());
+    for &(name, service) in ours {
+        let shares = by_namespace.entry(&name.namespace).or_default();
+        for (share, needed) in shares.iter_mut().zip(need(name, service)) {
+            *share = share.saturating_add(needed);
+        }
+
+        let dominant_share = shares.iter().copied().max();
+        ranked.push((dominant_share, name, service));
+    }
+
+    ranked.sort_by_key(|(dominant_share, ..)| *dominant_share);
+    ranked.into_iter().map(|(_, name, service)| (name, service)).collect()
 }
 
 #[cfg(test)]

@@ -16,7 +16,9 @@ use crate::sources::links::Links;
 
 /// Passes what the features' drivers learn to the source.
 #[derive(Default)]
-pub(crate) struct Publisher(watch::Sender<FeatureData>);
+pub(crate) struct Publisher {
+    sender: watch::Sender<FeatureData>,
+}
 
 impl Publisher {
     /// Publishes the current value, and each later one. Values are kept by type, so `T` must be the feature's own.
@@ -24,18 +26,18 @@ impl Publisher {
     where
         T: FeatureValue + Clone + Default + Eq,
     {
-        let all = self.0.clone();
-        let send = move |value: T| all.send_if_modified(|all| all.set(value));
-        send(values.borrow_and_update().clone());
+        let sender = self.sender.clone();
+        forward(&mut values, &sender);
+
         tokio::spawn(async move {
             while values.changed().await.is_ok() {
-                send(values.borrow_and_update().clone());
+                forward(&mut values, &sender);
             }
         });
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<FeatureData> {
-        self.0.subscribe()
+        self.sender.subscribe()
     }
 }
 
@@ -43,7 +45,7 @@ impl Publisher {
 pub(super) struct FeatureSteps {
     /// All Services, as of the last evaluation.
     seen: Services,
-    /// Those that use a feature.
+    /// The Services that use a feature.
     members: Services,
     placeholders: Vec<Name>,
     mistaken_edits: MistakenEdits,
@@ -63,9 +65,8 @@ impl FeatureSteps {
     ) -> Resolved {
         let mut all = all.clone();
         let allowed = interfaces::allowed(context.rules, context.interface);
-        let mistakes = self
-            .mistaken_edits
-            .revert(&mut all, &Interfaces { links, allowed: allowed.as_deref() });
+        let interfaces = Interfaces { links, allowed: allowed.as_deref() };
+        let mistakes = self.mistaken_edits.revert(&mut all, &interfaces);
 
         for change in self.seen.changes(&all) {
             let member = change
@@ -96,8 +97,19 @@ impl FeatureSteps {
         inputs: Inputs<'_>,
     ) {
         self.last = Some((resolved.services.clone(), config.clone()));
-        self.placeholders.iter().for_each(|name| config.services.remove(name));
+
+        for name in &self.placeholders {
+            config.services.remove(name);
+        }
         resolved.apply(config, context);
         features::configure(&self.members, inputs, config);
     }
+}
+
+fn forward<T>(values: &mut watch::Receiver<T>, sender: &watch::Sender<FeatureData>)
+where
+    T: FeatureValue + Clone + Default + Eq,
+{
+    let value = values.borrow_and_update();
+    sender.send_if_modified(|data| data.set(value.clone()));
 }

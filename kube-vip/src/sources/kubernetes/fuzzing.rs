@@ -42,9 +42,12 @@ static ALONE: LazyLock<Config> = LazyLock::new(|| without_services(&Nodes::new()
 
 /// Applies one API object per line, and checks that cached and uncached evaluation agree.
 pub fn cluster(bytes: &[u8]) {
-    let (mut cluster, mut memory) = (Cluster::default(), Cache::default());
-    let (mut nodes, mut plain) = (Nodes::new(), ALONE.clone());
-    let mut known = evaluate(&cluster, plain.clone(), &mut memory);
+    let mut cluster = Cluster::default();
+    let mut cache = Cache::default();
+    let mut nodes = Nodes::new();
+    let mut base = ALONE.clone();
+    let mut cached = evaluate(&cluster, base.clone(), &mut cache);
+
     for object in bytes.split(|byte| *byte == b'\n') {
         let changes = cluster.slices.changes();
         if !cluster.hear(object) {
@@ -52,29 +55,40 @@ pub fn cluster(bytes: &[u8]) {
         }
         if cluster.nodes != nodes {
             nodes.clone_from(&cluster.nodes);
-            plain = without_services(&nodes);
+            base = without_services(&nodes);
         }
-        match follow(&cluster, &mut memory, changes) {
-            Some(ports) => known.1.extend(ports),
-            None => known = evaluate(&cluster, plain.clone(), &mut memory),
+
+        if let Some(changed) = apply_endpoint_changes(&cluster, &mut cache, changes) {
+            let (_, cached_ports) = &mut cached;
+            cached_ports.extend(changed);
+        } else {
+            cached = evaluate(&cluster, base.clone(), &mut cache);
         }
-        let (config, ports) = evaluate(&cluster, plain.clone(), &mut Cache::default());
-        assert_eq!(known.0, config);
-        assert!(known.1 == ports, "{:?} instead of {ports:?}", known.1);
+
+        let (cached_config, cached_ports) = &cached;
+        let (config, ports) = evaluate(&cluster, base.clone(), &mut Cache::default());
+        assert_eq!(*cached_config, config);
+        assert!(*cached_ports == ports, "{cached_ports:?} instead of {ports:?}");
         check(&cluster, &config, &ports);
     }
 }
 
 /// The updated ports, if only endpoints have changed since the slice counter was `changes`.
-fn follow(
+fn apply_endpoint_changes(
     cluster: &Cluster,
-    memory: &mut Cache,
+    cache: &mut Cache,
     changes: u64,
 ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
     let slices = &cluster.slices;
-    let changed = slices.changed_since(changes).filter(|_| slices.changes() > changes)?;
-    let ports = changed.map(|name| memory.apply_slices(name, slices.of(name)));
-    Some(ports.collect::<Option<Vec<_>>>()?.into_iter().flatten().collect())
+    if slices.changes() <= changes {
+        return None;
+    }
+
+    let mut ports = Vec::new();
+    for name in slices.changed_since(changes)? {
+        ports.extend(cache.apply_slices(name, slices.of(name))?);
+    }
+    Some(ports)
 }
 
 /// Builds the base configuration, which no Node object may cause to fail.
@@ -82,17 +96,20 @@ fn without_services(nodes: &Nodes) -> Config {
     let manager = &*MANAGER;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
     let host = Host { interface: "eth0".to_owned(), addresses: OWN.to_vec(), device: None };
+
     let config = control_plane::config(manager, vips, &host, nodes);
     let mut config = config.unwrap_or_else(|error| panic!("{error}"));
     services::prepare(&mut config);
     config
 }
 
-fn evaluate(cluster: &Cluster, mut config: Config, memory: &mut Cache) -> (Config, ServicePorts) {
-    let (Cluster { nodes, services, slices }, names) = (cluster, Names::new());
-    let known = Snapshot::new(nodes, Some((services, slices)), &names);
+fn evaluate(cluster: &Cluster, mut config: Config, cache: &mut Cache) -> (Config, ServicePorts) {
+    let Cluster { nodes, services, slices } = cluster;
+    let names = Names::new();
+    let snapshot = Snapshot::new(nodes, Some((services, slices)), &names);
+
     let rules = MANAGER.services.as_ref().expect("Services are enabled");
-    let ports = services::add(&mut config, (rules, Holding::Interface), &[], &known, memory);
+    let ports = services::add(&mut config, (rules, Holding::Interface), &[], &snapshot, cache);
     (config, ports)
 }
 
@@ -100,15 +117,18 @@ fn evaluate(cluster: &Cluster, mut config: Config, memory: &mut Cache) -> (Confi
 fn check(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
     let published = link_addresses::published(&cluster.nodes, &BTreeMap::new());
     assert!(published.keys().all(|name| cluster.nodes.contains_key(name)));
-    let of_nodes: BTreeSet<&IpAddr> =
+
+    let node_addresses: BTreeSet<&IpAddr> =
         cluster.nodes.values().flat_map(|node| &node.addresses).collect();
     for ((vip, ..), balancer) in ports.iter() {
-        assert!(config.vips.contains(vip) && !of_nodes.contains(vip), "{vip}");
-        assert!(balancer.vips.iter().flatten().any(|it| it == vip), "{vip}");
+        assert!(config.vips.contains(vip) && !node_addresses.contains(vip), "{vip}");
+        assert!(balancer.vips.iter().flatten().any(|address| address == vip), "{vip}");
     }
+
     for service in config.services.values() {
-        let is_said = service.troubles.iter().all(|it| !it.text.contains(char::is_control));
-        assert!(is_said, "{:?}", service.troubles);
+        let is_printable =
+            service.troubles.iter().all(|condition| !condition.text.contains(char::is_control));
+        assert!(is_printable, "{:?}", service.troubles);
         assert!(!service.vips.is_empty() || !service.troubles.is_empty(), "{service:?}");
     }
 }

@@ -10,6 +10,7 @@ pub(crate) fn lease_name(lease: &Lease) -> anyhow::Result<LeaseName> {
         Some(namespace) => format!("{namespace}/{}", lease.name),
         None => lease.name.clone(),
     };
-    let pod = client::own_namespace();
-    Ok(LeaseName::new(&name, pod.as_deref(), &lease.fallback_namespace)?)
+
+    let pod_namespace = client::own_namespace();
+    Ok(LeaseName::new(&name, pod_namespace.as_deref(), &lease.fallback_namespace)?)
 }

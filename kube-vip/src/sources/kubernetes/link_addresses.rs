@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::nodes::{Node, Nodes};
+use kube_vip_kubernetes::nodes::Nodes;
 use tokio::sync::watch;
 
 use crate::config::{Config, Peer, is_network};
@@ -20,23 +20,25 @@ pub(super) fn watch_own(
     local: Peer,
     mut links: watch::Receiver<Links>,
 ) -> watch::Receiver<Vec<IpAddr>> {
-    let (sender, receiver) = watch::channel(own(&local, &links.borrow()));
+    let (sender, receiver) = watch::channel(own_addresses(&local, &links.borrow()));
     tokio::spawn(async move {
         while links.changed().await.is_ok() && !sender.is_closed() {
-            let now = own(&local, &links.borrow());
-            if now != *sender.borrow() {
-                sender.send_replace(now);
+            let addresses = own_addresses(&local, &links.borrow());
+            if addresses != *sender.borrow() {
+                sender.send_replace(addresses);
             }
         }
     });
     receiver
 }
 
-fn own(local: &Peer, links: &Links) -> Vec<IpAddr> {
-    let Peer { addresses, pods, .. } = local;
-    let is_further =
-        |ip: &IpAddr| !addresses.contains(ip) && !pods.iter().any(|it| it.contains(ip));
-    networks(links).map(IpNet::addr).filter(is_further).take(MAX_ADDRESSES).collect()
+fn own_addresses(local: &Peer, links: &Links) -> Vec<IpAddr> {
+    subnets(links)
+        .map(IpNet::addr)
+        .filter(|address| !local.addresses.contains(address))
+        .filter(|address| !local.pods.iter().any(|network| network.contains(address)))
+        .take(MAX_ADDRESSES)
+        .collect()
 }
 
 /// Addresses on additional interfaces, by node name.
@@ -45,12 +47,15 @@ pub(super) type LinkAddresses = BTreeMap<String, Vec<IpAddr>>;
 /// The addresses that all nodes have published. A stopping agent removes its annotation but may leave its data plane
 /// running, so its addresses in `before` are retained.
 pub(super) fn published(nodes: &Nodes, before: &LinkAddresses) -> LinkAddresses {
-    let of = |(name, node): (&String, &Node)| {
-        let published =
-            peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
-        Some((name.clone(), published))
-    };
-    nodes.iter().filter_map(of).collect()
+    let mut published = LinkAddresses::new();
+    for (name, node) in nodes {
+        if let Some(addresses) = peer_annotation::link_addresses(node) {
+            published.insert(name.clone(), addresses);
+        } else if let Some(addresses) = before.get(name) {
+            published.insert(name.clone(), addresses.clone());
+        }
+    }
+    published
 }
 
 /// The peers' published addresses that are in one of this node's subnets.
@@ -59,21 +64,28 @@ pub(super) fn on_link_peer_addresses(
     links: &Links,
     published: &LinkAddresses,
 ) -> LinkAddresses {
-    let is_near = |ip: &IpAddr| networks(links).any(|it| it.contains(ip) && it.addr() != *ip);
-    let of = |peer: &Peer| {
-        let near = published.get(&peer.id)?.iter().copied().filter(is_near);
-        Some((peer.id.clone(), near.collect()))
-    };
-    config.remote_peers.iter().filter_map(of).collect()
+    let mut by_peer = LinkAddresses::new();
+    for peer in &config.remote_peers {
+        let Some(addresses) = published.get(&peer.id) else { continue };
+        let on_link = addresses.iter().copied().filter(|address| is_neighbour(links, *address));
+        by_peer.insert(peer.id.clone(), on_link.collect());
+    }
+    by_peer
 }
 
-fn networks(links: &Links) -> impl Iterator<Item = &IpNet> {
-    links.values().flat_map(|link| &link.addresses).filter(|it| is_network(it))
+fn is_neighbour(links: &Links, address: IpAddr) -> bool {
+    subnets(links).any(|subnet| subnet.contains(&address) && subnet.addr() != address)
+}
+
+/// All interfaces' addresses, except those without a subnet.
+pub(super) fn subnets(links: &Links) -> impl Iterator<Item = &IpNet> {
+    links.values().flat_map(|link| &link.addresses).filter(|address| is_network(address))
 }
 
 #[cfg(test)]
 mod tests {
     use kube_vip_kubernetes::annotation::SERVICES_PEER;
+    use kube_vip_kubernetes::nodes::Node;
     use kube_vip_quorum::transport::Keys;
 
     use super::*;
@@ -98,7 +110,7 @@ mod tests {
     #[test]
     fn a_node_publishes_the_addresses_that_its_object_lacks() {
         let published: Vec<_> =
-            own(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
+            own_addresses(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
         assert_eq!(published, ["10.1.0.1", "fd01::1"]);
     }
 
@@ -112,8 +124,8 @@ mod tests {
                 addresses.map(|published| (SERVICES_PEER, card(published))).into_iter().collect();
             Nodes::from([("n2".to_owned(), Node { peers, ..Node::default() })])
         };
-        let known = |now, before: &_| {
-            on_link_peer_addresses(&config(), &links(), &published(&nodes(now), before))
+        let known = |addresses, before: &_| {
+            on_link_peer_addresses(&config(), &links(), &published(&nodes(addresses), before))
         };
         let first = known(Some(r#""10.1.0.2","192.0.2.1","10.1.0.1""#), &BTreeMap::new());
         assert_eq!(first["n2"], ["10.1.0.2".parse::<IpAddr>().unwrap()]);

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kube_vip_base::Change;
-use kube_vip_kubernetes::services::{Ingress, Name, Service, Services};
+use kube_vip_kubernetes::services::{Name, Service, Services};
 
 use super::claims::interfaces;
-use super::{network, pools};
-use crate::config::{ServiceCondition, VipInterface, is_network};
+use super::{addresses, link_addresses, network, pools};
+use crate::config::{ServiceCondition, VipInterface};
 use crate::sources::links::Links;
 use crate::sources::preflight::{missing_interface, primary_name};
 
@@ -42,12 +42,8 @@ pub(super) struct Interfaces<'a> {
 }
 
 impl MistakenEdits {
-    /// Reverts the mistakes in `services`, and returns a warning for each.
-    pub(super) fn revert(
-        &mut self,
-        services: &mut Services,
-        interfaces: &Interfaces<'_>,
-    ) -> Vec<(Name, ServiceCondition)> {
+    /// Remembers the previous version of each served Service whose [`ANNOTATIONS`] were edited.
+    fn record_edits(&mut self, services: &Services) {
         for Change { key: name, old, new } in self.seen.changes(services) {
             let Some((old, new)) = old.zip(new) else { continue };
             let is_edited =
@@ -56,14 +52,24 @@ impl MistakenEdits {
                 self.previous.entry(name.clone()).or_insert_with(|| Arc::clone(old));
             }
         }
+
         self.seen = services.clone();
+    }
+
+    /// Reverts the mistakes in `services`, and returns a warning for each.
+    pub(super) fn revert(
+        &mut self,
+        services: &mut Services,
+        interfaces: &Interfaces<'_>,
+    ) -> Vec<(Name, ServiceCondition)> {
+        self.record_edits(services);
 
         let mut warnings = Vec::new();
         for (name, previous) in std::mem::take(&mut self.previous) {
-            let Some(service) = services.get(&name).filter(|service| service.uid == previous.uid)
-            else {
+            let Some(service) = services.get(&name) else { continue };
+            if service.uid != previous.uid {
                 continue;
-            };
+            }
             let Err(mut mistake) = check(&name, service, interfaces) else { continue };
 
             let reverted = with_annotations_of(&previous, service);
@@ -99,9 +105,9 @@ fn check(name: &Name, service: &Service, host: &Interfaces<'_>) -> Result<(), Se
         interfaces::check_name(&link, host.allowed)?;
         return check_exists(&vlan.parent, service, host.links);
     }
-    if let Some(VipInterface::Named(link)) =
-        service.annotations.get("serviceInterface").and_then(VipInterface::read)
-    {
+
+    let requested = service.annotations.get("serviceInterface").and_then(VipInterface::read);
+    if let Some(VipInterface::Named(link)) = requested {
         interfaces::check_name(&link, host.allowed)?;
         return check_exists(&link, service, host.links);
     }
@@ -114,13 +120,10 @@ fn check_exists(interface: &str, service: &Service, links: &Links) -> Result<(),
         return Ok(());
     }
 
-    let subnets = links.values().flat_map(|link| &link.addresses).filter(|net| is_network(net));
-    for subnet in subnets {
-        if service.ingress.iter().filter_map(Ingress::address).any(|vip| subnet.contains(&vip)) {
-            return Err(ServiceCondition::new(
-                "InterfaceRefused",
-                missing_interface(interface, links),
-            ));
+    for subnet in link_addresses::subnets(links) {
+        if addresses::in_status(service).any(|vip| subnet.contains(&vip)) {
+            let why = missing_interface(interface, links);
+            return Err(ServiceCondition::new("InterfaceRefused", why));
         }
     }
     Ok(())

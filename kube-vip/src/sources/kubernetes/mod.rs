@@ -6,6 +6,7 @@ mod annotations;
 mod cache;
 mod capacity;
 mod catalog;
+mod channels;
 mod claims;
 mod control_plane;
 mod fair_share;

@@ -30,6 +30,7 @@ pub(super) fn follow(
 ) -> watch::Receiver<Option<Nodes>> {
     let (sender, receiver) = watch::channel(None);
     let mut corrector = Corrector { local, replaced: BTreeMap::new() };
+
     tokio::spawn(async move {
         loop {
             let known = services.borrow_and_update().clone();

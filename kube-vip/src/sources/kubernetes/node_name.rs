@@ -12,7 +12,10 @@ pub(super) fn error(name: &str, nodes: &Nodes, addresses: &[IpAddr]) -> Option<S
     if nodes.is_empty() || nodes.contains_key(name) {
         return None;
     }
-    let own = nodes.iter().find(|(_, node)| node.addresses.iter().any(|it| addresses.contains(it)));
+
+    let own = nodes
+        .iter()
+        .find(|(_, node)| node.addresses.iter().any(|address| addresses.contains(address)));
     let remedy = match own {
         Some((own, _)) => format!("set vip_nodename to {own}, which has this host's address"),
         None => "unless the node is still joining, set vip_nodename to its name".to_owned(),

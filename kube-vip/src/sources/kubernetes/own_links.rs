@@ -5,53 +5,60 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use tokio::sync::watch;
 
+use super::channels::send_if_changed;
 use crate::sources::links::Links;
-use crate::view::Link;
 
 /// The /32 and /128 addresses of each interface.
-type Singles = BTreeMap<String, BTreeSet<IpNet>>;
+type HostPrefixes = BTreeMap<String, BTreeSet<IpNet>>;
 
 /// Publishes `links` without VIPs and link state.
 pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links> {
     let all = links.borrow_and_update().clone();
-    let on = |(name, link): (&String, &Link)| {
-        (name.clone(), link.addresses.iter().copied().filter(is_host_prefix).collect())
-    };
-    let first: Singles = all.iter().map(on).collect();
-    let (sender, receiver) = watch::channel(without_vips(&all, &first));
+    let at_startup = host_prefixes(&all);
+    let (sender, receiver) = watch::channel(without_vips(&all, &at_startup));
+
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 () = sender.closed() => return,
                 changed = links.changed() => if changed.is_err() { return },
             }
-            let now = without_vips(&links.borrow_and_update(), &first);
-            sender.send_if_modified(|known| {
-                let changed = *known != now;
-                *known = now;
-                changed
-            });
+
+            let current = without_vips(&links.borrow_and_update(), &at_startup);
+            send_if_changed(&sender, current);
         }
     });
     receiver
 }
 
 /// Removes /32 and /128 addresses as VIPs, except those present at startup, which may be the node's own.
-fn without_vips(links: &Links, first: &Singles) -> Links {
+fn without_vips(links: &Links, at_startup: &HostPrefixes) -> Links {
     let mut links = links.clone();
     for (name, link) in &mut links {
-        let before = first.get(name).filter(|it| !it.is_empty());
-        link.addresses
-            .retain(|it| !is_host_prefix(it) || before.is_some_and(|all| all.contains(it)));
+        let own = at_startup.get(name);
+        link.addresses.retain(|address| {
+            !is_host_prefix(address) || own.is_some_and(|own| own.contains(address))
+        });
         link.addresses.shrink_to_fit();
+
         // Link state does not affect Service evaluation.
-        (link.up, link.carrier) = (true, true);
+        link.up = true;
+        link.carrier = true;
     }
     links
 }
 
 fn is_host_prefix(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
+}
+
+fn host_prefixes(links: &Links) -> HostPrefixes {
+    let mut by_link = HostPrefixes::new();
+    for (name, link) in links {
+        let prefixes = link.addresses.iter().copied().filter(is_host_prefix).collect();
+        by_link.insert(name.clone(), prefixes);
+    }
+    by_link
 }
 
 #[cfg(test)]

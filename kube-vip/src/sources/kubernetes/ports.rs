@@ -21,17 +21,18 @@ pub(super) const TABLE_SIZE: TableSize = TableSize::S953;
 /// The Service's table size, and an error message if its annotation is invalid.
 pub(super) fn table_size(service: &Service) -> (TableSize, Option<String>) {
     let Some(text) = service.annotations.get("table-size") else { return (TABLE_SIZE, None) };
-    match text.trim().parse().ok().and_then(TableSize::from_slots) {
-        Some(size) => (size, None),
-        None => {
-            let sizes = TableSize::ALL.map(|size| size.slots().to_string()).join(", ");
-            let why = format!(
-                "the annotation kube-vip.io/table-size is {}, which is not one of the sizes: {sizes}",
-                quote(text)
-            );
-            (TABLE_SIZE, Some(why))
-        }
+    if let Ok(slots) = text.trim().parse()
+        && let Some(size) = TableSize::from_slots(slots)
+    {
+        return (size, None);
     }
+
+    let sizes = TableSize::ALL.map(|size| size.slots().to_string()).join(", ");
+    let why = format!(
+        "the annotation kube-vip.io/table-size is {}, which is not one of the sizes: {sizes}",
+        quote(text)
+    );
+    (TABLE_SIZE, Some(why))
 }
 
 /// Whether a Service's balancing is left to the service proxy. Its annotation overrides the setting.
@@ -97,7 +98,9 @@ pub(super) fn balancer(
 ) -> LoadBalancer {
     let backends = backends(port, slices);
     // SCTP with a different target port is left to kube-proxy on the VIP's owner.
-    let left = remaps_sctp(protocol, port.port, &backends);
+    let is_bypassed = remaps_sctp(protocol, port.port, &backends);
+    let (table_size, _) = table_size(service);
+
     LoadBalancer {
         name: match &*port.name {
             "" => name.to_string().into(),
@@ -107,13 +110,13 @@ pub(super) fn balancer(
         port: port.port,
         bind_to_vip: true,
         vips: Some(vips),
-        table_size: table_size(service).0,
+        table_size,
         affinity: match service.client_affinity {
             Some(_) => Affinity::ClientIp,
             None => Affinity::None,
         },
         affinity_timeout: service.client_affinity.unwrap_or_default(),
-        forwarding: if left { Forwarding::Bypass } else { Forwarding::Auto },
+        forwarding: if is_bypassed { Forwarding::Bypass } else { Forwarding::Auto },
         // `externalTrafficPolicy: Local` guarantees that the client address is preserved.
         nat_source: if &*service.policy == "Local" { NatSource::Nobody } else { NatSource::Vip },
         health_check: None,
@@ -132,13 +135,13 @@ fn remaps_sctp(protocol: Protocol, port: u16, backends: &[Backend]) -> bool {
 /// The warning for a port that kube-vip cannot balance.
 pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<ServiceCondition> {
     let LoadBalancer { protocol, port, backends, .. } = balancer;
-    remaps_sctp(*protocol, *port, backends).then(|| {
-        let why = "SCTP is balanced only if port and targetPort are equal";
-        ServiceCondition::new(
-            ServiceCondition::DELEGATED,
-            format!("port {port} is left to kube-proxy: {why}"),
-        )
-    })
+    if !remaps_sctp(*protocol, *port, backends) {
+        return None;
+    }
+
+    let why = "SCTP is balanced only if port and targetPort are equal";
+    let text = format!("port {port} is left to kube-proxy: {why}");
+    Some(ServiceCondition::new(ServiceCondition::DELEGATED, text))
 }
 
 /// The backends of a port. As in kube-proxy, UDP flows stay on unready endpoints while their address family has no
@@ -169,13 +172,39 @@ fn serving_backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
         [only] => Arc::clone(only),
         _ => merged(&served),
     };
-    let any_ready =
-        [true, false].map(|v4| all.iter().any(|it| it.weight > 0 && it.address.is_ipv4() == v4));
-    let takes = |it: &Backend| it.weight > 0 || !any_ready[usize::from(!it.address.is_ipv4())];
-    if all.iter().all(|it| takes(it) == (it.weight > 0)) {
+
+    let ready = ReadyFamilies::new(&all);
+    if all.iter().all(|backend| ready.takes_connections(backend) == is_ready(backend)) {
         return all;
     }
-    all.iter().map(|it| Backend { weight: takes(it).into(), ..*it }).collect()
+
+    all.iter()
+        .map(|backend| Backend { weight: ready.takes_connections(backend).into(), ..*backend })
+        .collect()
+}
+
+fn is_ready(backend: &Backend) -> bool {
+    backend.weight > 0
+}
+
+/// The address families that have a ready endpoint.
+struct ReadyFamilies {
+    ipv4: bool,
+    ipv6: bool,
+}
+
+impl ReadyFamilies {
+    fn new(backends: &[Backend]) -> Self {
+        Self {
+            ipv4: backends.iter().any(|backend| is_ready(backend) && backend.address.is_ipv4()),
+            ipv6: backends.iter().any(|backend| is_ready(backend) && backend.address.is_ipv6()),
+        }
+    }
+
+    fn takes_connections(&self, backend: &Backend) -> bool {
+        let family_has_ready = if backend.address.is_ipv4() { self.ipv4 } else { self.ipv6 };
+        is_ready(backend) || !family_has_ready
+    }
 }
 
 /// Merges the backends of several slices. An endpoint may briefly be in two; the ready entry wins.
@@ -183,7 +212,7 @@ fn merged(served: &[Arc<[Backend]>]) -> Arc<[Backend]> {
     let mut all = BTreeMap::new();
     for backend in served.iter().flat_map(|backends| backends.iter()) {
         let known = all.entry((backend.address, backend.port)).or_insert(*backend);
-        if backend.weight > 0 {
+        if is_ready(backend) {
             *known = *backend;
         }
     }

@@ -11,12 +11,16 @@ use crate::sources::links::Links;
 pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<Config> {
     let uplinks = uplink::find(manager, links).await?;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
-    let networks = links.get(&uplinks.first).into_iter().flat_map(|link| &link.addresses);
-    let addresses = networks
-        .filter(|it| is_network(it))
-        .map(ipnet::IpNet::addr)
-        .filter(|it| !vips.contains(it))
-        .collect();
+
+    let mut addresses = Vec::new();
+    if let Some(uplink) = links.get(&uplinks.first) {
+        for address in &uplink.addresses {
+            if is_network(address) && !vips.contains(&address.addr()) {
+                addresses.push(address.addr());
+            }
+        }
+    }
+
     let host = Host { interface: uplinks.first, addresses, device: uplinks.device };
     Ok(control_plane::config(manager, vips, &host, &Nodes::default())?)
 }

@@ -15,16 +15,19 @@ const MAX_NAMES_PER_SERVICE: usize = 8;
 pub(super) const MAX_NAMES_PER_NAMESPACE: usize = 256;
 
 /// All entries of the `loadbalancerIPs` annotation.
-fn all(service: &Service) -> impl Iterator<Item = &str> {
+fn entries(service: &Service) -> impl Iterator<Item = &str> {
     words::list(service.annotations.get("loadbalancerIPs").unwrap_or_default())
 }
 
 /// The `loadbalancerIPs` entries that are within the quota.
-pub(super) fn counted(service: &Service) -> impl Iterator<Item = &str> {
+pub(super) fn annotated(service: &Service) -> impl Iterator<Item = &str> {
     let mut names = 0;
-    all(service).take(MAX_ENTRIES).filter(move |word| {
-        names += usize::from(is_name(word));
-        names <= MAX_NAMES_PER_SERVICE || !is_name(word)
+    entries(service).take(MAX_ENTRIES).filter(move |word| {
+        if !is_name(word) {
+            return true;
+        }
+        names += 1;
+        names <= MAX_NAMES_PER_SERVICE
     })
 }
 
@@ -35,8 +38,10 @@ fn is_name(word: &str) -> bool {
 /// The warning for a `loadbalancerIPs` annotation that exceeds the quota.
 pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
     // Fast path: a short list is within both limits.
-    all(service).nth(MAX_NAMES_PER_SERVICE)?;
-    let (requests, names) = (all(service).count(), all(service).filter(|it| is_name(it)).count());
+    entries(service).nth(MAX_NAMES_PER_SERVICE)?;
+
+    let requests = entries(service).count();
+    let names = entries(service).filter(|word| is_name(word)).count();
     let which = if requests > MAX_ENTRIES {
         format!("{MAX_ENTRIES} of {requests} addresses and names")
     } else if names > MAX_NAMES_PER_SERVICE {
@@ -44,6 +49,7 @@ pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
     } else {
         return None;
     };
+
     let why = format!(
         "only the first {which} in the annotation kube-vip.io/loadbalancerIPs are used; move \
          the rest to other Services"
@@ -71,7 +77,7 @@ mod tests {
             let annotation = requests.join(",");
             let annotations = [("loadbalancerIPs", &*annotation)].into();
             let service = Service { annotations, ..Service::default() };
-            assert_eq!(counted(&service).count(), expected);
+            assert_eq!(annotated(&service).count(), expected);
             let found = super::excess(&service).map(|it| it.text);
             assert_eq!(found.is_some(), excess.is_some(), "{found:?}");
             assert!(found.unwrap_or_default().contains(excess.unwrap_or_default()));

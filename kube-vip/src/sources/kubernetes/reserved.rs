@@ -17,25 +17,31 @@ pub struct Reserved {
     pub(super) manager: Manager,
     pub(super) names: watch::Receiver<Names>,
     pub(super) links: watch::Receiver<Links>,
-    pub(super) facts: watch::Receiver<ClusterState>,
+    pub(super) cluster: watch::Receiver<ClusterState>,
 }
 
 impl Reserved {
     /// The currently reserved addresses.
     pub fn addresses(&self, nodes: &watch::Receiver<Option<Nodes>>) -> Vec<IpAddr> {
-        let mut all = control_plane::resolved_vips(&self.manager, &self.names.borrow());
-        all.extend(self.manager.control_plane.iter().flat_map(|plane| &plane.vips));
-        all.extend(self.facts.borrow().control_planes.keys());
+        let mut reserved = control_plane::resolved_vips(&self.manager, &self.names.borrow());
+        if let Some(plane) = &self.manager.control_plane {
+            reserved.extend(&plane.vips);
+        }
+        reserved.extend(self.cluster.borrow().control_planes.keys());
+
         for link in self.links.borrow().values() {
-            let networks =
-                link.addresses.iter().filter(|it| it.max_prefix_len() - it.prefix_len() > 1);
-            all.extend(networks.flat_map(|it| [it.network(), it.broadcast()]));
+            for subnet in &link.addresses {
+                let host_bits = subnet.max_prefix_len() - subnet.prefix_len();
+                if host_bits > 1 {
+                    reserved.extend([subnet.network(), subnet.broadcast()]);
+                }
+            }
         }
+
         if let Some(nodes) = &*nodes.borrow() {
-            all.extend(
-                link_addresses::published(nodes, &LinkAddresses::new()).into_values().flatten(),
-            );
+            let published = link_addresses::published(nodes, &LinkAddresses::new());
+            reserved.extend(published.into_values().flatten());
         }
-        all
+        reserved
     }
 }

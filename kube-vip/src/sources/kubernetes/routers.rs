@@ -21,27 +21,37 @@ pub(super) fn peerings(
     secret: &[Router],
     node: Option<&OwnNode>,
 ) -> (Vec<Peering>, Option<String>) {
-    let is_selected = |router: &&Router| {
-        router.nodes.iter().all(|term| node.is_some_and(|node| term.is_met(&node.labels)))
-    };
-    let listed = secret.iter().chain(&bgp.routers).filter(is_selected);
-    let listed = listed.map(|router| Peering { speaker: speaker.clone(), router: router.clone() });
-    let annotated = bgp.annotations.as_ref().zip(node).map(|(prefix, node)| {
+    let mut peerings = Vec::new();
+    let mut notice = None;
+    if let Some(prefix) = &bgp.annotations
+        && let Some(node) = node
+    {
         let annotations =
             Annotations { prefix: prefix.trim_end_matches('/'), all: &node.annotations };
-        annotations.peerings(bgp, speaker)
-    });
-    let (mut peerings, notice) = match annotated {
-        Some(Ok(peerings)) => (peerings, None),
-        Some(Err(notice)) => (Vec::new(), Some(notice)),
-        None => (Vec::new(), None),
-    };
-    for new in listed {
-        if !peerings.iter().any(|known| known.router.is_at(&new.router)) {
-            peerings.push(new);
+        match annotations.peerings(bgp, speaker) {
+            Ok(annotated) => peerings = annotated,
+            Err(error) => notice = Some(error),
+        }
+    }
+
+    for router in secret.iter().chain(&bgp.routers) {
+        if selects_node(router, node) {
+            add_if_new(&mut peerings, Peering { speaker: speaker.clone(), router: router.clone() });
         }
     }
     (peerings, notice)
+}
+
+fn selects_node(router: &Router, node: Option<&OwnNode>) -> bool {
+    let Some(node) = node else { return router.nodes.is_empty() };
+    router.nodes.iter().all(|term| term.is_met(&node.labels))
+}
+
+/// Adds a session, unless there is one with the same router.
+pub(super) fn add_if_new(peerings: &mut Vec<Peering>, new: Peering) {
+    if !peerings.iter().any(|peering| peering.router.is_at(&new.router)) {
+        peerings.push(new);
+    }
 }
 
 /// The configured speaker with its router ID filled in.
@@ -49,30 +59,39 @@ pub(super) fn peerings(
 /// # Errors
 /// `bgp_routerinterface` has no IPv4 address.
 pub(super) fn speaker(bgp: &Bgp, local: &Peer, links: &Links) -> Result<Speaker, String> {
-    let router_id = match (ipv4(bgp.speaker.router_id.into()), &bgp.router_interface) {
-        (Some(id), _) => id,
-        (None, Some(name)) => {
-            let mut addresses = links.get(name).into_iter().flat_map(|link| &link.addresses);
-            let found = addresses.find_map(|net| ipv4(net.addr()));
-            found.ok_or_else(|| {
-                format!("{} has no IPv4 address on this node; set bgp_routerid", quote(name))
-            })?
-        }
-        (None, None) => default_router_id(bgp.speaker.source_address, local),
+    let router_id = if let Some(id) = as_router_id(bgp.speaker.router_id.into()) {
+        id
+    } else if let Some(name) = &bgp.router_interface {
+        interface_router_id(name, links).ok_or_else(|| {
+            format!("{} has no IPv4 address on this node; set bgp_routerid", quote(name))
+        })?
+    } else {
+        default_router_id(bgp.speaker.source_address, local)
     };
+
     Ok(Speaker { router_id, ..bgp.speaker.clone() })
+}
+
+fn interface_router_id(name: &str, links: &Links) -> Option<Ipv4Addr> {
+    let link = links.get(name)?;
+    link.addresses.iter().find_map(|address| as_router_id(address.addr()))
 }
 
 /// An IPv4 address of this node, else a hash of its name (allowed by RFC 6286).
 pub(super) fn default_router_id(source: Option<IpAddr>, local: &Peer) -> Ipv4Addr {
-    source.iter().chain(&local.addresses).find_map(|address| ipv4(*address)).unwrap_or_else(|| {
-        let mut hasher = DefaultHasher::new();
-        local.id.hash(&mut hasher);
-        Ipv4Addr::from(hasher.finish() as u32 >> 1 | 1 << 24)
-    })
+    for address in source.iter().chain(&local.addresses) {
+        if let Some(id) = as_router_id(*address) {
+            return id;
+        }
+    }
+
+    let mut hasher = DefaultHasher::new();
+    local.id.hash(&mut hasher);
+    let hash = hasher.finish() as u32;
+    Ipv4Addr::from((hash >> 1) | (1 << 24))
 }
 
-fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+fn as_router_id(address: IpAddr) -> Option<Ipv4Addr> {
     match address {
         IpAddr::V4(v4) if !v4.is_loopback() && !v4.is_unspecified() => Some(v4),
         _ => None,
@@ -88,39 +107,51 @@ struct Annotations<'a> {
 impl Annotations<'_> {
     fn peerings(&self, bgp: &Bgp, usual: &Speaker) -> Result<Vec<Peering>, String> {
         let mut peerings = Vec::new();
-        let groups = self.all.keys().filter_map(|key| {
-            let group =
-                key.strip_prefix(self.prefix)?.strip_prefix('/')?.strip_suffix("peer-ip")?;
-            (group.is_empty() || group.starts_with("bgp-peers-")).then_some(group)
-        });
-        for group in groups {
-            let source = self.read(group, "src-ip", router_address)?;
-            let speaker = Speaker {
-                local_as: self.required(group, "node-asn", system)?,
-                router_id: if let Some(IpAddr::V4(id)) = source { id } else { usual.router_id },
-                source_address: source.or(usual.source_address),
-                ..usual.clone()
-            };
-            let remote_as = Some(self.required(group, "peer-asn", system)?);
-            let password = self.read(group, "bgp-pass", |text| {
-                Password::new(&STANDARD.decode(text).map_err(|_| "invalid base64")?)
-            })?;
-            let multihop = self.read(group, "peer-multi-hop", |text| {
-                words::boolean(text).ok_or_else(|| format!("{} is not true or false", quote(text)))
-            })?;
-            let ttl = (multihop == Some(true)).then_some(Router::MULTIHOP_TTL);
-            let list =
-                |text: &str| words::list(text).map(router_address).collect::<Result<Vec<_>, _>>();
-            for address in self.required(group, "peer-ip", list)? {
-                let plain = Router::new(RouterAddress::Numbered(address), remote_as);
-                let router = Router { password: password.clone().flatten(), ttl, ..plain };
-                peerings.push(Peering {
-                    speaker: speaker.clone(),
-                    router: bgp.other_family.apply(router),
-                });
+        for group in self.all.keys().filter_map(|key| self.group_of(key)) {
+            let speaker = self.speaker(group, usual)?;
+            for router in self.routers(group)? {
+                let router = bgp.other_family.apply(router);
+                peerings.push(Peering { speaker: speaker.clone(), router });
             }
         }
-        if peerings.is_empty() { Err(self.missing("peer-ip")) } else { Ok(peerings) }
+
+        if peerings.is_empty() {
+            return Err(self.missing("peer-ip"));
+        }
+        Ok(peerings)
+    }
+
+    /// The group of a `peer-ip` annotation: `bgp-peers-N-`, or empty.
+    fn group_of<'k>(&self, key: &'k str) -> Option<&'k str> {
+        let name = key.strip_prefix(self.prefix)?.strip_prefix('/')?;
+        let group = name.strip_suffix("peer-ip")?;
+
+        let is_valid = group.is_empty() || group.starts_with("bgp-peers-");
+        is_valid.then_some(group)
+    }
+
+    fn speaker(&self, group: &str, usual: &Speaker) -> Result<Speaker, String> {
+        let source = self.read(group, "src-ip", router_address)?;
+        Ok(Speaker {
+            local_as: self.required(group, "node-asn", system)?,
+            router_id: if let Some(IpAddr::V4(id)) = source { id } else { usual.router_id },
+            source_address: source.or(usual.source_address),
+            ..usual.clone()
+        })
+    }
+
+    fn routers(&self, group: &str) -> Result<Vec<Router>, String> {
+        let remote_as = self.required(group, "peer-asn", system)?;
+        let password = self.read(group, "bgp-pass", parse_password)?.flatten();
+        let is_multihop = self.read(group, "peer-multi-hop", parse_boolean)?.unwrap_or(false);
+        let addresses = self.required(group, "peer-ip", parse_addresses)?;
+
+        let routers = addresses.into_iter().map(|address| Router {
+            password: password.clone(),
+            ttl: is_multihop.then_some(Router::MULTIHOP_TTL),
+            ..Router::new(RouterAddress::Numbered(address), Some(remote_as))
+        });
+        Ok(routers.collect())
     }
 
     /// A group's own value, else the first group's, else the one without a group.
@@ -128,29 +159,44 @@ impl Annotations<'_> {
         &self,
         group: &str,
         name: &str,
-        read: impl Fn(&str) -> Result<T, String>,
+        parse: impl Fn(&str) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
-        let keys =
-            [group, "bgp-peers-0-", ""].map(|group| format!("{}/{group}{name}", self.prefix));
-        let found = keys.iter().find_map(|key| Some((key, self.all.get(key)?)));
-        let read = |(key, text): (_, &String)| {
-            read(text.trim()).map_err(|why| format!("this Node's annotation {key}: {why}"))
-        };
-        found.map(read).transpose()
+        for group in [group, "bgp-peers-0-", ""] {
+            let key = format!("{}/{group}{name}", self.prefix);
+            let Some(text) = self.all.get(&key) else { continue };
+
+            let value =
+                parse(text.trim()).map_err(|why| format!("this Node's annotation {key}: {why}"))?;
+            return Ok(Some(value));
+        }
+        Ok(None)
     }
 
     fn required<T>(
         &self,
         group: &str,
         name: &str,
-        read: impl Fn(&str) -> Result<T, String>,
+        parse: impl Fn(&str) -> Result<T, String>,
     ) -> Result<T, String> {
-        self.read(group, name, read)?.ok_or_else(|| self.missing(name))
+        self.read(group, name, parse)?.ok_or_else(|| self.missing(name))
     }
 
     fn missing(&self, name: &str) -> String {
         format!("waiting for this Node's annotation {}/{name}", self.prefix)
     }
+}
+
+fn parse_password(text: &str) -> Result<Option<Password>, String> {
+    let bytes = STANDARD.decode(text).map_err(|_| "invalid base64")?;
+    Password::new(&bytes)
+}
+
+fn parse_boolean(text: &str) -> Result<bool, String> {
+    words::boolean(text).ok_or_else(|| format!("{} is not true or false", quote(text)))
+}
+
+fn parse_addresses(text: &str) -> Result<Vec<IpAddr>, String> {
+    words::list(text).map(router_address).collect()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kube_vip_bgp::{Attributes, Community};
+use kube_vip_kubernetes::secrets::Values;
 use kube_vip_kubernetes::services::{Service, boolean};
 
 use super::control_plane::NAME;
@@ -29,7 +30,9 @@ const SERVICES_PORTS: PortRange = PortRange { first: 62000, last: 65535 };
 
 /// The last valid router list from the Secret.
 #[derive(Default)]
-pub(super) struct SecretRouters(Mutex<Vec<Router>>);
+pub(super) struct SecretRouters {
+    last: Mutex<Vec<Router>>,
+}
 
 /// Adds the routing configuration, if there are routes. `device` is `vip_interface` if that is not an uplink.
 ///
@@ -39,43 +42,39 @@ pub(super) fn add(
     config: &mut Config,
     manager: &Manager,
     device: Option<&String>,
-    (known, links): (&Snapshot<'_>, &Links),
+    snapshot: &Snapshot<'_>,
+    links: &Links,
     secret: &SecretRouters,
 ) -> Result<(), ConfigError> {
     Arc::make_mut(&mut config.features).is_mixed = manager.mode == Mode::Arp && may_route(manager);
-    if !manager.mode.is_routed()
-        && manager.bgp.is_none()
-        && known.policy.definitions.peers.is_empty()
-    {
+
+    let has_routes = manager.mode.is_routed()
+        || manager.bgp.is_some()
+        || !snapshot.policy.definitions.peers.is_empty();
+    if !has_routes {
         return Ok(());
     }
+
     let mut peerings = Vec::new();
     if let Some(bgp) = &manager.bgp {
         let speaker = routers::speaker(bgp, &config.local_peer, links).map_err(|message| {
             let path = "bgp_routerinterface".to_owned();
             ConfigError::new(NAME, vec![Problem { origin: None, line: None, path, message }])
         })?;
-        let of_secret = secret.read(bgp, known, &mut config.notices);
-        let (found, notice) = routers::peerings(bgp, &speaker, &of_secret, known.own_node);
+        let from_secret = secret.refresh(bgp, snapshot, &mut config.notices);
+        let (found, notice) = routers::peerings(bgp, &speaker, &from_secret, snapshot.own_node);
         peerings = found;
         config.notices.extend(notice);
     }
-    for new in pools::routes::peerings(known.policy, &config.local_peer) {
-        if !peerings.iter().any(|it| it.router.is_at(&new.router)) {
-            peerings.push(new);
-        }
+    for peering in pools::routes::peerings(snapshot.policy, &config.local_peer) {
+        routers::add_if_new(&mut peerings, peering);
     }
-    let drain = known.own_node.and_then(|node| node.annotations.get(DRAIN));
-    if let Some(text) = drain.filter(|text| boolean(text).is_none()) {
-        config
-            .notices
-            .push(format!("this Node's annotation {DRAIN}: {} is not true or false", quote(text)));
-    }
+
     config.routing = Some(Routing {
         peerings,
         table: manager.table.clone().map(|table| RoutingTable { device: device.cloned(), ..table }),
-        drained: drain.and_then(|text| boolean(text)) == Some(true),
-        awaits_hosts: known.awaits_nodes,
+        drained: read_drain_annotation(snapshot, &mut config.notices),
+        awaits_hosts: snapshot.awaits_nodes,
         global_scope: manager.global_scope,
     });
     config.nat_ports =
@@ -83,22 +82,39 @@ pub(super) fn add(
     Ok(())
 }
 
+/// Whether this node is drained. An invalid value counts as false, and adds a notice.
+fn read_drain_annotation(snapshot: &Snapshot<'_>, notices: &mut Vec<String>) -> bool {
+    let Some(node) = snapshot.own_node else { return false };
+    let Some(text) = node.annotations.get(DRAIN) else { return false };
+
+    let Some(is_drained) = boolean(text) else {
+        notices
+            .push(format!("this Node's annotation {DRAIN}: {} is not true or false", quote(text)));
+        return false;
+    };
+    is_drained
+}
+
 /// Whether the agent announces routes, or may come to.
 pub(super) fn may_route(manager: &Manager) -> bool {
     manager.mode.is_routed()
         || manager.bgp.is_some()
-        || manager.services.as_ref().is_some_and(|it| it.metallb.is_some())
+        || manager.services.as_ref().is_some_and(|services| services.metallb.is_some())
 }
 
 impl SecretRouters {
-    fn read(&self, bgp: &Bgp, known: &Snapshot<'_>, notices: &mut Vec<String>) -> Vec<Router> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((name, values)) = bgp.secret.as_ref().zip(known.secret) {
-            let bytes = values.and_then(|values| values.0.get(PEERS));
-            let bytes = bytes.ok_or_else(|| vec![format!("not found, or has no key {PEERS}")]);
-            let text = bytes
-                .and_then(|bytes| decode(bytes).ok_or_else(|| vec!["invalid UTF-8".to_owned()]));
-            match text.and_then(|text| settings::routers(&text, bgp.other_family)) {
+    fn refresh(
+        &self,
+        bgp: &Bgp,
+        snapshot: &Snapshot<'_>,
+        notices: &mut Vec<String>,
+    ) -> Vec<Router> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+
+        if let Some(name) = &bgp.secret
+            && let Some(values) = snapshot.secret
+        {
+            match parse_secret(values, bgp) {
                 Ok(routers) => *last = routers,
                 Err(problems) => notices.push(format!(
                     "Secret {name} (bgp_secretname): {}; keeping the previous routers",
@@ -110,11 +126,25 @@ impl SecretRouters {
     }
 }
 
+fn parse_secret(secret: Option<&Values>, bgp: &Bgp) -> Result<Vec<Router>, Vec<String>> {
+    let Some(bytes) = secret.and_then(|Values(values)| values.get(PEERS)) else {
+        return Err(vec![format!("not found, or has no key {PEERS}")]);
+    };
+    let Some(text) = decode(bytes) else {
+        return Err(vec!["invalid UTF-8".to_owned()]);
+    };
+
+    settings::routers(&text, bgp.other_family)
+}
+
 /// The device that control-plane VIPs are assigned to. As in Go kube-vip, this is `vip_interface`, which defaults to
 /// `lo` in routed modes.
 pub(super) fn control_plane_vip_device(manager: &Manager, device: Option<&String>) -> Holding {
+    if !manager.mode.is_routed() {
+        return Holding::Interface;
+    }
+
     match device {
-        _ if !manager.mode.is_routed() => Holding::Interface,
         Some(name) => Holding::Device(name.into()),
         None if manager.interface.is_some() || manager.attaches => Holding::Interface,
         None => Holding::Device("lo".into()),
@@ -124,28 +154,47 @@ pub(super) fn control_plane_vip_device(manager: &Manager, device: Option<&String
 /// The device that routed Service VIPs are assigned to. As in Go kube-vip, they are not assigned by default, since
 /// that would expose the node's own ports on each of them.
 pub(super) fn service_vip_device(manager: &Manager, device: Option<&String>) -> Holding {
-    let has_interface = manager.services.as_ref().is_some_and(|it| it.interface.is_some());
-    match device.filter(|_| !has_interface) {
-        _ if may_route(manager) && !manager.attaches => Holding::Nowhere,
-        Some(name) => Holding::Device(name.into()),
-        None => Holding::Interface,
+    if may_route(manager) && !manager.attaches {
+        return Holding::Nowhere;
+    }
+
+    let has_interface =
+        manager.services.as_ref().is_some_and(|services| services.interface.is_some());
+    match device {
+        Some(name) if !has_interface => Holding::Device(name.into()),
+        _ => Holding::Interface,
     }
 }
 
 /// Parses a Service's BGP attribute annotations. Invalid ones are ignored and returned as warnings.
 pub(super) fn attributes(service: &Service) -> (Attributes, Vec<ServiceCondition>) {
-    let mut conditions = Vec::new();
-    let mut refuse = |name: &str, why: String| {
-        let text = format!("the annotation kube-vip.io/{name} is ignored: {why}");
-        conditions.push(ServiceCondition::new("AnnotationUnclear", text));
+    let mut warnings = Vec::new();
+    let local_pref = read_number(service, "bgp-local-pref", &mut warnings);
+    let med = read_number(service, "bgp-med", &mut warnings);
+
+    let text = service.annotations.get("bgp-communities").unwrap_or_default();
+    let communities = match Community::list(text) {
+        Ok(communities) => communities,
+        Err(why) => {
+            warnings.push(ignored_annotation("bgp-communities", &why));
+            Vec::new()
+        }
     };
-    let [local_pref, med] = ["bgp-local-pref", "bgp-med"].map(|name| {
-        let text = service.annotations.get(name)?;
-        let why = || format!("{} is not a number from 0 to {}", quote(text), u32::MAX);
-        text.trim().parse().map_err(|_| refuse(name, why())).ok()
-    });
-    let communities =
-        Community::list(service.annotations.get("bgp-communities").unwrap_or_default());
-    let communities = communities.map_err(|why| refuse("bgp-communities", why)).unwrap_or_default();
-    (Attributes { communities, local_pref, med }, conditions)
+
+    (Attributes { communities, local_pref, med }, warnings)
+}
+
+fn read_number(service: &Service, name: &str, warnings: &mut Vec<ServiceCondition>) -> Option<u32> {
+    let text = service.annotations.get(name)?;
+    let Ok(number) = text.trim().parse() else {
+        let why = format!("{} is not a number from 0 to {}", quote(text), u32::MAX);
+        warnings.push(ignored_annotation(name, &why));
+        return None;
+    };
+    Some(number)
+}
+
+fn ignored_annotation(name: &str, why: &str) -> ServiceCondition {
+    let text = format!("the annotation kube-vip.io/{name} is ignored: {why}");
+    ServiceCondition::new("AnnotationUnclear", text)
 }

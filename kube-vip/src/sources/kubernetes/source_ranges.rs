@@ -12,23 +12,28 @@ pub(super) fn read(words: &[String]) -> (Option<Vec<IpNet>>, Vec<String>) {
     if words.is_empty() {
         return (None, Vec::new());
     }
-    let (mut ranges, mut wrong) = (Vec::new(), Vec::new());
+
+    let mut ranges = Vec::new();
+    let mut errors = Vec::new();
     for word in words {
         match word.trim().parse::<IpNet>() {
             Ok(range) => ranges.push(range.trunc()),
-            Err(_) => wrong.push(format!(
+            Err(_) => errors.push(format!(
                 "invalid CIDR {} in loadBalancerSourceRanges; it matches no clients",
                 quote(word)
             )),
         }
     }
-    if wrong.is_empty() {
-        let has = |v4| ranges.iter().any(|range| range.addr().is_ipv4() == v4);
-        let all = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
-        let open: Vec<IpNet> = all.into_iter().filter(|it| !has(it.addr().is_ipv4())).collect();
-        ranges.extend(open);
+
+    if errors.is_empty() {
+        if !ranges.iter().any(|range| range.addr().is_ipv4()) {
+            ranges.push(IpNet::V4(Ipv4Net::default()));
+        }
+        if !ranges.iter().any(|range| range.addr().is_ipv6()) {
+            ranges.push(IpNet::V6(Ipv6Net::default()));
+        }
     }
-    (Some(ranges), wrong)
+    (Some(ranges), errors)
 }
 
 #[cfg(test)]
@@ -37,7 +42,7 @@ mod tests {
 
     #[test]
     fn an_ip_version_without_ranges_is_open_unless_a_range_is_invalid() {
-        for (words, expected, wrong) in [
+        for (words, expected, errors) in [
             (&["10.1.2.3/8", " 192.0.2.0/24 "][..], &["10.0.0.0/8", "192.0.2.0/24", "::/0"][..], 0),
             (&["fd00::/8"], &["fd00::/8", "0.0.0.0/0"], 0),
             (&["10.0.0.0/8", "fd00::/8"], &["10.0.0.0/8", "fd00::/8"], 0),
@@ -49,7 +54,7 @@ mod tests {
             let ranges: Vec<String> = ranges.unwrap().iter().map(ToString::to_string).collect();
             assert_eq!(
                 (ranges, lines.len()),
-                (expected.iter().map(ToString::to_string).collect(), wrong)
+                (expected.iter().map(ToString::to_string).collect(), errors)
             );
         }
         assert_eq!(read(&[]), (None, Vec::new()));

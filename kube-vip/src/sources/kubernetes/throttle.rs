@@ -11,17 +11,20 @@ const BURST: Duration = Duration::from_millis(50);
 /// Caps the pause, because a starting agent can block the source for seconds.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// Accumulated evaluation time that idle time has not yet offset.
 #[derive(Debug, Default)]
-pub(super) struct Throttle(Duration);
+pub(super) struct Throttle {
+    /// Accumulated evaluation time that idle time has not yet offset.
+    debt: Duration,
+}
 
 impl Throttle {
     /// Records an `idle` period followed by a `busy` one, and returns how long to pause.
     pub(super) fn pause(&mut self, idle: Duration, busy: Duration) -> Duration {
-        self.0 = self.0.saturating_sub(idle / PAUSE_FACTOR) + busy;
-        let pause = self.0.saturating_sub(BURST) * PAUSE_FACTOR;
+        self.debt = self.debt.saturating_sub(idle / PAUSE_FACTOR) + busy;
+        let pause = self.debt.saturating_sub(BURST) * PAUSE_FACTOR;
+
         // Forget any debt beyond the longest pause.
-        self.0 = self.0.min(BURST + MAX_PAUSE / PAUSE_FACTOR);
+        self.debt = self.debt.min(BURST + MAX_PAUSE / PAUSE_FACTOR);
         pause.min(MAX_PAUSE)
     }
 }

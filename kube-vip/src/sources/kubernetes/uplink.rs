@@ -1,6 +1,5 @@
 //! Selects a node's uplink interfaces from the settings and the routing table.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,7 +8,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::config::{Config, Router, RouterAddress, VipInterface, is_link_local, is_network};
+use super::addresses::has_family_of;
+use crate::config::{Config, Router, RouterAddress, is_link_local, is_network};
 use crate::linux::netlink::LOOPBACK;
 use crate::settings::Manager;
 use crate::sources::default_route;
@@ -37,27 +37,50 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
             default_route: None,
         });
     }
+
     let named = match manager.interface {
         Some(_) => Some(interface(manager, links).await?),
         None => None,
     };
     let index = default_route::interface().await?;
-    let fit = || links.iter().filter(|(_, link)| carries_traffic(link));
-    let by = |is_selected: &dyn Fn(&String, &Link) -> bool| {
-        fit().find(|(name, link)| is_selected(name, link)).map(|(name, _)| name.clone())
-    };
-    let (bgp, default_route) = (manager.bgp.as_ref(), by(&|_, link| Some(link.index) == index));
+    let default_route = find_ethernet(links, |_, link| Some(link.index) == index);
+
+    let first = routed_interface(manager, links, named.as_ref(), default_route).context(
+        "vip_interface: found no Ethernet interface that reaches a router; set it explicitly",
+    )?;
+    Ok(Uplinks {
+        first: first.clone(),
+        device: named.filter(|name| name != first),
+        default_route: default_route.cloned(),
+    })
+}
+
+/// The first uplink in routed modes. `named` is `vip_interface`.
+fn routed_interface<'a>(
+    manager: &Manager,
+    links: &'a Links,
+    named: Option<&String>,
+    default_route: Option<&'a String>,
+) -> Option<&'a String> {
+    let bgp = manager.bgp.as_ref();
     let source = bgp.and_then(|bgp| bgp.speaker.source_interface.as_ref());
+    for candidate in [named, source, default_route] {
+        if let Some(name) = find_ethernet(links, |name, _| Some(name) == candidate) {
+            return Some(name);
+        }
+    }
+
     let routers = bgp.map(|bgp| &bgp.routers[..]).unwrap_or_default();
-    let first = by(&|name, _| named.as_ref() == Some(name))
-        .or_else(|| by(&|name, _| source == Some(name)))
-        .or_else(|| default_route.clone())
-        .or_else(|| by(&|name, link| routers.iter().any(|router| reaches(name, link, router))))
-        .or_else(|| by(&|_, link| link.addresses.iter().any(is_network)))
-        .context(
-            "vip_interface: found no Ethernet interface that reaches a router; set it explicitly",
-        )?;
-    Ok(Uplinks { device: named.filter(|name| *name != first), first, default_route })
+    let towards_router =
+        find_ethernet(links, |name, link| routers.iter().any(|router| reaches(name, link, router)));
+    towards_router.or_else(|| find_ethernet(links, |_, link| link.addresses.iter().any(is_network)))
+}
+
+/// The first matching interface that carries traffic.
+fn find_ethernet(links: &Links, matches: impl Fn(&String, &Link) -> bool) -> Option<&String> {
+    let (name, _) =
+        links.iter().find(|(name, link)| carries_traffic(link) && matches(name, link))?;
+    Some(name)
 }
 
 /// The interfaces that connect to BGP routers.
@@ -65,21 +88,24 @@ pub(super) fn router_interfaces<'a>(
     config: &'a Config,
     links: &'a Links,
 ) -> impl Iterator<Item = String> + 'a {
-    let peerings = || config.routing.iter().flat_map(|routing| &routing.peerings);
-    let leads = move |name: &String, link: &Link| {
-        peerings().any(|it| {
-            it.speaker.source_interface.as_ref() == Some(name) || reaches(name, link, &it.router)
-        })
-    };
     links
         .iter()
-        .filter(move |(name, link)| carries_traffic(link) && leads(name, link))
+        .filter(|(name, link)| carries_traffic(link) && has_peering(config, name, link))
         .map(|(name, _)| name.clone())
 }
 
+fn has_peering(config: &Config, name: &str, link: &Link) -> bool {
+    let Some(routing) = &config.routing else { return false };
+
+    routing.peerings.iter().any(|peering| {
+        let is_source = peering.speaker.source_interface.as_deref() == Some(name);
+        is_source || reaches(name, link, &peering.router)
+    })
+}
+
 /// Whether a setting names a device that holds addresses and carries no packets.
-pub(super) fn is_address_only_device(interface: &VipInterface, links: &Links) -> bool {
-    matches!(interface, VipInterface::Named(name) if links.get(name).is_some_and(|link| !carries_traffic(link)))
+pub(super) fn is_address_only_device(name: &str, links: &Links) -> bool {
+    links.get(name).is_some_and(|link| !carries_traffic(link))
 }
 
 pub(super) fn carries_traffic(link: &Link) -> bool {
@@ -107,15 +133,10 @@ async fn arp_interface(manager: &Manager, links: &Links) -> anyhow::Result<Strin
     if !is_local_device(&named, links) {
         return Ok(named);
     }
-    let fit = || links.iter().filter(|(_, link)| carries_traffic(link));
-    let has_a_vip = |net: &ipnet::IpNet| {
-        let mut vips = manager.control_plane.iter().flat_map(|plane| &plane.vips);
-        is_network(net) && vips.any(|vip| net.contains(vip))
-    };
+
     let index = default_route::interface().await?;
-    let (name, _) = fit()
-        .find(|(_, link)| link.addresses.iter().any(has_a_vip))
-        .or_else(|| fit().find(|(_, link)| Some(link.index) == index))
+    let name = find_ethernet(links, |_, link| has_vip_subnet(manager, link))
+        .or_else(|| find_ethernet(links, |_, link| Some(link.index) == index))
         .with_context(|| {
             format!(
                 "vip_interface: {named} is a loopback or dummy interface, and no Ethernet \
@@ -123,8 +144,16 @@ async fn arp_interface(manager: &Manager, links: &Links) -> anyhow::Result<Strin
                  that faces the clients"
             )
         })?;
+
     warn!("vip_interface: {named} is a loopback or dummy interface; using {name} for VIPs");
     Ok(name.clone())
+}
+
+fn has_vip_subnet(manager: &Manager, link: &Link) -> bool {
+    let Some(plane) = &manager.control_plane else { return false };
+
+    let mut subnets = link.addresses.iter().filter(|address| is_network(address));
+    subnets.any(|subnet| plane.vips.iter().any(|vip| subnet.contains(vip)))
 }
 
 /// The interface that the settings name, else the default route's.
@@ -138,6 +167,7 @@ async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
         );
         return Ok(name.clone());
     }
+
     let index = default_route::interface().await?;
     let found = links.iter().find(|(_, link)| Some(link.index) == index);
     let (name, _) = found.with_context(|| {
@@ -145,6 +175,7 @@ async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
         let names = names.join(", ");
         format!("vip_interface: not set, and this host has no default route; choose one of {names}")
     })?;
+
     info!(interface = %name, "using the default route's interface for VIPs");
     Ok(name.clone())
 }
@@ -156,20 +187,20 @@ pub(super) async fn wait_for_addresses(
     interface: &str,
     mut links: watch::Receiver<Links>,
 ) {
-    let vips = manager.control_plane.iter().flat_map(|plane| &plane.vips);
-    let versions: BTreeSet<bool> = vips.map(IpAddr::is_ipv4).collect();
-    let is_ready = |links: &Links| {
-        let own = links.get(interface).into_iter().flat_map(|link| &link.addresses);
-        let own: BTreeSet<bool> = own
-            .map(ipnet::IpNet::addr)
-            .filter(|ip| !is_link_local(*ip))
-            .map(|ip| ip.is_ipv4())
-            .collect();
-        !own.is_empty() && versions.is_subset(&own)
-    };
-    if is_ready(&links.borrow()) {
+    let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
+    if has_addresses_for(&links.borrow(), interface, vips) {
         return;
     }
+
     info!("waiting for {interface} (vip_interface) to have an address of its own");
-    let _ = timeout(ADDRESS_TIMEOUT, links.wait_for(is_ready)).await;
+    let ready = links.wait_for(|links| has_addresses_for(links, interface, vips));
+    let _ = timeout(ADDRESS_TIMEOUT, ready).await;
+}
+
+fn has_addresses_for(links: &Links, interface: &str, vips: &[IpAddr]) -> bool {
+    let Some(link) = links.get(interface) else { return false };
+
+    let mut addresses: Vec<IpAddr> = link.addresses.iter().map(ipnet::IpNet::addr).collect();
+    addresses.retain(|address| !is_link_local(*address));
+    !addresses.is_empty() && vips.iter().all(|vip| has_family_of(&addresses, *vip))
 }

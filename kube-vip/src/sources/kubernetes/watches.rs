@@ -17,10 +17,11 @@ use tokio::task::block_in_place;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::channels::send_if_changed;
 use super::node_addresses::{self, LocalNode};
 use super::pools::{self, Pools};
 use super::routing;
-use crate::settings::{ControlPlane, DnsMode, Manager};
+use crate::settings::{DnsMode, Manager};
 use crate::sources::dns::{self, Names, Resolution, Wanted};
 
 /// The additional time for lists from an API server that answers. A large cluster would otherwise be evaluated twice
@@ -30,6 +31,7 @@ const SLOW_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// So many Nodes and Services are evaluated within milliseconds, which is not worth another thread.
 const MAX_QUICK_OBJECTS: usize = 256;
 
+static NO_NODES: Nodes = Nodes::new();
 static NO_POLICY: LazyLock<Policy> = LazyLock::new(Policy::default);
 
 /// A watch, or `None` if the settings do not need it. Its value is `None` until the initial list.
@@ -55,7 +57,7 @@ pub(super) struct ClusterWatches {
     names: watch::Receiver<Names>,
     wanted: watch::Sender<Wanted>,
     /// Whether this agent starts without lists: it has no Services, or a VIP on which the API server may depend.
-    is_needed: bool,
+    starts_without_lists: bool,
 }
 
 /// The current state of all watches.
@@ -87,6 +89,15 @@ pub(super) struct Delta<'a> {
     pub(super) slices: Vec<&'a Name>,
 }
 
+impl<'a> Delta<'a> {
+    /// `previous` has the Services and the slice change counter of the last snapshot.
+    fn since(previous: Option<(Services, u64)>, slices: Option<&'a Slices>) -> Option<Self> {
+        let (services, counter) = previous?;
+        let changed = slices?.changed_since(counter)?;
+        Some(Self { services, slices: changed.collect() })
+    }
+}
+
 impl<'a> Snapshot<'a> {
     /// A snapshot without routing state.
     pub(super) fn new(
@@ -108,52 +119,83 @@ impl<'a> Snapshot<'a> {
     }
 }
 
+/// A copy of a [`Snapshot`] that borrows from no watch.
+struct OwnedSnapshot {
+    nodes: Nodes,
+    services: Option<(Services, Slices)>,
+    names: Names,
+    awaits_nodes: bool,
+    own_node: Option<OwnNode>,
+    secret: Option<Option<Values>>,
+    policy: Policy,
+}
+
+impl OwnedSnapshot {
+    fn new(snapshot: &Snapshot<'_>) -> Self {
+        Self {
+            nodes: snapshot.nodes.clone(),
+            services: snapshot.services.map(|(all, slices)| (all.clone(), slices.clone())),
+            names: snapshot.names.clone(),
+            awaits_nodes: snapshot.awaits_nodes,
+            own_node: snapshot.own_node.cloned(),
+            secret: snapshot.secret.map(Option::<&Values>::cloned),
+            policy: snapshot.policy.clone(),
+        }
+    }
+
+    fn as_snapshot(&self) -> Snapshot<'_> {
+        let services = self.services.as_ref().map(|(all, slices)| (all, slices));
+        Snapshot {
+            awaits_nodes: self.awaits_nodes,
+            own_node: self.own_node.as_ref(),
+            secret: self.secret.as_ref().map(Option::as_ref),
+            policy: &self.policy,
+            ..Snapshot::new(&self.nodes, services, &self.names)
+        }
+    }
+}
+
 impl ClusterWatches {
     /// Starts the watches that the settings need.
     pub(super) fn start(server: &Access, manager: &Manager, local: LocalNode) -> Self {
-        let balances = |plane: &ControlPlane| plane.balancer.is_some();
-        let which = match (&manager.services, &manager.control_plane) {
-            (Some(_), _) => Some(NodeFilter::All),
-            (None, Some(plane)) if balances(plane) => Some(NodeFilter::ControlPlane),
-            _ => None,
-        };
-        let services = manager.services.as_ref().map(|services| services.namespace.as_deref());
-        let (wanted, to_find) = watch::channel(Wanted::new());
-        let reported_nodes = which.map(|which| nodes::follow(server.clone(), which));
+        let reported_nodes =
+            node_filter(manager).map(|filter| nodes::follow(server.clone(), filter));
         let sources = manager.services.as_ref().map(pools::sources).unwrap_or_default();
-        let followed = services.map(|namespace| {
-            let services =
+
+        let mut services = None;
+        let mut slices = None;
+        if let Some(rules) = &manager.services {
+            let namespace = rules.namespace.as_deref();
+            let receiver =
                 services::follow_with(server.clone(), namespace, sources.metallb.is_none());
-            let slices = services::follow_slices(server.clone(), namespace, services.clone());
-            (services, slices)
-        });
-        let (services, slices) = followed.unzip();
+            slices = Some(services::follow_slices(server.clone(), namespace, receiver.clone()));
+            services = Some(receiver);
+        }
+
         let nodes = match (reported_nodes.clone(), &services) {
             (Some(nodes), Some(services)) => {
                 Some(node_addresses::follow(nodes, services.clone(), local))
             }
             (nodes, _) => nodes,
         };
-        let secret = manager.bgp.as_ref().and_then(|bgp| bgp.secret.as_ref()).map(|text| {
-            let own = own_namespace().unwrap_or_else(|| "kube-system".to_owned());
-            let (namespace, name) = text.split_once('/').unwrap_or((&own, text));
-            secrets::follow(server.clone(), namespace, name)
-        });
+        let secret = follow_bgp_secret(server, manager);
+        let own_node = follow_own_node(server, manager);
+        let (wanted, to_resolve) = watch::channel(Wanted::new());
+
         Self {
             nodes,
             reported_nodes,
             services,
             slices,
-            own_node: routing::may_route(manager)
-                .then(|| own_node::follow(server.clone(), &manager.node)),
+            own_node,
             secret,
             needs_policy: sources.config_map.is_some(),
             pools: PolicyWatch::start(server.clone(), sources),
             scanned: Services::new(),
             seen: None,
-            names: dns::follow(dns_mode(manager), to_find),
+            names: dns::follow(dns_mode(manager), to_resolve),
             wanted,
-            is_needed: manager.control_plane.is_some() || manager.services.is_none(),
+            starts_without_lists: manager.control_plane.is_some() || manager.services.is_none(),
         }
     }
 
@@ -170,61 +212,69 @@ impl ClusterWatches {
     }
 
     /// Sets the DNS names to resolve.
-    pub(super) fn find(&self, names: Wanted) {
-        self.wanted.send_if_modified(|wanted| {
-            let changed = *wanted != names;
-            *wanted = names;
-            changed
-        });
+    pub(super) fn resolve_names(&self, names: Wanted) {
+        send_if_changed(&self.wanted, names);
     }
 
     /// Waits briefly for the first result of each DNS name.
-    pub(super) async fn found(&mut self) {
+    pub(super) async fn wait_for_names(&mut self) {
         let wanted = self.wanted.borrow().clone();
-        let is_found =
-            |names: &Names, name| names.get(name).is_some_and(|it| *it != Resolution::default());
-        let all = self.names.wait_for(|names| wanted.keys().all(|name| is_found(names, name)));
-        let _ = timeout(STARTUP_TIMEOUT, all).await;
+        let resolved =
+            self.names.wait_for(|names| wanted.keys().all(|name| has_result(names, name)));
+        let _ = timeout(STARTUP_TIMEOUT, resolved).await;
     }
 
     /// Waits for the initial lists if Services are enabled or state was saved, and restores that state if they are
     /// late. Without it, an agent with a control-plane VIP proceeds, since the API server may depend on it. Others keep
     /// waiting: the previous agent's data plane serves meanwhile, whereas an empty configuration would remove its
     /// Services.
-    pub(super) async fn listed(&mut self, server: &Access) {
+    pub(super) async fn wait_for_lists(&mut self, server: &Access) {
         if self.services.is_none() && !server.saved().exists() {
             return;
         }
-        let mut is_listed = timeout(STARTUP_TIMEOUT, self.lists()).await.is_ok();
-        if !is_listed && !self.is_needed && server.requests().has_succeeded() {
-            is_listed = timeout(SLOW_LIST_TIMEOUT, self.lists()).await.is_ok();
-        }
-        if !is_listed {
-            if server.saved().restore().await && (self.is_needed || self.has_services()) {
-                if self.reported_nodes.as_ref().is_some_and(|nodes| nodes.borrow().is_some()) {
-                    listed(&mut self.nodes).await;
-                }
 
-                // Earlier versions saved no policy.
-                self.needs_policy &= timeout(STARTUP_TIMEOUT, self.policy_listed()).await.is_ok()
-                    || !server.saved().is_in_use();
-                if !self.is_needed {
-                    self.policy_listed().await;
-                }
+        let mut is_listed = timeout(STARTUP_TIMEOUT, self.all_listed()).await.is_ok();
+        if !is_listed && !self.starts_without_lists && server.requests().has_succeeded() {
+            is_listed = timeout(SLOW_LIST_TIMEOUT, self.all_listed()).await.is_ok();
+        }
+
+        if !is_listed {
+            let is_restored = server.saved().restore().await;
+            if is_restored && (self.starts_without_lists || self.has_services()) {
+                self.wait_for_restored_state(server).await;
                 return;
             }
-            if !self.is_needed {
+            if !self.starts_without_lists {
                 warn!("waiting for the API server; any existing data plane keeps serving");
-                self.lists().await;
+                self.all_listed().await;
             }
         }
-        let services = self.services.as_ref().map(watch::Receiver::borrow);
-        if let Some(services) = services.as_ref().and_then(|it| it.as_ref()) {
+
+        if let Some(receiver) = &self.services
+            && let Some(services) = &*receiver.borrow()
+        {
             info!(services = services.len(), "the API server has listed Services");
         }
     }
 
-    async fn lists(&mut self) {
+    /// Waits until the watches that derive from the restored state have caught up with it.
+    async fn wait_for_restored_state(&mut self, server: &Access) {
+        if has_value(&self.reported_nodes) {
+            listed(&mut self.nodes).await;
+        }
+
+        // Earlier versions saved no policy.
+        let has_policy = timeout(STARTUP_TIMEOUT, self.policy_listed()).await.is_ok();
+        if !has_policy && server.saved().is_in_use() {
+            self.needs_policy = false;
+        }
+
+        if !self.starts_without_lists {
+            self.policy_listed().await;
+        }
+    }
+
+    async fn all_listed(&mut self) {
         tokio::join!(listed(&mut self.nodes), listed(&mut self.services), listed(&mut self.slices));
         self.policy_listed().await;
         if self.services.is_none() {
@@ -233,14 +283,21 @@ impl ClusterWatches {
     }
 
     async fn policy_listed(&self) {
-        let _ = self.pools.policy.clone().wait_for(|it| it.is_some() || !self.needs_policy).await;
+        let mut receiver = self.pools.policy.clone();
+        let _ = receiver.wait_for(|policy| policy.is_some() || !self.needs_policy).await;
     }
 
     /// Fetches the Nodes' labels before the first Service that selects by them is evaluated.
     pub(super) async fn fetch_labels(&mut self) {
-        let new = self.services.as_ref().and_then(|it| it.borrow().clone()).unwrap_or_default();
+        let Some(services) = &self.services else { return };
+        let new = services.borrow().clone().unwrap_or_default();
         let old = std::mem::replace(&mut self.scanned, new.clone());
-        if old.changes(&new).any(|change| change.new.is_some_and(|it| pools::selects_nodes(it))) {
+
+        let needs_labels = old
+            .changes(&new)
+            .filter_map(|change| change.new)
+            .any(|service| pools::selects_nodes(service));
+        if needs_labels {
             self.pools.include_nodes().await;
         }
     }
@@ -267,7 +324,6 @@ impl ClusterWatches {
         &mut self,
         evaluate: impl FnOnce(&Snapshot<'_>, Option<Delta<'_>>) -> T,
     ) -> T {
-        static NONE: Nodes = Nodes::new();
         let nodes = self.nodes.as_mut().map(watch::Receiver::borrow_and_update);
         let services = self.services.as_mut().map(watch::Receiver::borrow_and_update);
         let slices = self.slices.as_mut().map(watch::Receiver::borrow_and_update);
@@ -275,57 +331,74 @@ impl ClusterWatches {
         let own_node = self.own_node.as_mut().map(watch::Receiver::borrow_and_update);
         let secret = self.secret.as_mut().map(watch::Receiver::borrow_and_update);
         let policy = self.pools.policy.borrow_and_update();
-        let has_same_rest = !names.has_changed()
-            && !policy.has_changed()
-            && !nodes.as_ref().is_some_and(watch::Ref::has_changed)
-            && !own_node.as_ref().is_some_and(watch::Ref::has_changed)
-            && !secret.as_ref().is_some_and(watch::Ref::has_changed);
-        let services = services.as_ref().and_then(|services| services.as_ref());
-        let services = services.filter(|_| policy.is_some() || !self.needs_policy);
-        let slices = slices.as_ref().and_then(|slices| slices.as_ref());
-        let now = services.zip(slices).map(|(all, slices)| (all.clone(), slices.changes()));
-        let before = std::mem::replace(&mut self.seen, now).filter(|_| has_same_rest);
-        let since = before.and_then(|(services, changes)| {
-            Some(Delta { services, slices: slices?.changed_since(changes)?.collect() })
-        });
-        let listed = nodes.as_ref().and_then(|nodes| nodes.as_ref());
-        let known = Snapshot {
-            awaits_nodes: nodes.is_some() && listed.is_none()
-                // A drained node must not announce for a moment after each start.
-                || own_node.as_ref().is_some_and(|node| node.is_none()),
-            own_node: own_node.as_ref().and_then(|node| node.as_ref()?.as_ref()),
-            secret: secret.as_ref().and_then(|secret| Some(secret.as_ref()?.as_ref())),
+
+        let awaits_policy = self.needs_policy && policy.is_none();
+        let services = if awaits_policy { None } else { value(&services).zip(value(&slices)) };
+
+        let seen = services.map(|(services, slices)| (services.clone(), slices.changes()));
+        let previous = std::mem::replace(&mut self.seen, seen);
+        let affects_all = names.has_changed()
+            || policy.has_changed()
+            || has_changed(&nodes)
+            || has_changed(&own_node)
+            || has_changed(&secret);
+        let delta = if affects_all { None } else { Delta::since(previous, value(&slices)) };
+
+        let snapshot = Snapshot {
+            // Without its own Node, a drained node would announce for a moment after each start.
+            awaits_nodes: awaits_list(&nodes) || awaits_list(&own_node),
+            own_node: value(&own_node).and_then(Option::as_ref),
+            secret: value(&secret).map(Option::as_ref),
             policy: policy.as_ref().unwrap_or(&NO_POLICY),
-            ..Snapshot::new(listed.unwrap_or(&NONE), services.zip(slices), &names)
+            ..Snapshot::new(value(&nodes).unwrap_or(&NO_NODES), services, &names)
         };
-        evaluate(&known, since)
+        evaluate(&snapshot, delta)
     }
 
     /// Like [`Self::evaluate`], for work that grows with the cluster. Meanwhile it holds no watch's lock and no thread
     /// of the runtime: a watch event would block the other thread, and with it the elections.
     pub(super) fn evaluate_all<T>(&mut self, evaluate: impl FnOnce(&Snapshot<'_>) -> T) -> T {
-        let (nodes, services, names, policy, routing) = self.evaluate(|known, _| {
-            let services = known.services.map(|(all, slices)| (all.clone(), slices.clone()));
-            let secret = known.secret.map(Option::<&Values>::cloned);
-            let routing = (known.awaits_nodes, known.own_node.cloned(), secret);
-            (known.nodes.clone(), services, known.names.clone(), known.policy.clone(), routing)
-        });
-        let (awaits_nodes, own_node, secret) = routing;
-        let services = services.as_ref().map(|(all, slices)| (all, slices));
-        let known = Snapshot {
-            awaits_nodes,
-            own_node: own_node.as_ref(),
-            secret: secret.as_ref().map(Option::as_ref),
-            policy: &policy,
-            ..Snapshot::new(&nodes, services, &names)
-        };
-        let is_large = nodes.len() + services.map_or(0, |(all, _)| all.len()) > MAX_QUICK_OBJECTS;
+        let owned = self.evaluate(|snapshot, _| OwnedSnapshot::new(snapshot));
+        let snapshot = owned.as_snapshot();
+
+        let services = snapshot.services.map_or(0, |(services, _)| services.len());
+        let is_large = snapshot.nodes.len() + services > MAX_QUICK_OBJECTS;
         if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-            block_in_place(|| evaluate(&known))
+            block_in_place(|| evaluate(&snapshot))
         } else {
-            evaluate(&known)
+            evaluate(&snapshot)
         }
     }
+}
+
+/// The Nodes to watch, if any.
+fn node_filter(manager: &Manager) -> Option<NodeFilter> {
+    if manager.services.is_some() {
+        return Some(NodeFilter::All);
+    }
+
+    let plane = manager.control_plane.as_ref()?;
+    if plane.balancer.is_some() { Some(NodeFilter::ControlPlane) } else { None }
+}
+
+fn follow_bgp_secret(server: &Access, manager: &Manager) -> OptionalWatch<Option<Values>> {
+    let bgp = manager.bgp.as_ref()?;
+    let secret = bgp.secret.as_ref()?;
+
+    let default_namespace = own_namespace().unwrap_or_else(|| "kube-system".to_owned());
+    let (namespace, name) = secret.split_once('/').unwrap_or((&default_namespace, secret));
+    Some(secrets::follow(server.clone(), namespace, name))
+}
+
+fn follow_own_node(server: &Access, manager: &Manager) -> OptionalWatch<Option<OwnNode>> {
+    if !routing::may_route(manager) {
+        return None;
+    }
+    Some(own_node::follow(server.clone(), &manager.node))
+}
+
+fn has_result(names: &Names, name: &str) -> bool {
+    names.get(name).is_some_and(|resolution| *resolution != Resolution::default())
 }
 
 /// With `vip_ddns`, a node without a record must find each leased address in DNS.
@@ -338,23 +411,38 @@ fn dns_mode(manager: &Manager) -> DnsMode {
     }
 }
 
-async fn changed<T>(followed: &mut OptionalWatch<T>) {
-    if let Some(followed) = followed
-        && followed.changed().await.is_ok()
+async fn changed<T>(receiver: &mut OptionalWatch<T>) {
+    if let Some(receiver) = receiver
+        && receiver.changed().await.is_ok()
     {
         // Leave the change flagged for the next snapshot.
-        followed.mark_changed();
+        receiver.mark_changed();
         return;
     }
     std::future::pending::<()>().await;
 }
 
-fn has_value<T>(followed: &OptionalWatch<T>) -> bool {
-    followed.as_ref().is_some_and(|it| it.borrow().is_some())
+fn has_value<T>(receiver: &OptionalWatch<T>) -> bool {
+    receiver.as_ref().is_some_and(|receiver| receiver.borrow().is_some())
 }
 
-async fn listed<T>(followed: &mut OptionalWatch<T>) {
-    if let Some(followed) = followed {
-        let _ = followed.wait_for(Option::is_some).await;
+async fn listed<T>(receiver: &mut OptionalWatch<T>) {
+    if let Some(receiver) = receiver {
+        let _ = receiver.wait_for(Option::is_some).await;
     }
+}
+
+/// The borrowed value of an [`OptionalWatch`].
+type OptionalRef<'a, T> = Option<watch::Ref<'a, Option<T>>>;
+
+fn value<'a, T>(borrowed: &'a OptionalRef<'_, T>) -> Option<&'a T> {
+    borrowed.as_ref()?.as_ref()
+}
+
+fn has_changed<T>(borrowed: &OptionalRef<'_, T>) -> bool {
+    borrowed.as_ref().is_some_and(watch::Ref::has_changed)
+}
+
+fn awaits_list<T>(borrowed: &OptionalRef<'_, T>) -> bool {
+    borrowed.as_ref().is_some_and(|value| value.is_none())
 }

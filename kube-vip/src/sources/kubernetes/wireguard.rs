@@ -11,12 +11,14 @@ use kube_vip_config::wireguard::{SECRET, Secret, TUNNELS, parse_secret};
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::polled::Poller;
+use kube_vip_kubernetes::pools::networks;
 use kube_vip_kubernetes::saved::Part;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, warn};
 
+use super::channels::{self, send_if_changed};
 use super::claims::ClusterState;
 use crate::config::{
     Backend, Config, ServiceCondition, Tunnel, TunnelOptions, WireGuard, XdpMode, is_network,
@@ -42,7 +44,7 @@ pub(super) struct Input {
 pub(super) struct Networks {
     pub(super) links: watch::Receiver<Links>,
     pub(super) nodes: Option<watch::Receiver<Option<Nodes>>>,
-    pub(super) facts: watch::Receiver<ClusterState>,
+    pub(super) cluster: watch::Receiver<ClusterState>,
 }
 
 /// The saved form of the last good configuration.
@@ -57,7 +59,11 @@ pub(super) struct SavedTunnels {
 
 /// Makes the tunnels a required part of the saved state, since no Service is served without them.
 pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunnels>> {
-    manager.wireguard_namespace.as_ref().map(|_| Part::required(server.saved(), "wireguard"))
+    if manager.wireguard_namespace.is_some() {
+        Some(Part::required(server.saved(), "wireguard"))
+    } else {
+        None
+    }
 }
 
 /// Returns with the restored tunnels, or after the first attempt, so that the first configuration usually has them.
@@ -68,8 +74,9 @@ pub(super) async fn follow(
     saved: Option<Part<SavedTunnels>>,
 ) -> watch::Receiver<Input> {
     let Some((namespace, saved)) = manager.wireguard_namespace.clone().zip(saved) else {
-        return watch::channel(Input::default()).1;
+        return channels::constant(Input::default());
     };
+
     let mut reader = Reader {
         api: Poller::new(server.clone()),
         namespace,
@@ -82,19 +89,20 @@ pub(super) async fn follow(
         errors: Vec::new(),
         api_servers: manager.control_plane.as_ref().map(|_| Vec::new()),
     };
+
     if !reader.restore() {
         let is_read = reader.read().await;
         if !is_read && server.saved().exists() && server.saved().restore().await {
             reader.restore();
         }
     }
+
     let (sender, receiver) = watch::channel(reader.input());
     tokio::spawn(async move {
         while !sender.is_closed() {
             sleep(PERIOD).await;
             reader.read().await;
-            let new = reader.input();
-            sender.send_if_modified(|known| std::mem::replace(known, new) != *known);
+            send_if_changed(&sender, reader.input());
         }
     });
     receiver
@@ -103,7 +111,7 @@ pub(super) async fn follow(
 impl Input {
     /// Whether no tunnel is known yet. Refusing all Services then would clear the statuses that other nodes serve.
     pub(super) fn is_pending(&self) -> bool {
-        self.wireguard.as_ref().is_some_and(|it| it.tunnels.is_empty())
+        self.wireguard.as_ref().is_some_and(|wireguard| wireguard.tunnels.is_empty())
     }
 
     /// Completes a configuration that has no Services yet.
@@ -116,28 +124,31 @@ impl Input {
             Arc::make_mut(&mut wireguard).errors.push(missing.text);
         }
         Arc::make_mut(&mut wireguard).errors.extend_from_slice(&self.warnings);
+
         Arc::make_mut(&mut config.features).tunnels.clone_from(&self.options);
         config.wireguard = Some(wireguard);
+
         // Tunnels need TC. With it from the start, no failover changes the hook.
         if config.xdp_mode != XdpMode::None {
             config.xdp_mode = XdpMode::Tc;
         }
+
         // API servers need not run on nodes, but publish only one IP family.
-        if let (Some(first), [balancer]) =
-            (self.api_servers.first(), &mut config.load_balancers[..])
+        if let Some(first) = self.api_servers.first()
+            && let [balancer] = &mut config.load_balancers[..]
         {
-            let backend = |it: &SocketAddr| Backend {
-                address: it.ip(),
-                port: it.port(),
-                weight: 1,
-                node: None,
-            };
-            let others =
-                balancer.backends.iter().filter(|it| it.address.is_ipv4() != first.is_ipv4());
-            balancer.backends =
-                self.api_servers.iter().map(backend).chain(others.copied()).collect();
+            let published = self.api_servers.iter().map(backend);
+            let other_family = balancer
+                .backends
+                .iter()
+                .filter(|backend| backend.address.is_ipv4() != first.is_ipv4());
+            balancer.backends = published.chain(other_family.copied()).collect();
         }
     }
+}
+
+fn backend(server: &SocketAddr) -> Backend {
+    Backend { address: server.ip(), port: server.port(), weight: 1, node: None }
 }
 
 /// Refuses addresses without a tunnel.
@@ -145,7 +156,7 @@ pub(super) fn check<'a>(
     wireguard: &WireGuard,
     mut vips: impl Iterator<Item = &'a IpAddr>,
 ) -> Result<(), ServiceCondition> {
-    let Some(vip) = vips.find(|it| !wireguard.tunnels.contains_key(it)) else { return Ok(()) };
+    let Some(vip) = vips.find(|vip| !wireguard.tunnels.contains_key(vip)) else { return Ok(()) };
     let text = format!("{vip} has no valid WireGuard tunnel; add one to the Secret {SECRET}");
     Err(ServiceCondition::new("NoTunnel", text))
 }
@@ -172,13 +183,21 @@ impl Reader {
         let Some(SavedTunnels { secret, endpoints, api_servers }) = self.saved.get() else {
             return false;
         };
-        Secret { tunnels: self.tunnels, options: self.options, errors: self.errors, .. } =
-            parse_secret(&secret, &self.networks.reserved());
-        for tunnel in &mut self.tunnels {
-            tunnel.endpoint = endpoints.get(&tunnel.name).copied().or(tunnel.endpoint);
-        }
+
+        let parsed = parse_secret(&secret, &self.networks.reserved());
+        self.tunnels = parsed.tunnels;
+        self.options = parsed.options;
+        self.errors = parsed.errors;
         self.secret = secret;
-        self.api_servers = self.api_servers.as_ref().map(|_| api_servers);
+
+        for tunnel in &mut self.tunnels {
+            if let Some(endpoint) = endpoints.get(&tunnel.name) {
+                tunnel.endpoint = Some(*endpoint);
+            }
+        }
+        if self.api_servers.is_some() {
+            self.api_servers = Some(api_servers);
+        }
         true
     }
 
@@ -186,36 +205,64 @@ impl Reader {
     async fn read(&mut self) -> bool {
         let secret = self.api.secret(&self.namespace, SECRET, TUNNELS).await;
         let is_answered = secret.is_ok();
-        let result = secret.and_then(|bytes| self.adopt(bytes));
-        let mut errors = Vec::from_iter(result.err().map(|error| {
+
+        let mut errors = Vec::new();
+        if let Err(error) = secret.and_then(|bytes| self.adopt(bytes)) {
             let kept =
                 if self.tunnels.is_empty() { "" } else { "; keeping the last valid tunnels" };
-            format!("failed to load Secret {}/{SECRET}: {error}{kept}", self.namespace)
-        }));
+            errors
+                .push(format!("failed to load Secret {}/{SECRET}: {error}{kept}", self.namespace));
+        }
+
         let resolved = join_all(self.tunnels.iter_mut().map(resolve)).await;
         errors.extend(resolved.into_iter().filter_map(Result::err));
-        errors.dedup();
-        errors.iter().filter(|it| !self.errors.contains(it)).for_each(|it| error!("{it}"));
-        self.errors = errors;
+        self.set_errors(errors);
+
         if let Some(known) = &mut self.api_servers {
             match self.api.api_servers().await {
                 Ok(servers) => *known = servers,
                 Err(error) => debug!("failed to read EndpointSlice default/kubernetes: {error}"),
             }
         }
+
         if !self.tunnels.is_empty() {
-            let endpoint = |it: &Tunnel| Some((it.name.clone(), it.endpoint?));
-            self.saved.set(SavedTunnels {
-                secret: self.secret.clone(),
-                endpoints: self.tunnels.iter().filter_map(endpoint).collect(),
-                api_servers: self.api_servers.clone().unwrap_or_default(),
-            });
+            self.save();
         }
         is_answered
     }
 
+    /// Replaces the errors, and logs the new ones.
+    fn set_errors(&mut self, mut errors: Vec<String>) {
+        errors.dedup();
+        for error in &errors {
+            if !self.errors.contains(error) {
+                error!("{error}");
+            }
+        }
+        self.errors = errors;
+    }
+
+    fn save(&self) {
+        let mut endpoints = BTreeMap::new();
+        for tunnel in &self.tunnels {
+            if let Some(endpoint) = tunnel.endpoint {
+                endpoints.insert(tunnel.name.clone(), endpoint);
+            }
+        }
+
+        self.saved.set(SavedTunnels {
+            secret: self.secret.clone(),
+            endpoints,
+            api_servers: self.api_servers.clone().unwrap_or_default(),
+        });
+    }
+
     fn input(&self) -> Input {
-        let tunnels = self.tunnels.iter().map(|it| (it.vip.addr(), Arc::new(it.clone()))).collect();
+        let tunnels = self
+            .tunnels
+            .iter()
+            .map(|tunnel| (tunnel.vip.addr(), Arc::new(tunnel.clone())))
+            .collect();
         Input {
             wireguard: Some(Arc::new(WireGuard { tunnels, errors: self.errors.clone() })),
             options: self.options.clone(),
@@ -229,17 +276,27 @@ impl Reader {
         let bytes = bytes.ok_or_else(|| format!("it is missing, or has no key {TUNNELS}"))?;
         let Secret { mut tunnels, options, errors, warnings } =
             parse_secret(&bytes, &self.networks.reserved());
-        warnings.iter().filter(|it| !self.warnings.contains(it)).for_each(|it| warn!("{it}"));
+
+        for warning in &warnings {
+            if !self.warnings.contains(warning) {
+                warn!("{warning}");
+            }
+        }
         self.warnings = warnings;
+
         if errors.is_empty() || self.tunnels.is_empty() {
-            for new in tunnels.iter_mut().filter(|it| it.endpoint.is_none()) {
-                new.endpoint =
-                    self.tunnels.iter().find(|it| it.name == new.name).and_then(|it| it.endpoint);
+            for new in &mut tunnels {
+                if new.endpoint.is_none()
+                    && let Some(old) = self.tunnels.iter().find(|old| old.name == new.name)
+                {
+                    new.endpoint = old.endpoint;
+                }
             }
             self.tunnels = tunnels;
             self.options = options;
             self.secret = bytes;
         }
+
         if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
     }
 }
@@ -247,43 +304,61 @@ impl Reader {
 /// Keeps the endpoint while it is among the answers, or if there are none. IPv4 comes first, as in Go kube-vip.
 async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
     let (host, port) = &tunnel.peer;
-    let failed = |cause: String| {
-        let kept = tunnel.endpoint.map(|it| format!(" and keeping {it}")).unwrap_or_default();
-        format!("failed to resolve peerEndpoint {host}: {cause}; retrying every {PERIOD:?}{kept}")
+    let addresses = match timeout(DNS_TIMEOUT, nss::host_addresses(host)).await {
+        Ok(Ok(addresses)) => addresses,
+        Ok(Err(error)) => return Err(resolve_error(tunnel, &error.to_string())),
+        Err(_) => return Err(resolve_error(tunnel, "timeout")),
     };
-    let answer = timeout(DNS_TIMEOUT, nss::host_addresses(host)).await;
-    let answer =
-        answer.map_err(|_| failed("timeout".into()))?.map_err(|it| failed(it.to_string()))?;
-    let answer = answer.into_iter().map(|address| SocketAddr::new(address, *port));
-    let usable = answer.filter(|it| !it.ip().is_unspecified() && !tunnel.vip.contains(&it.ip()));
-    let best = usable.min_by_key(|it| (Some(*it) != tunnel.endpoint, *it));
-    let best = best.ok_or_else(|| failed(format!("no address outside {}", tunnel.vip.trunc())))?;
+
+    let best = addresses
+        .into_iter()
+        .filter(|address| !address.is_unspecified() && !tunnel.vip.contains(address))
+        .map(|address| SocketAddr::new(address, *port))
+        .min_by_key(|endpoint| (Some(*endpoint) != tunnel.endpoint, *endpoint));
+    let Some(best) = best else {
+        let cause = format!("no address outside {}", tunnel.vip.trunc());
+        return Err(resolve_error(tunnel, &cause));
+    };
+
     tunnel.endpoint = Some(best);
     Ok(())
+}
+
+fn resolve_error(tunnel: &Tunnel, cause: &str) -> String {
+    let (host, _) = &tunnel.peer;
+    let kept = match tunnel.endpoint {
+        Some(endpoint) => format!(" and keeping {endpoint}"),
+        None => String::new(),
+    };
+    format!("failed to resolve peerEndpoint {host}: {cause}; retrying every {PERIOD:?}{kept}")
 }
 
 impl Networks {
     /// Devices without Ethernet are exempt: a node may itself be a member of the hub's network.
     fn reserved(&self) -> Vec<(IpNet, String)> {
-        let mut all = Vec::new();
-        for (name, link) in self.links.borrow().iter().filter(|(_, it)| !it.lacks_ethernet) {
-            let networks = link.addresses.iter().filter(|it| is_network(it));
-            all.extend(networks.map(|it| (it.trunc(), format!("the network of {name}"))));
-        }
-        if let Some(nodes) = &self.nodes {
-            for (name, node) in nodes.borrow().iter().flatten() {
-                all.extend(node.addresses.iter().map(|it| ((*it).into(), format!("node {name}"))));
-                all.extend(node.pods.iter().map(|it| (*it, format!("the Pod network of {name}"))));
+        let mut reserved = Vec::new();
+        for (name, link) in self.links.borrow().iter().filter(|(_, link)| !link.lacks_ethernet) {
+            for subnet in link.addresses.iter().filter(|address| is_network(address)) {
+                reserved.push((subnet.trunc(), format!("the network of {name}")));
             }
         }
-        let facts = self.facts.borrow();
-        all.extend(
-            facts
-                .service_networks
-                .values()
-                .flat_map(|it| &it.0)
-                .map(|it| (*it, "the Service network".to_owned())),
-        );
-        all
+
+        if let Some(nodes) = &self.nodes {
+            for (name, node) in nodes.borrow().iter().flatten() {
+                for address in &node.addresses {
+                    reserved.push((IpNet::from(*address), format!("node {name}")));
+                }
+                for network in &node.pods {
+                    reserved.push((*network, format!("the Pod network of {name}")));
+                }
+            }
+        }
+
+        for networks::Networks(networks) in self.cluster.borrow().service_networks.values() {
+            for network in networks {
+                reserved.push((*network, "the Service network".to_owned()));
+            }
+        }
+        reserved
     }
 }

@@ -14,7 +14,7 @@ use kube_vip_kubernetes::services::{Ingress, Name, Service, Services, Slices};
 
 use super::cache::Cache;
 use super::claims::{AdmissionInputs, Claims};
-use super::fair_share::{self, Amounts, BACKENDS};
+use super::fair_share::{self, ADDRESSES, Amounts, BACKENDS};
 use super::watches::{Delta, Snapshot};
 use super::{addresses, services};
 use crate::config::{Config, Holding, LoadBalancer, Protocol, ServicePorts, TransportAddr};
@@ -35,14 +35,14 @@ pub(super) struct EvaluationInputs<'a> {
 /// The state of the last evaluation.
 #[derive(Default)]
 pub(super) struct Catalog {
-    memory: Cache,
+    cache: Cache,
     /// `None` forces a full evaluation.
     index: Option<Index>,
 }
 
 struct Index {
     /// The configuration without Services.
-    plain: Config,
+    base: Config,
     /// Each address that a Service asks for or has in its status.
     mentions: CowSet<(IpAddr, Name)>,
     /// An upper bound on the capacity that Services use. It only grows until the next full evaluation.
@@ -66,21 +66,16 @@ impl Catalog {
     pub(super) fn add_all(
         &mut self,
         config: &mut Config,
-        terms: &EvaluationInputs<'_>,
+        inputs: &EvaluationInputs<'_>,
         (all, slices): (&Services, &Slices),
     ) -> ServicePorts {
-        let names = terms.admission_inputs.names;
-        let mentioned = all.iter().flat_map(|(name, service)| {
-            referenced_addresses(service, names).map(|address| (address, name.clone()))
-        });
-        let mut index =
-            Index { plain: config.clone(), mentions: mentioned.collect(), demand: [0; 5] };
-        index.demand[0] = config.vips.len();
-        index.add(demand(all, slices, names));
-        self.index = Some(index).filter(Index::has_capacity);
-        terms.claims.take_dirty_addresses();
-        let ports = terms.evaluate(config, (all, slices), &mut self.memory, None);
-        terms.claims.record_services(config);
+        let index = Index::new(config, all, slices, inputs.admission_inputs.names);
+        self.index = index.has_capacity().then_some(index);
+
+        // A full evaluation covers the dirty addresses too.
+        inputs.claims.take_dirty_addresses();
+        let ports = inputs.evaluate(config, (all, slices), &mut self.cache, None);
+        inputs.claims.record_services(config);
         ports
     }
 
@@ -91,78 +86,97 @@ impl Catalog {
         slices: &Slices,
         changed: &[&Name],
     ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
-        let ports = changed.iter().map(|name| self.memory.apply_slices(name, slices.of(name)));
-        let ports: Vec<Vec<_>> = ports.collect::<Option<_>>()?;
-        let ports = ports.concat();
+        let mut ports = Vec::new();
+        for name in changed {
+            ports.extend(self.cache.apply_slices(name, slices.of(name))?);
+        }
+
         if let Some(index) = &mut self.index {
-            let backends: usize = ports.iter().map(|(_, it)| it.backends.len()).sum();
+            let backends: usize = ports.iter().map(|(_, balancer)| balancer.backends.len()).sum();
             index.demand[BACKENDS] = index.demand[BACKENDS].saturating_add(backends);
         }
         Some(ports)
     }
 
-    /// Incrementally updates the last result for the changes in `since` and the claims on the given addresses. `None`
+    /// Incrementally updates the last result for the changes in `delta` and the claims on the given addresses. `None`
     /// if a full evaluation is needed.
     pub(super) fn evaluate_incrementally(
         &mut self,
         (config, ports): &(Config, ServicePorts),
-        terms: &EvaluationInputs<'_>,
+        inputs: &EvaluationInputs<'_>,
         (all, slices): (&Services, &Slices),
-        since: &Delta<'_>,
+        delta: &Delta<'_>,
         dirty_addresses: &[IpAddr],
     ) -> Option<(Config, ServicePorts)> {
-        let (mut index, names) = (self.index.take()?, terms.admission_inputs.names);
-        let mut open: Vec<IpAddr> = dirty_addresses.to_vec();
-        let mut changed = since.slices.clone();
-        for change in since.services.changes(all) {
-            if changed.len() > MAX_INCREMENTAL_CHANGES || change.values().any(|it| affects_all(it))
-            {
-                return None;
-            }
-            for address in change.old.into_iter().flat_map(|it| referenced_addresses(it, names)) {
-                index.mentions.remove(&(address, change.key.clone()));
-                open.push(address);
-            }
-            for address in change.new.into_iter().flat_map(|it| referenced_addresses(it, names)) {
-                index.mentions.insert((address, change.key.clone()));
-            }
-            changed.push(change.key);
-        }
-        let group = index.group(changed, open, all, names);
-        let members =
-            group.names.iter().filter_map(|it| Some((it.clone(), Arc::clone(all.get(it)?))));
-        let members: Services = members.collect();
-        let more = demand(&members, slices, names);
-        index.add(more);
+        let mut index = self.index.take()?;
+        let names = inputs.admission_inputs.names;
+
+        let group = index.apply_changes(all, delta, dirty_addresses, names)?;
+        let members = group.members(all);
+        let group_demand = demand(&members, slices, names);
+        index.add_demand(group_demand);
         if !index.has_capacity() {
             return None;
         }
 
-        let (mut part, mut memory) =
-            (index.plain.clone(), self.memory.split_off(group.names.iter()));
-        let part_ports =
-            terms.evaluate(&mut part, (&members, slices), &mut memory, Some(&group.addresses));
-        self.memory.merge(memory, more[BACKENDS]);
+        let mut group_config = index.base.clone();
+        let mut group_cache = self.cache.split_off(group.names.iter());
+        let group_ports = inputs.evaluate(
+            &mut group_config,
+            (&members, slices),
+            &mut group_cache,
+            Some(&group.addresses),
+        );
+        self.cache.merge(group_cache, group_demand[BACKENDS]);
         self.index = Some(index);
 
-        let (mut revised, mut revised_ports) = (config.clone(), ports.clone());
-        for name in &group.names {
-            revised.services.set(name, part.services.get(name).cloned());
+        let config = group.merge_config(config, &group_config);
+        let ports = group.merge_ports(ports, &group_ports);
+        inputs.claims.record_services(&config);
+        Some((config, ports))
+    }
+}
+
+impl Group {
+    /// The group's Services that still exist.
+    fn members(&self, all: &Services) -> Services {
+        self.names
+            .iter()
+            .filter_map(|name| {
+                let service = all.get(name)?;
+                Some((name.clone(), Arc::clone(service)))
+            })
+            .collect()
+    }
+
+    /// A copy of `old` in which the group's Services and addresses are as in `new`.
+    fn merge_config(&self, old: &Config, new: &Config) -> Config {
+        let mut merged = old.clone();
+        for name in &self.names {
+            merged.services.set(name, new.services.get(name).cloned());
         }
-        let mut reaches = config.features.reaches();
-        for address in &group.addresses {
-            reaches.set(address, part.features.reaches().get(address).cloned());
-            revised.vips.set(*address, part.vips.get(address));
-            Arc::make_mut(&mut revised.features)
-                .rules
-                .set(address, part.features.rules.get(address).cloned());
-            for port in ports_at(ports, *address).chain(ports_at(&part_ports, *address)) {
-                revised_ports.set(port, part_ports.get(port).cloned());
+
+        let features = Arc::make_mut(&mut merged.features);
+        let mut reaches = old.features.reaches();
+        for address in &self.addresses {
+            reaches.set(address, new.features.reaches().get(address).cloned());
+            merged.vips.set(*address, new.vips.get(address));
+            features.rules.set(address, new.features.rules.get(address).cloned());
+        }
+        features.set_reaches(reaches);
+
+        merged
+    }
+
+    /// A copy of `old` in which the ports at the group's addresses are as in `new`.
+    fn merge_ports(&self, old: &ServicePorts, new: &ServicePorts) -> ServicePorts {
+        let mut merged = old.clone();
+        for &address in &self.addresses {
+            for port in ports_at(old, address).chain(ports_at(new, address)) {
+                merged.set(port, new.get(port).cloned());
             }
         }
-        Arc::make_mut(&mut revised.features).set_reaches(reaches);
-        terms.claims.record_services(&revised);
-        Some((revised, revised_ports))
+        merged
     }
 }
 
@@ -172,32 +186,78 @@ impl EvaluationInputs<'_> {
         &self,
         config: &mut Config,
         (all, slices): (&Services, &Slices),
-        memory: &mut Cache,
+        cache: &mut Cache,
         only: Option<&BTreeSet<IpAddr>>,
     ) -> ServicePorts {
         let AdmissionInputs { rules, nodes, names, pools, .. } = self.admission_inputs;
         let admitted = self.claims.admit(all, slices, &self.admission_inputs, only);
-        let known = Snapshot {
+
+        let snapshot = Snapshot {
             pools,
             draining: admitted.draining.clone(),
-            ..Snapshot::new(nodes, Some((admitted.of(all), slices)), names)
+            ..Snapshot::new(nodes, Some((admitted.services(all), slices)), names)
         };
-        let ports = services::add(config, (rules, self.holding), self.leases, &known, memory);
+        let ports = services::add(config, (rules, self.holding), self.leases, &snapshot, cache);
+
         admitted.apply_to(config);
         ports
     }
 }
 
 impl Index {
-    fn add(&mut self, more: Amounts) {
-        self.demand = sum(self.demand, more);
+    fn new(base: &Config, all: &Services, slices: &Slices, names: &Names) -> Self {
+        let mentions = all.iter().flat_map(|(name, service)| {
+            referenced_addresses(service, names).map(|address| (address, name.clone()))
+        });
+
+        let mut index =
+            Self { base: base.clone(), mentions: mentions.collect(), demand: Amounts::default() };
+        index.demand[ADDRESSES] = base.vips.len();
+        index.add_demand(demand(all, slices, names));
+        index
+    }
+
+    /// Indexes the changed Services, and returns the group to re-evaluate. `None` if a full evaluation is needed.
+    fn apply_changes(
+        &mut self,
+        all: &Services,
+        delta: &Delta<'_>,
+        dirty_addresses: &[IpAddr],
+        names: &Names,
+    ) -> Option<Group> {
+        let mut addresses = dirty_addresses.to_vec();
+        let mut changed = delta.slices.clone();
+
+        for change in delta.services.changes(all) {
+            let are_too_many = changed.len() > MAX_INCREMENTAL_CHANGES;
+            if are_too_many || change.values().any(|service| affects_all(service)) {
+                return None;
+            }
+
+            if let Some(old) = change.old {
+                for address in referenced_addresses(old, names) {
+                    self.mentions.remove(&(address, change.key.clone()));
+                    addresses.push(address);
+                }
+            }
+            if let Some(new) = change.new {
+                for address in referenced_addresses(new, names) {
+                    self.mentions.insert((address, change.key.clone()));
+                }
+            }
+            changed.push(change.key);
+        }
+
+        Some(self.group(changed, addresses, all, names))
+    }
+
+    fn add_demand(&mut self, demand: Amounts) {
+        self.demand = sum(self.demand, demand);
     }
 
     fn has_capacity(&self) -> bool {
-        self.demand
-            .iter()
-            .zip(fair_share::totals(&self.plain.limits))
-            .all(|(asked, all)| *asked < all)
+        let totals = fair_share::totals(&self.base.limits);
+        self.demand.iter().zip(totals).all(|(demand, total)| *demand < total)
     }
 
     /// The transitive closure of these Services and addresses under address sharing.
@@ -208,19 +268,30 @@ impl Index {
         all: &Services,
         names: &Names,
     ) -> Group {
-        let (mut group, first) = (Group::default(), Name { namespace: "".into(), name: "".into() });
+        let mut group = Group::default();
         while !services.is_empty() || !addresses.is_empty() {
-            for name in services.drain(..).filter(|name| group.names.insert((*name).clone())) {
-                addresses.extend(
-                    all.get(name).into_iter().flat_map(|it| referenced_addresses(it, names)),
-                );
+            for name in services.drain(..) {
+                let is_new = group.names.insert(name.clone());
+                if is_new && let Some(service) = all.get(name) {
+                    addresses.extend(referenced_addresses(service, names));
+                }
             }
-            for address in addresses.drain(..).filter(|it| group.addresses.insert(*it)) {
-                let from = self.mentions.starting_at(&(address, first.clone()));
-                services.extend(from.take_while(|it| it.0 == address).map(|(_, name)| name));
+
+            for address in addresses.drain(..) {
+                if group.addresses.insert(address) {
+                    services.extend(self.services_at(address));
+                }
             }
         }
         group
+    }
+
+    fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &Name> {
+        let lowest_name = Name { namespace: "".into(), name: "".into() };
+        self.mentions
+            .starting_at(&(address, lowest_name))
+            .take_while(move |(mentioned, _)| *mentioned == address)
+            .map(|(_, name)| name)
     }
 }
 
@@ -230,24 +301,27 @@ fn affects_all(service: &Service) -> bool {
     addresses::names(service).next().is_some() || service.annotations.get("leaseName").is_some()
 }
 
-fn requests(service: &Service, names: &Names) -> Vec<IpAddr> {
-    addresses::of(service, names).map(|(vips, _)| vips).unwrap_or_default()
+fn requested_addresses(service: &Service, names: &Names) -> Vec<IpAddr> {
+    addresses::resolve(service, names).map(|(vips, _)| vips).unwrap_or_default()
 }
 
 fn referenced_addresses<'a>(
     service: &'a Service,
     names: &Names,
 ) -> impl Iterator<Item = IpAddr> + use<'a> {
-    requests(service, names).into_iter().chain(service.ingress.iter().filter_map(Ingress::address))
+    requested_addresses(service, names)
+        .into_iter()
+        .chain(service.ingress.iter().filter_map(Ingress::address))
 }
 
 fn demand(services: &Services, slices: &Slices, names: &Names) -> Amounts {
-    let of = |(name, it): (&Name, &Arc<Service>)| {
+    let mut total = Amounts::default();
+    for (name, service) in services.iter() {
         // An invalid request leaves the Service on the addresses in its status.
-        let addresses = requests(it, names).len().max(it.ingress.len());
-        fair_share::demand(it, addresses, slices.of(name))
-    };
-    services.iter().map(of).fold([0; 5], sum)
+        let addresses = requested_addresses(service, names).len().max(service.ingress.len());
+        total = sum(total, fair_share::demand(service, addresses, slices.of(name)));
+    }
+    total
 }
 
 fn sum(one: Amounts, other: Amounts) -> Amounts {
@@ -255,8 +329,11 @@ fn sum(one: Amounts, other: Amounts) -> Amounts {
 }
 
 fn ports_at(ports: &ServicePorts, address: IpAddr) -> impl Iterator<Item = &TransportAddr> {
-    let from = ports.starting_at(&(address, 0, Protocol::Tcp)).map(|(port, _)| port);
-    from.take_while(move |port| port.0 == address)
+    let lowest_port = (address, 0, Protocol::Tcp);
+    ports
+        .starting_at(&lowest_port)
+        .map(|(port, _)| port)
+        .take_while(move |(vip, ..)| *vip == address)
 }
 
 #[cfg(test)]

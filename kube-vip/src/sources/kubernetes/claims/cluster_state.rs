@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
+use super::super::channels::send_if_changed;
 use super::leases::LeaseOwners;
 
 /// Delay after a failed API request.
@@ -53,60 +54,84 @@ pub(super) fn follow(
     named: watch::Receiver<BTreeSet<LeaseName>>,
 ) -> watch::Receiver<ClusterState> {
     let (sender, receiver) = watch::channel(ClusterState::default());
-    let mut service_networks = networks::follow_service_networks(server.clone());
-    let mut namespaces = networks::follow_namespaces(server.clone());
-    let plane_part = Part::<ControlPlanes>::required(server.saved(), "control-planes");
-    let owner_part = Part::<OwnerList>::required(server.saved(), "lease-owners");
-    let (mut planes, mut owners) = (plane_part.subscribe(), owner_part.subscribe());
+    let service_networks = networks::follow_service_networks(server.clone());
+    let namespaces = networks::follow_namespaces(server.clone());
+    let control_planes = Part::<ControlPlanes>::required(server.saved(), "control-planes");
+    let owners = Part::<OwnerList>::required(server.saved(), "lease-owners");
+    let mut watches = Watches {
+        service_networks,
+        namespaces,
+        control_planes: control_planes.subscribe(),
+        owners: owners.subscribe(),
+    };
+
     let server = server.clone();
     tokio::spawn(async move {
-        // Separate from the polls, so that a request that hangs does not delay restored state.
-        let publish = async {
-            loop {
-                let networks = service_networks.borrow_and_update().clone();
-                let allowed = namespaces.borrow_and_update().clone();
-                let vips = planes.borrow_and_update().clone();
-                let new = ClusterState {
-                    is_synced: networks.is_some() && allowed.is_some() && vips.is_some(),
-                    service_networks: networks.unwrap_or_default(),
-                    namespaces: allowed.unwrap_or_default(),
-                    control_planes: vips
-                        .into_iter()
-                        .flatten()
-                        .map(|(vip, key)| (vip, lease_name(key)))
-                        .collect(),
-                    lease_owners: lease_owners(owners.borrow_and_update().clone()),
-                };
-                sender.send_if_modified(|state| std::mem::replace(state, new) != *state);
-                tokio::select! {
-                    () = sender.closed() => return,
-                    Ok(()) = service_networks.changed() => {}
-                    Ok(()) = namespaces.changed() => {}
-                    Ok(()) = planes.changed() => {}
-                    Ok(()) = owners.changed() => {}
-                }
-            }
-        };
+        // Publishing is separate from the polls, so that a request that hangs does not delay restored state.
         tokio::select! {
-            () = publish => {}
-            () = poll_control_planes(&server, &namespace, &plane_part) => {}
-            () = poll_owners(&server, named, nodes.as_ref(), &owner_part) => {}
+            () = watches.publish(&sender) => {}
+            () = poll_control_planes(&server, &namespace, &control_planes) => {}
+            () = poll_owners(&server, named, nodes.as_ref(), &owners) => {}
         }
     });
     receiver
 }
 
+/// The parts of a [`ClusterState`]. Each is `None` until it has been listed or restored.
+struct Watches {
+    service_networks: watch::Receiver<Option<ServiceNetworks>>,
+    namespaces: watch::Receiver<Option<Namespaces>>,
+    control_planes: watch::Receiver<Option<ControlPlanes>>,
+    owners: watch::Receiver<Option<OwnerList>>,
+}
+
+impl Watches {
+    async fn publish(&mut self, sender: &watch::Sender<ClusterState>) {
+        loop {
+            send_if_changed(sender, self.read());
+
+            tokio::select! {
+                () = sender.closed() => return,
+                Ok(()) = self.service_networks.changed() => {}
+                Ok(()) = self.namespaces.changed() => {}
+                Ok(()) = self.control_planes.changed() => {}
+                Ok(()) = self.owners.changed() => {}
+            }
+        }
+    }
+
+    fn read(&mut self) -> ClusterState {
+        let service_networks = self.service_networks.borrow_and_update().clone();
+        let namespaces = self.namespaces.borrow_and_update().clone();
+        let vips = self.control_planes.borrow_and_update().clone();
+        let owners = self.owners.borrow_and_update().clone();
+
+        let is_synced = service_networks.is_some() && namespaces.is_some() && vips.is_some();
+        let vips = vips.unwrap_or_default();
+        ClusterState {
+            service_networks: service_networks.unwrap_or_default(),
+            namespaces: namespaces.unwrap_or_default(),
+            control_planes: vips.into_iter().map(|(vip, key)| (vip, lease_name(key))).collect(),
+            lease_owners: lease_owners(owners),
+            is_synced,
+        }
+    }
+}
+
 async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<ControlPlanes>) {
     let mut pause = RETRY_DELAY;
     loop {
-        let found = lease::control_planes(server, namespace).await;
-        pause = if found.is_ok() { POLL_INTERVAL } else { (pause * 2).min(POLL_INTERVAL) };
-        match found {
-            Ok(found) => {
-                part.set(found.into_iter().map(|(vip, it)| (vip, lease_key(it))).collect());
+        match lease::control_planes(server, namespace).await {
+            Ok(vips) => {
+                part.set(vips.into_iter().map(|(vip, lease)| (vip, lease_key(lease))).collect());
+                pause = POLL_INTERVAL;
             }
-            Err(error) => debug!(%namespace, %error, "failed to list Leases"),
+            Err(error) => {
+                debug!(%namespace, %error, "failed to list Leases");
+                pause = (pause * 2).min(POLL_INTERVAL);
+            }
         }
+
         sleep(pause).await;
     }
 }
@@ -125,13 +150,16 @@ async fn poll_owners(
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             else => std::future::pending().await,
         }
+
         let leases = named.borrow_and_update().clone();
         let mut owners = lease_owners(part.get());
         owners.retain(|lease, _| leases.contains(lease));
+
         let is_known = leases.iter().all(|lease| owners.contains_key(lease));
         if !is_known || due.is_none_or(|due| due <= Instant::now()) {
-            (owners, due) = look_up_owners(server, leases, &owners, nodes).await;
+            due = refresh_owners(server, leases, &mut owners, nodes).await;
         }
+
         part.set(owners.into_iter().map(|(lease, owner)| (lease_key(lease), owner)).collect());
     }
 }
@@ -148,36 +176,39 @@ fn lease_owners(list: Option<OwnerList>) -> LeaseOwners {
     list.into_iter().flatten().map(|(key, owner)| (lease_name(key), owner)).collect()
 }
 
-/// Looks up the owners of `leases`, and returns them with the time of the next lookup.
-async fn look_up_owners(
+/// Looks up the owners of `leases`, and returns the time of the next lookup. A failed lookup keeps the known owner.
+async fn refresh_owners(
     server: &Access,
     leases: BTreeSet<LeaseName>,
-    known: &LeaseOwners,
+    owners: &mut LeaseOwners,
     nodes: Option<&watch::Receiver<Option<Nodes>>>,
-) -> (LeaseOwners, Option<Instant>) {
-    let (mut now, mut pause) = (LeaseOwners::new(), None);
+) -> Option<Instant> {
+    let mut pause = None;
     for lease in leases {
         // A Lease that kube-vip may use is not checked again.
-        if known.get(&lease) == Some(&None) {
-            now.insert(lease, None);
+        if owners.get(&lease) == Some(&None) {
             continue;
         }
-        let is_node = |name: &str| {
-            let nodes = nodes.map(|it| it.borrow());
-            let mut names = nodes.iter().filter_map(|it| it.as_ref()).flat_map(|it| it.keys());
-            names.any(|it| it.eq_ignore_ascii_case(name))
-        };
-        match stranger(server, &lease, is_node).await {
-            Ok(whose) => {
-                pause = pause.or(whose.as_ref().map(|_| POLL_INTERVAL));
-                now.insert(lease, whose);
+
+        match stranger(server, &lease, |name| is_node(nodes, name)).await {
+            Ok(owner) => {
+                if owner.is_some() && pause.is_none() {
+                    pause = Some(POLL_INTERVAL);
+                }
+                owners.insert(lease, owner);
             }
             Err(error) => {
                 debug!(%lease, %error, "failed to look up the Lease's owner");
                 pause = Some(RETRY_DELAY);
-                now.extend(known.get(&lease).map(|it| (lease.clone(), it.clone())));
             }
         }
     }
-    (now, pause.map(|pause| Instant::now() + pause))
+
+    pause.map(|pause| Instant::now() + pause)
+}
+
+fn is_node(nodes: Option<&watch::Receiver<Option<Nodes>>>, name: &str) -> bool {
+    let Some(receiver) = nodes else { return false };
+    let Some(nodes) = &*receiver.borrow() else { return false };
+    nodes.keys().any(|node| node.eq_ignore_ascii_case(name))
 }

@@ -33,7 +33,9 @@ pub(super) struct Draining {
 }
 
 #[derive(Clone, Default, PartialEq)]
-struct Records(CowMap<Name, Record>);
+struct Records {
+    by_service: CowMap<Name, Record>,
+}
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 struct Record {
@@ -70,10 +72,13 @@ impl Draining {
     ) -> bool {
         let uid_hash = plan::seed(service.uid.as_bytes());
         let selector_hash = selector_hash(service);
-        let had_owner = service.annotations.get("vipHost").is_some();
-        let is_in_use =
-            endpoints == Endpoints::Serving || endpoints == Endpoints::Unready && had_owner;
-        let mut record = match self.records.0.get(name) {
+        let is_in_use = match endpoints {
+            Endpoints::Serving => true,
+            Endpoints::Unready => service.annotations.get("vipHost").is_some(),
+            Endpoints::None => false,
+        };
+
+        let mut record = match self.records.by_service.get(name) {
             Some(record) if record.uid_hash == uid_hash => *record,
             _ if is_in_use => Record { uid_hash, selector_hash, ..Record::default() },
             _ => return false,
@@ -98,22 +103,22 @@ impl Draining {
         }
 
         let is_kept = record.expires.is_none_or(|time| now < time);
-        self.records.0.set(name, is_kept.then_some(record));
+        self.records.by_service.set(name, is_kept.then_some(record));
         is_kept
     }
 
     /// When the result of [`Self::update`] changes without an event.
     pub(super) fn expiry(&self, name: &Name) -> Option<Instant> {
-        self.records.0.get(name)?.expires
+        self.records.by_service.get(name)?.expires
     }
 
     pub(super) fn remove(&mut self, name: &Name) {
-        self.records.0.remove(name);
+        self.records.by_service.remove(name);
     }
 
     /// Forgets the Services that were deleted while no agent ran.
     pub(super) fn retain(&mut self, services: &Services) {
-        for name in self.records.0.clone().keys() {
+        for name in self.records.by_service.clone().keys() {
             if !services.contains_key(name) {
                 self.remove(name);
             }
@@ -131,7 +136,9 @@ fn selector_hash(service: &Service) -> u64 {
 
 impl Serialize for Records {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        out.collect_seq(self.0.iter().map(|(name, record)| (&*name.namespace, &*name.name, record)))
+        let entries =
+            self.by_service.iter().map(|(name, record)| (&*name.namespace, &*name.name, record));
+        out.collect_seq(entries)
     }
 }
 
@@ -141,7 +148,7 @@ impl<'de> Deserialize<'de> for Records {
         for (namespace, name, record) in Vec::<(String, String, Record)>::deserialize(input)? {
             records.insert(Name { namespace: namespace.into(), name: name.into() }, record);
         }
-        Ok(Self(records))
+        Ok(Self { by_service: records })
     }
 }
 

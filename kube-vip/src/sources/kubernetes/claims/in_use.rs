@@ -12,6 +12,7 @@ use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 use crate::config::{ServiceCondition, VipInterface, is_network};
 use crate::settings::Services;
 use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
+use crate::sources::kubernetes::addresses;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
 use crate::sources::links::Links;
 use crate::view::Mac;
@@ -20,14 +21,14 @@ use crate::view::Mac;
 pub(super) struct ConflictCheck<'a> {
     rules: &'a Services,
     services: &'a Objects,
-    answers: &'a ProbeResults,
+    results: &'a ProbeResults,
     links: &'a Links,
     /// The first uplink.
     interface: &'a str,
     /// Addresses in any Service's status. Agents may answer for these, so only their owner probes them, before its
     /// first claim.
     served: OnceCell<HashSet<IpAddr>>,
-    asked: BTreeMap<IpAddr, Segment>,
+    targets: BTreeMap<IpAddr, Segment>,
     /// Addresses that need no probe.
     pub(super) exempt: BTreeSet<IpAddr>,
 }
@@ -36,11 +37,19 @@ impl<'a> ConflictCheck<'a> {
     pub(super) fn new(
         rules: &'a Services,
         services: &'a Objects,
-        answers: &'a ProbeResults,
+        results: &'a ProbeResults,
         (links, interface): (&'a Links, &'a str),
     ) -> Self {
-        let (served, asked) = (OnceCell::new(), BTreeMap::new());
-        Self { rules, services, answers, links, interface, served, asked, exempt: BTreeSet::new() }
+        Self {
+            rules,
+            services,
+            results,
+            links,
+            interface,
+            served: OnceCell::new(),
+            targets: BTreeMap::new(),
+            exempt: BTreeSet::new(),
+        }
     }
 
     /// Returns the Service without the addresses that are still being probed. Fails if one is in use or all are
@@ -50,15 +59,36 @@ impl<'a> ConflictCheck<'a> {
         service: &Arc<Service>,
         vips: &mut Vec<IpAddr>,
     ) -> Result<Arc<Service>, ServiceCondition> {
-        let published: Vec<IpAddr> = service.ingress.iter().filter_map(Ingress::address).collect();
+        let pending = self.request_probes(service, vips)?;
+        let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
+        if pending.len() == vips.len() {
+            let text = format!("waiting for duplicate address detection of {first}");
+            return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
+        }
+
+        vips.retain(|vip| !pending.contains(vip));
+        let mut reduced = Service::clone(service);
+        reduced.annotations.extend([("loadbalancerIPs", addresses::join(vips).as_str())]);
+        Ok(Arc::new(reduced))
+    }
+
+    /// Requests a probe for each new address, and returns those without a result yet. Fails if one is in use.
+    fn request_probes(
+        &mut self,
+        service: &Service,
+        vips: &[IpAddr],
+    ) -> Result<Vec<IpAddr>, ServiceCondition> {
+        let published: Vec<IpAddr> = addresses::in_status(service).collect();
+
         let mut pending = Vec::new();
         for vip in vips.iter().filter(|vip| !published.contains(vip)) {
-            let Some(place) = self.probe_segment(service, *vip) else { continue };
+            let Some(segment) = self.probe_segment(service, *vip) else { continue };
             if self.exempt.contains(vip) || self.served().contains(vip) {
                 continue;
             }
-            self.asked.insert(*vip, place);
-            match self.answers.get(vip) {
+
+            self.targets.insert(*vip, segment);
+            match self.results.get(vip) {
                 None => pending.push(*vip),
                 Some(ProbeResult::Nobody) => {}
                 Some(ProbeResult::Somebody(mac)) => {
@@ -70,34 +100,28 @@ impl<'a> ConflictCheck<'a> {
                 }
             }
         }
-        let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
-        if pending.len() == vips.len() {
-            let text = format!("waiting for duplicate address detection of {first}");
-            return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
-        }
-        vips.retain(|vip| !pending.contains(vip));
-        let mut rest = Service::clone(service);
-        let words: Vec<String> = vips.iter().map(ToString::to_string).collect();
-        rest.annotations.extend([("loadbalancerIPs", &*words.join(","))]);
-        Ok(rest.into())
+        Ok(pending)
     }
 
-    /// Retains the probes of Services outside this evaluation.
-    pub(super) fn retain_probes(&mut self, asked: impl Iterator<Item = (IpAddr, Segment)>) {
-        self.asked.extend(asked);
+    /// Retains the `previous` probes of addresses outside this evaluation.
+    pub(super) fn retain_probes(&mut self, previous: &ProbeTargets, evaluated: &BTreeSet<IpAddr>) {
+        for (address, segment) in &previous.addresses {
+            if !evaluated.contains(address) {
+                self.targets.insert(*address, *segment);
+            }
+        }
     }
 
     /// The addresses to probe, plus the node addresses needed to recognise replies from other agents.
     pub(super) fn probe_targets(self, nodes: &Nodes, published: &LinkAddresses) -> ProbeTargets {
-        let addresses = self.asked;
+        let addresses = self.targets;
         if addresses.is_empty() {
             return ProbeTargets::default();
         }
-        let own = nodes.values().flat_map(|node| &node.addresses);
-        ProbeTargets {
-            addresses,
-            nodes: own.chain(published.values().flatten()).copied().collect(),
-        }
+
+        let primary = nodes.values().flat_map(|node| &node.addresses);
+        let additional = published.values().flatten();
+        ProbeTargets { addresses, nodes: primary.chain(additional).copied().collect() }
     }
 
     fn served(&self) -> &HashSet<IpAddr> {
@@ -109,19 +133,29 @@ impl<'a> ConflictCheck<'a> {
 
     /// The segment on which to probe for `vip`; `None` if it is not on-link.
     fn probe_segment(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
-        let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
-        let request = own.as_ref().or(self.rules.interface.as_ref());
-        let mut links = self.links.iter().filter(|(name, _)| match request {
-            None => *name == self.interface,
-            Some(VipInterface::Named(request)) => *name == request,
-            Some(_) => true,
-        });
-        links.find_map(|(_, link)| {
-            let mut networks = link.addresses.iter().filter(|it| is_network(it));
-            let network = networks.find(|it| it.contains(&vip))?.trunc();
-            let (interface, mac) = (link.index, link.mac);
-            (mac != Mac::default()).then_some(Segment { interface, mac, network })
-        })
+        let annotated = service.annotations.get("serviceInterface").and_then(VipInterface::read);
+        let requested = annotated.as_ref().or(self.rules.interface.as_ref());
+
+        for (name, link) in self.links {
+            let is_candidate = match requested {
+                None => name == self.interface,
+                Some(VipInterface::Named(requested)) => name == requested,
+                Some(_) => true,
+            };
+            if !is_candidate || link.mac == Mac::default() {
+                continue;
+            }
+
+            let subnet = link.addresses.iter().find(|net| is_network(net) && net.contains(&vip));
+            if let Some(subnet) = subnet {
+                return Some(Segment {
+                    interface: link.index,
+                    mac: link.mac,
+                    network: subnet.trunc(),
+                });
+            }
+        }
+        None
     }
 }
 
@@ -147,27 +181,27 @@ mod tests {
     }
 
     /// Returns the admitted addresses or the error reason, and the indices of the probed interfaces.
-    fn check(service: &Arc<Service>, vips: &[&str], answers: &ProbeResults) -> (String, Vec<u32>) {
+    fn check(service: &Arc<Service>, vips: &[&str], results: &ProbeResults) -> (String, Vec<u32>) {
         let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
         let words = usual.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
         let rules = resolve(&Vec::new(), &words, None).manager().unwrap().services.unwrap();
         let other = kube_vip_kubernetes::services::Name { namespace: "a".into(), name: "b".into() };
         let (services, links) = ([(other, self::service(&[], &["10.0.0.50"]))].into(), links());
-        let mut taken = ConflictCheck::new(&rules, &services, answers, (&links, "eth0"));
+        let mut taken = ConflictCheck::new(&rules, &services, results, (&links, "eth0"));
         let mut vips: Vec<IpAddr> = vips.iter().map(|it| it.parse().unwrap()).collect();
         let found = match taken.check(service, &mut vips) {
             Ok(left) if Arc::ptr_eq(&left, service) => "all".to_owned(),
             Ok(left) => left.annotations.get("loadbalancerIPs").unwrap().to_owned(),
             Err(condition) => condition.reason.to_owned(),
         };
-        (found, taken.asked.into_values().map(|it| it.interface).collect())
+        (found, taken.targets.into_values().map(|it| it.interface).collect())
     }
 
     #[test]
     fn a_new_address_is_probed_on_its_link() {
         let none = ProbeResults::new();
         let plain = service(&[], &["10.0.0.8"]);
-        for (vips, expected, asked) in [
+        for (vips, expected, targets) in [
             (&["10.0.0.9"][..], "AddressPending", &[2][..]),
             (&["10.0.0.8"], "all", &[]),
             (&["10.0.0.8", "10.0.0.9"], "10.0.0.8", &[2]),
@@ -179,7 +213,7 @@ mod tests {
         ] {
             assert_eq!(
                 check(&plain, vips, &none),
-                (expected.to_owned(), asked.to_vec()),
+                (expected.to_owned(), targets.to_vec()),
                 "{vips:?}"
             );
         }

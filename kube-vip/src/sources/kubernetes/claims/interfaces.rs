@@ -39,18 +39,21 @@ pub(in super::super) fn check_name(
 
 /// The interfaces that Services may request; `None` allows any. `svc_allowed_networks` implies untrusted tenants, so
 /// by default it limits them to the interfaces in the settings.
-pub(in super::super) fn allowed(rules: &Services, first: &str) -> Option<Arc<[String]>> {
-    let named = || match &rules.interface {
-        Some(VipInterface::Named(name)) if name != first => Some(name.clone()),
-        _ => None,
+pub(in super::super) fn allowed(rules: &Services, uplink: &str) -> Option<Arc<[String]>> {
+    let is_restricted_by_default =
+        rules.networks.is_some() && rules.interface != Some(VipInterface::Auto);
+    let mut allowed = match &rules.interfaces {
+        Some(interfaces) => interfaces.to_vec(),
+        None if is_restricted_by_default => vec![uplink.to_owned()],
+        None => return None,
     };
-    match (&rules.interfaces, &rules.networks) {
-        (Some(all), _) => Some(all.iter().cloned().chain(named()).collect()),
-        (None, Some(_)) if rules.interface != Some(VipInterface::Auto) => {
-            Some([first.to_owned()].into_iter().chain(named()).collect())
-        }
-        (None, _) => None,
+
+    if let Some(VipInterface::Named(name)) = &rules.interface
+        && name != uplink
+    {
+        allowed.push(name.clone());
     }
+    Some(allowed.into())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use kube_vip_kubernetes::ownership::REGISTRY;
 use kube_vip_kubernetes::services::{Name, Service};
 use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, SERVICE_STORES};
 
+use super::super::placement::{annotated_lease, has_own_election};
 use super::super::pools::{POOL_INFIX, selects_nodes};
 use crate::config::ServiceCondition;
 use crate::settings::Services;
@@ -24,47 +25,56 @@ pub(super) fn check(
     lease_owners: &LeaseOwners,
     named: &mut BTreeSet<LeaseName>,
 ) -> Result<(), ServiceCondition> {
-    let Some(lease) = lease(rules, name, service) else { return Ok(()) };
-    let store = SERVICE_STORES.iter().find(|(name, _)| lease.name == *name);
-    let whose = match lease_owners.get(&lease) {
-        _ if lease.name == CONTROL_PLANE => Some("the control plane's".to_owned()),
-        _ if lease.name == REGISTRY => Some("the address registry".to_owned()),
-        _ if lease.name == DHCP_STORE => Some("the record of DHCP leases".to_owned()),
-        _ if lease.name == EGRESS_STORE => Some("the record of egress ports".to_owned()),
-        _ if store.is_some() => store.map(|(_, content)| format!("the record of {content}")),
-        _ if lease.name == POOLS_STORE => Some("the record of address pools".to_owned()),
-        _ if lease.name.starts_with(&format!("{}{POOL_INFIX}", rules.lease.name)) => {
-            Some("an address pool's".to_owned())
-        }
-        // A node rule binds all addresses of a Lease.
-        _ if selects_nodes(service) && *lease.namespace != *name.namespace => {
-            Some("beyond the reach of this namespace's node rules".to_owned())
-        }
-        Some(whose) => whose.clone(),
+    if !has_own_election(rules, service) {
+        return Ok(());
+    }
+    let Some(lease) = annotated_lease(name, service) else { return Ok(()) };
+    named.insert(lease.clone());
+
+    if let Some(owner) = reserved_for(rules, &lease.name) {
+        return Err(refused(&lease, &owner));
+    }
+
+    // A node rule binds all addresses of a Lease.
+    if selects_nodes(service) && *lease.namespace != *name.namespace {
+        return Err(refused(&lease, "beyond the reach of this namespace's node rules"));
+    }
+
+    match lease_owners.get(&lease) {
+        Some(None) => Ok(()),
+        Some(Some(owner)) => Err(refused(&lease, owner)),
         None => {
             let text = format!("looking up the owner of Lease {lease}");
-            named.insert(lease);
-            return Err(ServiceCondition { reason: "LeasePending", text, waits: true });
+            Err(ServiceCondition { reason: "LeasePending", text, waits: true })
         }
-    };
-    let refused = whose.map(|whose| {
-        let why = format!(
-            "Lease {lease} is {whose}, and cannot be taken over; choose another name \
-             (annotation kube-vip.io/leaseName)"
-        );
-        ServiceCondition::new("LeaseRefused", why)
-    });
-    named.insert(lease);
-    refused.map_or(Ok(()), Err)
+    }
 }
 
-/// The Lease in the Service's `leaseName` annotation, if per-Service election applies.
-fn lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> {
-    let annotation = |key: &str| service.annotations.get(key);
-    let asks = rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");
-    let given = annotation("leaseName").filter(|text| !text.is_empty())?;
-    let given = LeaseName::new(given, None, &name.namespace).ok()?;
-    (rules.elect_each || asks).then_some(given)
+/// What kube-vip itself uses a Lease of this name for, phrased to follow "is".
+fn reserved_for(rules: &Services, name: &str) -> Option<String> {
+    if let Some((_, content)) = SERVICE_STORES.iter().find(|(store, _)| *store == name) {
+        return Some(format!("the record of {content}"));
+    }
+
+    let pool_prefix = format!("{}{POOL_INFIX}", rules.lease.name);
+    let purpose = match name {
+        CONTROL_PLANE => "the control plane's",
+        REGISTRY => "the address registry",
+        DHCP_STORE => "the record of DHCP leases",
+        EGRESS_STORE => "the record of egress ports",
+        POOLS_STORE => "the record of address pools",
+        _ if name.starts_with(&pool_prefix) => "an address pool's",
+        _ => return None,
+    };
+    Some(purpose.to_owned())
+}
+
+fn refused(lease: &LeaseName, owner: &str) -> ServiceCondition {
+    let why = format!(
+        "Lease {lease} is {owner}, and cannot be taken over; choose another name \
+         (annotation kube-vip.io/leaseName)"
+    );
+    ServiceCondition::new("LeaseRefused", why)
 }
 
 #[cfg(test)]

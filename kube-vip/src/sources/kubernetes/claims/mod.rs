@@ -4,6 +4,7 @@
 //! Rejected requests are removed from the Service before it is evaluated, and reported as errors on it.
 
 mod admission;
+mod checker;
 mod cluster_state;
 mod draining;
 mod in_use;
@@ -26,16 +27,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
-use self::admission::{AddressSources, Admission};
+use self::checker::{Checked, Checker};
 pub(super) use self::cluster_state::ClusterState;
 use self::draining::{Draining, Endpoints};
-use self::in_use::ConflictCheck;
 use self::port_conflicts::{Reservation, ServiceRequest};
+use super::addresses;
+use super::channels::{self, send_if_changed};
 use super::link_addresses::LinkAddresses;
 use super::pools::Pools;
-use super::ports::{awaits_endpoints, has_endpoints};
 use super::watches::ClusterWatches;
-use super::{addresses, wireguard};
 use crate::config::{self, Config, ServiceCondition, ServicesByName, VipInterface, WireGuard};
 use crate::settings::{Manager, Services};
 use crate::sources::dns::Names;
@@ -50,19 +50,19 @@ const RBAC_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Admits Services, and tracks the state needed to do so.
 pub(super) struct Claims {
-    facts: watch::Receiver<ClusterState>,
+    cluster: watch::Receiver<ClusterState>,
     /// Leases that Services name.
     leases: watch::Sender<BTreeSet<LeaseName>>,
-    answers: watch::Receiver<ProbeResults>,
+    probe_results: watch::Receiver<ProbeResults>,
     /// Addresses submitted for duplicate address detection.
-    questions: watch::Sender<ProbeTargets>,
+    probe_targets: watch::Sender<ProbeTargets>,
     state: Mutex<State>,
 }
 
 /// A subscription to changes in the inputs of admission.
 pub(super) struct Subscription {
-    facts: watch::Receiver<ClusterState>,
-    answers: watch::Receiver<ProbeResults>,
+    cluster: watch::Receiver<ClusterState>,
+    probe_results: watch::Receiver<ProbeResults>,
 }
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ struct State {
     /// The Services from the last evaluation.
     served: ServicesByName,
     /// The snapshot of probe results that admission uses.
-    answers: ProbeResults,
+    probe_results: ProbeResults,
     /// Addresses whose port reservations have changed since their last admission.
     dirty_addresses: Vec<IpAddr>,
     /// Port reservations of Services that currently have no endpoints.
@@ -107,7 +107,7 @@ pub(super) struct AdmissionResult {
     refused: Vec<config::Service>,
     /// See [`draining`].
     pub(super) draining: BTreeSet<Name>,
-    lost: BTreeMap<Name, Vec<ServiceCondition>>,
+    conditions: BTreeMap<Name, Vec<ServiceCondition>>,
     /// The interfaces that Services may use; `None` allows any.
     interfaces: Option<Arc<[String]>>,
 }
@@ -121,28 +121,32 @@ impl Claims {
     ) -> Self {
         let (leases, named) = watch::channel(BTreeSet::new());
         let services = manager.services.as_ref();
-        let namespace = services.and_then(|it| super::lease_name(&it.lease).ok());
-        let facts = match namespace {
+        let main_lease = services.and_then(|services| super::lease_name(&services.lease).ok());
+        let cluster = match main_lease {
             Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named),
-            None => watch::channel(ClusterState::default()).1,
+            None => channels::constant(ClusterState::default()),
         };
-        let (questions, asked) = watch::channel(ProbeTargets::default());
-        let answers = duplicates::follow(asked);
+
+        let (probe_targets, targets) = watch::channel(ProbeTargets::default());
+        let probe_results = duplicates::follow(targets);
+
         let mut state = State::default();
         if services.is_some() {
             state.draining = Draining::restore(server.saved());
         }
-        Self { facts, leases, answers, questions, state: Mutex::new(state) }
+
+        Self { cluster, leases, probe_results, probe_targets, state: Mutex::new(state) }
     }
 
     /// An instance without an API server or network. The test receives the probe requests and supplies the results.
     #[cfg(test)]
     pub(super) fn detached(
-        answers: watch::Receiver<ProbeResults>,
+        probe_results: watch::Receiver<ProbeResults>,
     ) -> (Self, watch::Receiver<ProbeTargets>) {
-        let (facts, leases) = (watch::channel(ClusterState::default()).1, watch::Sender::default());
-        let (questions, asked) = watch::channel(ProbeTargets::default());
-        (Self { facts, leases, answers, questions, state: Mutex::default() }, asked)
+        let cluster = channels::constant(ClusterState::default());
+        let leases = watch::Sender::default();
+        let (probe_targets, targets) = watch::channel(ProbeTargets::default());
+        (Self { cluster, leases, probe_results, probe_targets, state: Mutex::default() }, targets)
     }
 
     /// Exempts addresses from conflict detection, because their DHCP clients have done it.
@@ -151,50 +155,54 @@ impl Claims {
     }
 
     pub(super) fn subscribe(&self) -> Subscription {
-        Subscription { facts: self.facts.clone(), answers: self.answers.clone() }
+        Subscription { cluster: self.cluster.clone(), probe_results: self.probe_results.clone() }
     }
 
     /// Waits for the initial lists that RBAC permits. Meanwhile the previous agent's data plane keeps serving.
-    pub(super) async fn listed(&self, server: &Access, following: &mut ClusterWatches) {
+    pub(super) async fn wait_for_lists(&self, server: &Access, watches: &mut ClusterWatches) {
         tokio::select! {
-            () = following.listed(server) => {}
+            () = watches.wait_for_lists(server) => {}
             () = permissions::without_nodes(server, RBAC_GRACE_PERIOD) => warn!(
                 "no RBAC permission to list Nodes (namespaced Role?): this node serves \
                  Services without peers, and Pods on other nodes see it as their client"
             ),
         }
-        let _ =
-            timeout(STARTUP_TIMEOUT, self.cluster_state().wait_for(|facts| facts.is_synced)).await;
+
+        let mut cluster = self.cluster_state();
+        let _ = timeout(STARTUP_TIMEOUT, cluster.wait_for(|state| state.is_synced)).await;
     }
 
     /// Waits briefly for address probes and Lease lookups. Returns whether any were requested.
     pub(super) async fn wait_for_lookups(&self) -> bool {
         let named = self.leases.borrow().clone();
-        let asked = self.questions.borrow().addresses.clone();
-        let Subscription { mut facts, mut answers } = self.subscribe();
-        let all = async {
-            let are_known =
-                |it: &ClusterState| named.iter().all(|lease| it.lease_owners.contains_key(lease));
-            let _ = facts.wait_for(are_known).await;
-            let are_known = |it: &ProbeResults| asked.keys().all(|vip| it.contains_key(vip));
-            let _ = answers.wait_for(are_known).await;
+        let targets = self.probe_targets.borrow().addresses.clone();
+        let Subscription { mut cluster, mut probe_results } = self.subscribe();
+
+        let lookups = async {
+            let _ = cluster
+                .wait_for(|state| named.iter().all(|lease| state.lease_owners.contains_key(lease)))
+                .await;
+            let _ = probe_results
+                .wait_for(|results| targets.keys().all(|vip| results.contains_key(vip)))
+                .await;
         };
-        let _ = timeout(STARTUP_TIMEOUT, all).await;
-        !named.is_empty() || !asked.is_empty()
+        let _ = timeout(STARTUP_TIMEOUT, lookups).await;
+
+        !named.is_empty() || !targets.is_empty()
     }
 
     /// Subscribes to the cluster state.
     pub(super) fn cluster_state(&self) -> watch::Receiver<ClusterState> {
-        self.facts.clone()
+        self.cluster.clone()
     }
 
     /// Waits until an admission result may have changed. Returns true if that affects all Services, and false if only
     /// those at the addresses from [`Self::take_dirty_addresses`].
-    pub(super) async fn changed(&self, Subscription { facts, answers }: &mut Subscription) -> bool {
+    pub(super) async fn changed(&self, subscription: &mut Subscription) -> bool {
         let due = self.state().next_expiry;
         tokio::select! {
-            Ok(()) = facts.changed() => true,
-            Ok(()) = answers.changed() => false,
+            Ok(()) = subscription.cluster.changed() => true,
+            Ok(()) = subscription.probe_results.changed() => false,
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 self.state().next_expiry = None;
                 true
@@ -205,11 +213,16 @@ impl Claims {
 
     /// Adopts the latest probe results and returns the addresses to re-evaluate.
     pub(super) fn take_dirty_addresses(&self) -> Vec<IpAddr> {
-        let (mut state, new) = (self.state(), self.answers.borrow().clone());
-        let old = std::mem::replace(&mut state.answers, new);
+        let mut state = self.state();
+        let new = self.probe_results.borrow().clone();
+        let old = std::mem::replace(&mut state.probe_results, new);
+
         let mut addresses = std::mem::take(&mut state.dirty_addresses);
-        let all = old.keys().chain(state.answers.keys());
-        addresses.extend(all.filter(|address| old.get(address) != state.answers.get(address)));
+        for address in old.keys().chain(state.probe_results.keys()) {
+            if old.get(address) != state.probe_results.get(address) {
+                addresses.push(*address);
+            }
+        }
         addresses
     }
 
@@ -219,82 +232,22 @@ impl Claims {
         &self,
         services: &Objects,
         slices: &Slices,
-        admission_inputs: &AdmissionInputs<'_>,
+        inputs: &AdmissionInputs<'_>,
         only: Option<&BTreeSet<IpAddr>>,
     ) -> AdmissionResult {
-        let AdmissionInputs { rules, nodes, published, links, control_plane, names, .. } =
-            *admission_inputs;
-        let facts = self.facts.borrow();
-        // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
-        let none = LinkAddresses::new();
-        let estate = AddressSources {
-            nodes,
-            published: if admission_inputs.wireguard.is_some() { &none } else { published },
-            links,
-            control_plane,
-            others: &facts.control_planes,
-            server: admission_inputs.server.as_deref().and_then(host),
-            service_networks: &facts.service_networks,
-            services,
-            class: &rules.class.name,
-        };
-        let admission = Admission::new(&estate, rules.networks.as_deref(), &facts.namespaces);
-        let interfaces = interfaces::allowed(rules, admission_inputs.interface);
-        let (mut leases, answers) = (BTreeSet::new(), self.state().answers.clone());
-        let mut taken =
-            ConflictCheck::new(rules, services, &answers, (links, admission_inputs.interface));
-        taken.exempt.clone_from(&self.state().leased);
-        let mut check = |name: &Name, service: &Arc<Service>| {
-            let (mut vips, _) = addresses::of(service, names)?;
-            if admit_addresses(&admission, admission_inputs.pools, (name, service), &vips)?
-                == Kind::OfNodes
-            {
-                return Ok((Arc::clone(service), vips));
-            }
-            admission_inputs.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
-            interfaces::check(service, interfaces.as_deref())?;
-            leases::check(rules, (name, service), &facts.lease_owners, &mut leases)?;
-            taken.check(service, &mut vips).map(|service| (service, vips))
-        };
+        let cluster = self.cluster.borrow();
+        let probe_results = self.state().probe_results.clone();
+        let mut checker = Checker::new(services, inputs, &cluster, &probe_results);
+        checker.conflicts.exempt.clone_from(&self.state().leased);
+        let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
 
-        let mut requests = Vec::new();
-        let mut refused = Vec::new();
-        let mut reverted_edits = Vec::new();
-        for (name, service) in services.iter().filter(|(_, it)| is_ours(it, rules)) {
-            let mut result = check(name, service);
-            if let Err(refusal) = &result
-                && let Some(reverted) = refused_edits::revert(service, refusal, names)
-                && let Ok(admitted) = check(name, &reverted)
-            {
-                reverted_edits.push((name, refusal.clone()));
-                result = Ok(admitted);
-            }
-
-            match result {
-                Ok((service, vips)) => {
-                    let has_pods = has_endpoints(&service, slices.of(name));
-                    // A Service at a node's address, too, gets only a status.
-                    let waits = awaits_endpoints(rules, &service, slices.of(name))
-                        || admission_inputs.pools.is_some_and(|it| it.has_node_address(&vips));
-                    requests.push(ServiceRequest { name, service, vips, has_pods, waits });
-                }
-                // Invalid addresses are reported later, by `services::add`.
-                Err(_) if addresses::of(service, names).is_err() => {}
-                Err(condition) => refused.push(unserved_service(name, service, condition)),
-            }
-        }
+        let Checker { interfaces, named_leases, mut conflicts, .. } = checker;
         match only {
-            Some(only) => {
-                let asked = &self.questions.borrow().addresses;
-                let others = asked.iter().filter(|(address, _)| !only.contains(address));
-                taken.retain_probes(others.map(|(address, segment)| (*address, *segment)));
-            }
-            None => send_if_changed(&self.leases, leases),
+            Some(addresses) => conflicts.retain_probes(&self.probe_targets.borrow(), addresses),
+            None => send_if_changed(&self.leases, named_leases),
         }
-        send_if_changed(&self.questions, taken.probe_targets(nodes, published));
-        requests.sort_by(|one, other| {
-            (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
-        });
+        let targets = conflicts.probe_targets(inputs.nodes, inputs.published);
+        send_if_changed(&self.probe_targets, targets);
 
         let mut state = self.state();
         if only.is_none() {
@@ -302,24 +255,15 @@ impl Claims {
         }
         let draining = state.update_draining(&requests, slices);
 
-        let (mut lost, expiry) =
+        let (mut conditions, expiry) =
             port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
-        state.next_expiry = state.next_expiry.into_iter().chain(expiry).min();
+        state.next_expiry = earliest(state.next_expiry, expiry);
         for (name, refusal) in reverted_edits {
-            lost.entry(name.clone()).or_default().push(refusal);
+            conditions.entry(name.clone()).or_default().push(refusal);
         }
 
-        let is_other = |it: &&ServiceRequest<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
-        let changed =
-            requests.iter().filter(is_other).map(|it| (it.name.clone(), Arc::clone(&it.service)));
-        let changed: Vec<(Name, Arc<Service>)> = changed.collect();
-        let services = (!refused.is_empty() || !changed.is_empty()).then(|| {
-            let mut services = services.clone();
-            refused.iter().for_each(|it| services.remove(&it.name));
-            services.extend(changed);
-            services
-        });
-        AdmissionResult { services, refused, draining, lost, interfaces }
+        let services = admitted_services(services, &requests, &refused);
+        AdmissionResult { services, refused, draining, conditions, interfaces }
     }
 
     /// Records the evaluated Services, so that one without endpoints keeps its ports for a while.
@@ -333,11 +277,8 @@ impl Claims {
         }
         draining.save();
 
-        dirty_addresses.extend(port_conflicts::update_reservations(
-            reservations,
-            served,
-            &config.services,
-        ));
+        let affected = port_conflicts::update_reservations(reservations, served, &config.services);
+        dirty_addresses.extend(affected);
         served.clone_from(&config.services);
     }
 
@@ -358,46 +299,43 @@ impl State {
         for request in requests {
             let name = request.name;
             let endpoints = endpoints(slices.of(name));
-            if self.draining.update(name, &request.service, endpoints, now) && request.waits {
+            let may_have_connections = self.draining.update(name, &request.service, endpoints, now);
+
+            if may_have_connections && request.waits {
                 names.insert(name.clone());
-                let expiry = self.draining.expiry(name);
-                self.next_expiry = self.next_expiry.into_iter().chain(expiry).min();
+                self.next_expiry = earliest(self.next_expiry, self.draining.expiry(name));
             }
         }
         names
     }
 }
 
-#[derive(PartialEq)]
-enum Kind {
-    Virtual,
-    OfNodes,
+fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    one.into_iter().chain(other).min()
 }
 
-fn admit_addresses(
-    admission: &Admission<'_>,
-    pools: Option<Pools<'_>>,
-    (name, service): (&Name, &Service),
-    addresses: &[IpAddr],
-) -> Result<Kind, ServiceCondition> {
-    let kind = match pools {
-        Some(pools) if pools.node_address(service, addresses)?.is_some() => Kind::OfNodes,
-        _ => Kind::Virtual,
-    };
-
-    for address in addresses {
-        let refusal = match kind {
-            Kind::Virtual => admission.refusal(&name.namespace, *address),
-            Kind::OfNodes => admission.forbidden(&name.namespace, *address),
-        };
-        if let Some(why) = refusal {
-            return Err(ServiceCondition::new("AddressRefused", why));
-        }
-        if let Some(pools) = pools {
-            pools.admit(&name.namespace, *address)?;
+/// `all` as admission has changed it; `None` if it is unchanged.
+fn admitted_services(
+    all: &Objects,
+    requests: &[ServiceRequest<'_>],
+    refused: &[config::Service],
+) -> Option<Objects> {
+    let mut changed = Vec::new();
+    for request in requests {
+        if !Arc::ptr_eq(&request.service, &all[request.name]) {
+            changed.push((request.name.clone(), Arc::clone(&request.service)));
         }
     }
-    Ok(kind)
+    if refused.is_empty() && changed.is_empty() {
+        return None;
+    }
+
+    let mut admitted = all.clone();
+    for service in refused {
+        admitted.remove(&service.name);
+    }
+    admitted.extend(changed);
+    Some(admitted)
 }
 
 fn endpoints(slices: &[Arc<Slice>]) -> Endpoints {
@@ -413,18 +351,22 @@ fn endpoints(slices: &[Arc<Slice>]) -> Endpoints {
 
 impl AdmissionResult {
     /// `all` without the rejected Services, addresses and ports.
-    pub(super) fn of<'a>(&'a self, all: &'a Objects) -> &'a Objects {
+    pub(super) fn services<'a>(&'a self, all: &'a Objects) -> &'a Objects {
         self.services.as_ref().unwrap_or(all)
     }
 
     /// Adds the admission errors and interface restrictions to `config`.
     pub(super) fn apply_to(self, config: &mut Config) {
-        for (name, conditions) in self.lost {
+        for (name, conditions) in self.conditions {
             if let Some(service) = config.services.get_mut(&name) {
                 Arc::make_mut(service).troubles.extend(conditions);
             }
         }
-        self.refused.into_iter().for_each(|service| config.add_service(service));
+
+        for service in self.refused {
+            config.add_service(service);
+        }
+
         if let Some(allowed) = &self.interfaces {
             config.vips.set_interfaces(|_, interface| match interface {
                 VipInterface::Auto => Some(VipInterface::OneOf(Arc::clone(allowed))),
@@ -434,21 +376,17 @@ impl AdmissionResult {
     }
 }
 
-/// Updates `channel`, notifying receivers only if the value differs.
-fn send_if_changed<T: PartialEq>(channel: &watch::Sender<T>, questions: T) {
-    channel.send_if_modified(|asked| {
-        let changed = *asked != questions;
-        *asked = questions;
-        changed
-    });
-}
-
 /// The IP address in a server URL; `None` for host names and loopback addresses.
-fn host(url: &str) -> Option<IpAddr> {
+fn server_address(url: &str) -> Option<IpAddr> {
     let (_, rest) = url.split_once("://")?;
     let host = rest.split('/').next()?;
-    let address = host.parse::<SocketAddr>().map(|it| it.ip()).or_else(|_| host.parse()).ok()?;
-    Some(address.to_canonical()).filter(|it| !it.is_loopback())
+    let address = match host.parse::<SocketAddr>() {
+        Ok(socket) => socket.ip(),
+        Err(_) => host.parse().ok()?,
+    };
+
+    let address = address.to_canonical();
+    if address.is_loopback() { None } else { Some(address) }
 }
 
 pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
@@ -486,7 +424,7 @@ mod tests {
             ("https://api.example:6443", None),
             ("", None),
         ] {
-            assert_eq!(host(url).map(|it| it.to_string()).as_deref(), expected, "{url}");
+            assert_eq!(server_address(url).map(|it| it.to_string()).as_deref(), expected, "{url}");
         }
     }
 }

@@ -28,14 +28,15 @@ pub(super) fn revert(
         "LeasePending" | "LeaseRefused" => reverted.annotations.extend([("leaseName", "")]),
         "AddressRefused" => {
             // A valid list gives up the addresses that it omits, which another Service may be waiting for.
-            if let Ok((requested, _)) = addresses::of(service, names) {
+            if let Ok((requested, _)) = addresses::resolve(service, names) {
                 published.retain(|address| requested.contains(address));
             }
             if published.is_empty() {
                 return None;
             }
-            let words: Vec<String> = published.iter().map(ToString::to_string).collect();
-            reverted.annotations.extend([("loadbalancerIPs", &*words.join(","))]);
+
+            let annotation = addresses::join(&published);
+            reverted.annotations.extend([("loadbalancerIPs", annotation.as_str())]);
         }
         _ => return None,
     }

@@ -1,6 +1,6 @@
 //! Parses kube-keepalived-vip's ConfigMap: `ADDRESS: [NAMESPACE/SERVICE[:METHOD]]`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use kube_vip_kubernetes::services::Name;
 
@@ -21,11 +21,11 @@ pub(crate) fn name(text: &str) -> Result<Name, String> {
 
 /// Returns the VIP and its Service, if it has one.
 pub(super) fn parse(key: &str, value: &str) -> Result<(IpAddr, Option<Name>), String> {
-    let is_usable = |vip: &IpAddr| {
-        unfit_as_vip(*vip).is_none() && !vip.is_unspecified() && *vip != IpAddr::from([255; 4])
+    let vip = match key.parse() {
+        Ok(vip) if is_unicast(vip) => vip,
+        _ => return Err("expected a unicast IP address as the key".to_owned()),
     };
-    let vip =
-        key.parse().ok().filter(is_usable).ok_or("expected a unicast IP address as the key")?;
+
     let (service, method) = value.split_once(':').unwrap_or((value, ""));
     match method.trim().to_uppercase().as_str() {
         "" if value.trim().is_empty() => Ok((vip, None)),
@@ -33,6 +33,10 @@ pub(super) fn parse(key: &str, value: &str) -> Result<(IpAddr, Option<Name>), St
         "PROXY" => Err(format!(":PROXY is not supported: {PROXY_REMEDY}")),
         _ => Err(format!("invalid method {}: expected NAT or DR", quote(method))),
     }
+}
+
+fn is_unicast(address: IpAddr) -> bool {
+    unfit_as_vip(address).is_none() && !address.is_unspecified() && address != Ipv4Addr::BROADCAST
 }
 
 #[cfg(test)]

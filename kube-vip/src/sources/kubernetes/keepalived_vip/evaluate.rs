@@ -20,7 +20,7 @@ use crate::settings;
 use crate::sources::dns::Names;
 use crate::sources::kubernetes::cache::Cache;
 use crate::sources::kubernetes::watches::Snapshot;
-use crate::sources::kubernetes::{capacity, services};
+use crate::sources::kubernetes::{addresses, capacity, services};
 use crate::text::quote;
 
 /// kube-keepalived-vip's `persistence_timeout`.
@@ -33,6 +33,33 @@ pub(super) struct Objects<'a> {
     pub(super) nodes: &'a Nodes,
     /// The nodes that the Pod's `nodeSelector` matches.
     pub(super) members: &'a BTreeMap<String, NodeAddress>,
+}
+
+impl Objects<'_> {
+    pub(super) fn member_address(&self, node: &str) -> Option<IpAddr> {
+        let NodeAddress(address) = self.members.get(node)?;
+        Some(*address)
+    }
+
+    fn member_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.members.values().map(|NodeAddress(address)| *address)
+    }
+
+    fn is_node_address(&self, address: IpAddr) -> bool {
+        self.nodes.values().any(|node| node.addresses.contains(&address))
+            || self.member_addresses().any(|member| member == address)
+    }
+
+    /// The named Service as a load balancer Service at `vips`.
+    fn service(&self, name: &Name, vips: &[IpAddr]) -> Service {
+        Service {
+            annotations: [("loadbalancerIPs", addresses::join(vips).as_str())].into(),
+            ports: self.ports.get(name).map(|Ports(ports)| ports.clone()).unwrap_or_default(),
+            policy: "Cluster".into(),
+            client_affinity: Some(AFFINITY_TIMEOUT),
+            ..Service::default()
+        }
+    }
 }
 
 pub(super) struct Evaluator {
@@ -51,12 +78,16 @@ impl Evaluator {
         objects: &Objects<'_>,
     ) -> (Config, ServicePorts) {
         let (services, slices) = self.read_entries(&mut config, objects);
-        let (known, names) = (Some((&services, &slices)), Names::default());
-        // A ConfigMap key cannot contain colons.
+        let known = Some((&services, &slices));
+
+        // A ConfigMap key cannot contain colons, so no VIP is IPv6.
         config.limits.ipv6 = false;
-        config.limits =
-            self.limits.get_or_insert_with(|| capacity::of(&config.limits, known)).clone();
+        let limits =
+            self.limits.get_or_insert_with(|| capacity::for_services(&config.limits, known));
+        config.limits = limits.clone();
+
         services::prepare(&mut config);
+        let names = Names::default();
         let snapshot = Snapshot::new(objects.nodes, known, &names);
         let ports = services::add(
             &mut config,
@@ -65,6 +96,7 @@ impl Evaluator {
             &snapshot,
             &mut self.cache,
         );
+
         config.vips = config
             .vips
             .iter()
@@ -72,61 +104,39 @@ impl Evaluator {
             .collect();
         let groups = vec![self.group(&config, objects)];
         config.election = Election::Vrrp(Box::new(Vrrp { groups, secret: None, discovered: true }));
-        // No service proxy knows these VIPs, and the original checks each Pod, as plain hosts do.
-        config.load_balancers.extend(ports.iter().map(|((vip, ..), it)| LoadBalancer {
-            vips: Some(vec![*vip]),
-            health_check: (it.protocol == Protocol::Tcp).then(|| Box::new(HealthCheck::TCP)),
-            ..LoadBalancer::clone(it)
-        }));
+
+        // No service proxy knows these VIPs, and kube-keepalived-vip checks each Pod, as plain hosts do.
+        for ((vip, ..), balancer) in ports.iter() {
+            config.load_balancers.push(with_health_check(balancer, *vip));
+        }
         (config, ServicePorts::default())
     }
 
     /// Adds the VIPs that have no Service, and expresses the others as load balancer Services.
     fn read_entries(&self, config: &mut Config, objects: &Objects<'_>) -> (Services, Slices) {
         let map = &self.options.config_map;
-        config
-            .notices
-            .extend(objects.entries.is_none().then(|| format!("ConfigMap {map} does not exist")));
-        let mut addresses: BTreeMap<Name, Vec<String>> = BTreeMap::new();
-        for (key, value) in objects.entries.iter().flat_map(|it| &it.0) {
-            let result = entries::parse(key, value).and_then(|(vip, service)| {
-                let is_nodes = objects.nodes.values().any(|node| node.addresses.contains(&vip));
-                if is_nodes || objects.members.values().any(|it| it.0 == vip) {
-                    return Err("it is a node's address; choose an unused one".to_owned());
-                }
-                match service {
-                    Some(name) if objects.ports.contains_key(&name) => {
-                        addresses.entry(name).or_default().push(vip.to_string());
-                    }
-                    Some(name) => {
-                        return Err(format!("Service {} was not found", quote(&name.to_string())));
-                    }
-                    None if config.vips.len() == LEASES => {
-                        return Err(format!("more than {LEASES} addresses"));
-                    }
-                    None => config.vips.insert(vip, Vip { named: true, ..Vip::default() }),
-                }
-                Ok(())
-            });
-            config.notices.extend(
-                result.err().map(|why| format!("ConfigMap {map}: skipping {}: {why}", quote(key))),
-            );
+        let mut services = Services::default();
+        let mut slices = Slices::default();
+        let Some(Entries(entries)) = objects.entries else {
+            config.notices.push(format!("ConfigMap {map} does not exist"));
+            return (services, slices);
+        };
+
+        let mut service_vips = BTreeMap::new();
+        for (key, value) in entries {
+            if let Err(why) = add_entry(config, &mut service_vips, objects, key, value) {
+                config.notices.push(format!("ConfigMap {map}: skipping {}: {why}", quote(key)));
+            }
         }
-        let (mut services, mut slices) = (Services::default(), Slices::default());
-        for (name, vips) in addresses {
-            objects
-                .endpoints
-                .get(&name)
-                .iter()
-                .flat_map(|it| &it.0)
-                .for_each(|it| slices.add(name.clone(), it.clone()));
-            let service = Service {
-                annotations: [("loadbalancerIPs", vips.join(",").as_str())].into(),
-                ports: objects.ports.get(&name).map(|it| it.0.clone()).unwrap_or_default(),
-                policy: "Cluster".into(),
-                client_affinity: Some(AFFINITY_TIMEOUT),
-                ..Service::default()
-            };
+
+        for (name, vips) in service_vips {
+            if let Some(Subsets(subsets)) = objects.endpoints.get(&name) {
+                for slice in subsets {
+                    slices.add(name.clone(), slice.clone());
+                }
+            }
+
+            let service = objects.service(&name, &vips);
             services.insert(name, Arc::new(service));
         }
         (services, slices)
@@ -134,11 +144,12 @@ impl Evaluator {
 
     /// Matches kube-keepalived-vip's instance, so that both can run during a rolling update.
     fn group(&self, config: &Config, objects: &Objects<'_>) -> Group {
-        let own = objects.members.get(&config.local_peer.id).map(|it| it.0);
-        let mut members: Vec<IpAddr> =
-            objects.members.values().map(|it| it.0).filter(IpAddr::is_ipv4).collect();
+        let mut members: Vec<IpAddr> = objects.member_addresses().filter(IpAddr::is_ipv4).collect();
         members.sort_by_cached_key(ToString::to_string);
-        let rank = members.iter().position(|it| Some(*it) == own).unwrap_or(0);
+
+        let own = objects.member_address(&config.local_peer.id);
+        let rank = members.iter().position(|member| Some(*member) == own).unwrap_or(0);
+
         Group {
             name: "vips".to_owned(),
             version: Version::V3,
@@ -148,4 +159,41 @@ impl Evaluator {
             ..Group::new(self.options.vrid, config.vips.addresses().copied().collect())
         }
     }
+}
+
+/// Adds an entry's VIP to `service_vips` if it has a Service, and otherwise to `config`.
+fn add_entry(
+    config: &mut Config,
+    service_vips: &mut BTreeMap<Name, Vec<IpAddr>>,
+    objects: &Objects<'_>,
+    key: &str,
+    value: &str,
+) -> Result<(), String> {
+    let (vip, service) = entries::parse(key, value)?;
+    if objects.is_node_address(vip) {
+        return Err("it is a node's address; choose an unused one".to_owned());
+    }
+
+    if let Some(name) = service {
+        if !objects.ports.contains_key(&name) {
+            return Err(format!("Service {} was not found", quote(&name.to_string())));
+        }
+        service_vips.entry(name).or_default().push(vip);
+        return Ok(());
+    }
+
+    if config.vips.len() == LEASES {
+        return Err(format!("more than {LEASES} addresses"));
+    }
+    config.vips.insert(vip, Vip { named: true, ..Vip::default() });
+    Ok(())
+}
+
+/// A copy of `balancer` for one VIP, which checks its backends if they use TCP.
+fn with_health_check(balancer: &LoadBalancer, vip: IpAddr) -> LoadBalancer {
+    let health_check = match balancer.protocol {
+        Protocol::Tcp => Some(Box::new(HealthCheck::TCP)),
+        _ => None,
+    };
+    LoadBalancer { vips: Some(vec![vip]), health_check, ..balancer.clone() }
 }

@@ -4,9 +4,10 @@ pub(crate) mod entries;
 mod evaluate;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::{self, NodeFilter, Nodes};
 use kube_vip_kubernetes::services::Name;
@@ -58,6 +59,7 @@ pub async fn follow(
         anyhow!("failed to read Pod {} (POD_NAMESPACE, POD_NAME): {error}", options.pod)
     })?;
     manager.node = placement.node;
+
     let mut watches = Watches {
         entries: api::entries(server.clone(), &options.config_map),
         ports: api::ports(server.clone(), options.namespace.as_deref()),
@@ -67,32 +69,61 @@ pub async fn follow(
     };
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let (host, uplink) = watches.read(|objects| host(&manager, objects, &links)).await?;
+
     let name = format!("ConfigMap {}", options.config_map);
     let rules = manager
         .services
         .clone()
         .context("svc_enable must not be false with --services-configmap")?;
-    let mut evaluator = Evaluator { options, rules, cache: Cache::default(), limits: None };
-    let mut evaluate = move |objects: &Objects<'_>| -> Result<(Config, ServicePorts), ConfigError> {
-        let mut config = control_plane::config(&manager, &[], &host, objects.nodes)?;
-        config.uplinks.extend(uplink.clone());
-        Ok(evaluator.evaluate(config, objects))
-    };
-    let mut current = watches.read(&mut evaluate).await;
-    let ((config, ports), (sender, changes)) = (current.clone()?, mpsc::channel(1));
-    tokio::spawn(async move {
-        while !sender.is_closed() {
+    let evaluator = Evaluator { options, rules, cache: Cache::default(), limits: None };
+    let mut node = Node { manager, host, uplink, evaluator };
+
+    let current = watches.read(|objects| node.evaluate(objects)).await;
+    let (config, ports) = current.clone()?;
+
+    let (sender, changes) = mpsc::channel(1);
+    tokio::spawn(node.follow(current, watches, sender));
+    Ok(Source { name, config, ports, changes })
+}
+
+type Evaluation = Result<(Config, ServicePorts), ConfigError>;
+
+/// The state from which this node's configuration is built.
+struct Node {
+    manager: Manager,
+    host: Host,
+    /// The interface with this node's address, unless that is the VIP interface.
+    uplink: Option<String>,
+    evaluator: Evaluator,
+}
+
+impl Node {
+    fn evaluate(&mut self, objects: &Objects<'_>) -> Evaluation {
+        let mut config = control_plane::config(&self.manager, &[], &self.host, objects.nodes)?;
+        config.uplinks.extend(self.uplink.clone());
+        Ok(self.evaluator.evaluate(config, objects))
+    }
+
+    async fn follow(
+        mut self,
+        mut current: Evaluation,
+        mut watches: Watches,
+        changes: mpsc::Sender<Result<Change, ConfigError>>,
+    ) {
+        while !changes.is_closed() {
             watches.changed().await;
-            let new = watches.read(&mut evaluate).await;
-            if std::mem::replace(&mut current, new.clone()) != new {
-                let _ = sender
-                    .send(new.map(|(config, ports)| Change::All(Box::new(config), ports)))
-                    .await;
+            let new = watches.read(|objects| self.evaluate(objects)).await;
+
+            let is_changed = current != new;
+            current = new.clone();
+            if is_changed {
+                let change = new.map(|(config, ports)| Change::All(Box::new(config), ports));
+                let _ = changes.send(change).await;
             }
+
             sleep(BATCH_DELAY).await;
         }
-    });
-    Ok(Source { name, config, ports, changes })
+    }
 }
 
 /// This node's VIP interface and address, and that address's interface if it is another one.
@@ -101,26 +132,43 @@ fn host(
     objects: &Objects<'_>,
     links: &links::Links,
 ) -> anyhow::Result<(Host, Option<String>)> {
-    let locate = |address| {
-        let (name, _) = links
-            .iter()
-            .find(|(_, link)| link.addresses.iter().any(|net| net.addr() == address))?;
-        Some((name.clone(), address))
+    let node = &manager.node;
+    let preferred = objects.member_address(node).and_then(|address| locate(links, address));
+    let internal = locate_internal_ip(objects.nodes, node, links);
+    let Some((node_interface, address)) = internal.or(preferred) else {
+        bail!("no interface has an IPv4 address of node {node}; set `hostNetwork: true`");
     };
-    let preferred = objects.members.get(&manager.node).and_then(|it| locate(it.0));
-    let internal = objects.nodes.get(&manager.node).into_iter().flat_map(|node| &node.addresses);
-    let (home, address) =
-        (internal.filter(|it| it.is_ipv4()).find_map(|it| locate(*it)).or(preferred.clone()))
-            .with_context(|| {
-                format!(
-                    "no interface has an IPv4 address of node {}; set `hostNetwork: true`",
-                    manager.node
-                )
-            })?;
-    let interface =
-        manager.interface.clone().or(preferred.map(|(name, _)| name)).unwrap_or(home.clone());
-    let uplink = (home != interface).then_some(home);
-    Ok((Host { interface, addresses: vec![address], device: None }, uplink))
+
+    let interface = match (&manager.interface, preferred) {
+        (Some(configured), _) => configured,
+        (None, Some((preferred, _))) => preferred,
+        (None, None) => node_interface,
+    };
+    let uplink = if node_interface == interface { None } else { Some(node_interface.clone()) };
+
+    let host = Host { interface: interface.clone(), addresses: vec![address], device: None };
+    Ok((host, uplink))
+}
+
+/// The Node's first IPv4 address that this host has, with its interface.
+fn locate_internal_ip<'a>(
+    nodes: &Nodes,
+    name: &str,
+    links: &'a links::Links,
+) -> Option<(&'a String, IpAddr)> {
+    let node = nodes.get(name)?;
+    let mut ipv4 = node.addresses.iter().copied().filter(IpAddr::is_ipv4);
+    ipv4.find_map(|address| locate(links, address))
+}
+
+/// Pairs `address` with the interface that has it.
+fn locate(links: &links::Links, address: IpAddr) -> Option<(&String, IpAddr)> {
+    for (name, link) in links {
+        if link.addresses.iter().any(|net| net.addr() == address) {
+            return Some((name, address));
+        }
+    }
+    None
 }
 
 impl Watches {

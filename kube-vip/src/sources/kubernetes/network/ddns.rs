@@ -1,5 +1,6 @@
 //! DHCP clients that lease the address of a DNS name.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_dhcp::Identity;
@@ -23,30 +24,35 @@ pub(in super::super) fn control_plane_clients(
     names: &Names,
     bindings: Option<&DhcpBindings>,
 ) -> Vec<(String, Arc<DhcpClient>)> {
-    let client = |name: &String, ipv6: bool| {
-        let identity = Identity { ipv6, ..identity(name) };
-        let key = identities::key(&identity, "control plane");
-        let in_dns = names
-            .get(name)
-            .and_then(|it| it.addresses.iter().copied().find(|it| it.is_ipv6() == ipv6));
-        let address = bindings.and_then(|it| it.get(&key)).map_or(in_dns, |it| it.address);
-        let (attempts, is_admitted) = (manager.dhcp.attempts, bindings.is_some());
-        (
-            key,
-            Arc::new(DhcpClient {
+    let Some(plane) = &manager.control_plane else { return Vec::new() };
+    if !plane.ddns {
+        return Vec::new();
+    }
+
+    let mut clients = Vec::new();
+    for name in &plane.names {
+        for wildcard in manager.dhcp.families.wildcards() {
+            let identity = Identity { ipv6: wildcard.is_ipv6(), ..identity(name) };
+            let key = identities::key(&identity, "control plane");
+            let address = match bindings.and_then(|bindings| bindings.get(&key)) {
+                Some(binding) => binding.address,
+                None => address_in_dns(names, name, &identity),
+            };
+
+            let client = DhcpClient {
                 identity,
                 address,
-                attempts,
-                is_admitted,
+                attempts: manager.dhcp.attempts,
+                is_admitted: bindings.is_some(),
                 ..DhcpClient::default()
-            }),
-        )
-    };
-    let names =
-        manager.control_plane.iter().filter(|plane| plane.ddns).flat_map(|plane| &plane.names);
-    names
-        .flat_map(|name| {
-            manager.dhcp.families.wildcards().map(move |it| client(name, it.is_ipv6()))
-        })
-        .collect()
+            };
+            clients.push((key, Arc::new(client)));
+        }
+    }
+    clients
+}
+
+fn address_in_dns(names: &Names, name: &str, identity: &Identity) -> Option<IpAddr> {
+    let resolution = names.get(name)?;
+    resolution.addresses.iter().copied().find(|address| address.is_ipv6() == identity.ipv6)
 }

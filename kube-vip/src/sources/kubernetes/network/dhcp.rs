@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use kube_vip_dhcp::{Identity, link_local};
 use kube_vip_kubernetes::lease::LeaseName;
-use kube_vip_kubernetes::services::{Ingress, Name, Service, Services};
+use kube_vip_kubernetes::services::{Name, Service, Services};
 
-use super::super::placement::{common_lease, interface, own_lease};
+use super::super::addresses::{in_status, join};
+use super::super::placement::{common_lease, has_own_election, interface};
 use super::identities::{self, Applicant, Identities};
 use super::request::{self, DhcpRequest};
 use super::{Context, ddns};
 use crate::config::{
-    Announce, Config, DhcpClient, Macvlan, Network, Owner, ServiceCondition, VipInterface,
+    Announce, Config, DhcpBindings, DhcpClient, Macvlan, Network, Owner, ServiceCondition,
+    VipInterface,
 };
 use crate::view::Mac;
 
@@ -55,36 +57,30 @@ pub(super) enum Precedence {
 
 impl<'a> Clients<'a> {
     pub(super) fn new(all: &'a Services, context: Context<'a>) -> Self {
-        let (identities, groups, by_key, annotations, published) = Default::default();
-        Self { all, context, identities, groups, by_key, annotations, published }
+        Self {
+            all,
+            context,
+            identities: Identities::default(),
+            groups: HashMap::new(),
+            by_key: ByKey::new(),
+            annotations: Annotations::new(),
+            published: OnceCell::new(),
+        }
     }
 
-    pub(super) fn finish(self) -> (ByKey, Annotations) {
-        (self.by_key, self.annotations)
+    /// Moves the clients, and the annotations to write to their Services, into `network`.
+    pub(super) fn finish(self, network: &mut Network) {
+        network.dhcp = self.by_key;
+        network.annotations = self.annotations;
     }
 
     pub(super) fn precedence(&self, name: &Name, service: &Service) -> Precedence {
-        let (Ok(Some(request)), Some(bindings)) =
-            (request::dhcp(name, service), self.context.bindings)
-        else {
-            return Precedence::Other;
-        };
-        let vlan = request::vlan(service).ok().flatten();
-        let scope = vlan.as_ref().map_or_else(|| scope(service), |(link, _)| link);
-        let identity =
-            identity(service, &request, request.mac.or_else(|| generated_macs(service).next()));
-        let is_recorded = |ipv6| {
-            bindings
-                .get(&identities::key(&Identity { ipv6, ..identity.clone() }, scope))
-                .is_some_and(|binding| {
-                    binding.namespace == *name.namespace
-                        && binding.link == request.link
-                        && binding.hostname == identities::first_label(&identity.hostname)
-                })
-        };
-        if is_recorded(false) || is_recorded(true) {
+        let Ok(Some(request)) = request::dhcp(name, service) else { return Precedence::Other };
+        let Some(bindings) = self.context.bindings else { return Precedence::Other };
+
+        if has_recorded_lease(name, service, &request, bindings) {
             Precedence::Holder
-        } else if self.incumbent(&request.link) == Some(&name.namespace) {
+        } else if self.macvlan_owner(&request.link) == Some(&name.namespace) {
             Precedence::SameNamespace
         } else {
             Precedence::Other
@@ -96,140 +92,219 @@ impl<'a> Clients<'a> {
         &mut self,
         name: &Name,
         service: &mut Service,
-        request: DhcpRequest,
+        request: &DhcpRequest,
     ) -> Result<Option<ServiceCondition>, ServiceCondition> {
-        let group = self.group(name, service, &request)?;
-        let wanted = match request.dns_name {
+        let group = self.get_or_add_group(name, service, request)?;
+        let requested = match request.dns_name {
             Some(_) => service.families.or(self.context.dhcp.families).wildcards().collect(),
-            None => request.addresses,
+            None => request.addresses.clone(),
         };
-        let (mut addresses, mut leased, mut problem) = (Vec::new(), Vec::new(), None);
-        for wanted in wanted {
-            if !wanted.is_unspecified() {
-                addresses.push(wanted);
+
+        let mut addresses = Vec::new();
+        let mut leased = Vec::new();
+        let mut first_error = None;
+        for address in requested {
+            if !address.is_unspecified() {
+                addresses.push(address);
                 continue;
             }
-            let hint = request.hints.iter().copied().find(|it| it.is_ipv6() == wanted.is_ipv6());
-            match self.lease((name, service), &group, wanted.is_ipv6(), hint) {
+
+            let ipv6 = address.is_ipv6();
+            let hint = request.hints.iter().copied().find(|hint| hint.is_ipv6() == ipv6);
+            match self.join_client(name, service, &group, ipv6, hint) {
                 Ok(address) => {
                     addresses.push(address);
                     leased.push(address);
                 }
-                Err(error) => problem = problem.or(Some(error)),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                }
             }
         }
-        if let Some(problem) = problem.take_if(|_| addresses.is_empty()) {
-            return Err(problem);
+        if addresses.is_empty()
+            && let Some(error) = first_error
+        {
+            return Err(error);
         }
+
         if let Some(macvlan) = &group.template.macvlan {
-            // The hint of an IP version that has no lease yet must survive.
-            leased.extend(request.hints);
-            leased.sort_by_key(IpAddr::is_ipv6);
-            leased.dedup_by_key(|it| it.is_ipv6());
-            let hwaddr = request.mac.is_none().then(|| ("hwaddr", Mac(macvlan.mac).to_string()));
-            self.annotations.insert(
-                name.clone(),
-                hwaddr.into_iter().chain([("requestedIP", join(&leased))]).collect(),
-            );
+            self.record_annotations(name, request, macvlan, leased);
         }
-        service.annotations.extend([("loadbalancerIPs", &*join(&addresses))]);
-        Ok(problem)
+        service.annotations.extend([("loadbalancerIPs", join(&addresses).as_str())]);
+        Ok(first_error)
     }
 
-    fn group(
+    /// Records the MAC address and the leased addresses, to be written to the Service.
+    fn record_annotations(
+        &mut self,
+        name: &Name,
+        request: &DhcpRequest,
+        macvlan: &Macvlan,
+        mut leased: Vec<IpAddr>,
+    ) {
+        // The hint of an IP version that has no lease yet must survive.
+        leased.extend(&request.hints);
+        leased.sort_by_key(IpAddr::is_ipv6);
+        leased.dedup_by_key(|address| address.is_ipv6());
+
+        let mut annotations = Vec::new();
+        if request.mac.is_none() {
+            annotations.push(("hwaddr", Mac(macvlan.mac).to_string()));
+        }
+        annotations.push(("requestedIP", join(&leased)));
+        self.annotations.insert(name.clone(), annotations);
+    }
+
+    fn get_or_add_group(
         &mut self,
         name: &Name,
         service: &Service,
         request: &DhcpRequest,
     ) -> Result<Group, ServiceCondition> {
-        let Context { rules, dhcp, leases, bindings, .. } = self.context;
+        let rules = self.context.rules;
         if rules.announce != Announce::Link {
-            let text = "DHCP needs ARP mode, because a leased address belongs to one link; set a fixed address";
+            let text = "DHCP needs ARP mode, because a leased address belongs to one link; set a \
+                        fixed address";
             return Err(ServiceCondition::new("DHCPRefused", text.to_owned()));
         }
-        let id = request
-            .dns_name
-            .as_ref()
-            .map_or_else(|| request.link.clone(), |it| format!("{}/{it}", name.namespace));
-        let owner = self.incumbent(&request.link).filter(|it| *it != &*name.namespace);
-        if owner.is_some() && rules.networks.is_some() {
+
+        let id = match &request.dns_name {
+            Some(dns_name) => format!("{}/{dns_name}", name.namespace),
+            None => request.link.clone(),
+        };
+        let is_foreign =
+            self.macvlan_owner(&request.link).is_some_and(|owner| owner != &*name.namespace);
+        if is_foreign && rules.networks.is_some() {
             let text = format!(
                 "macvlan {id} belongs to another namespace; change kube-vip.io/macvlanName"
             );
             return Err(ServiceCondition::new("DHCPRefused", text));
         }
+
         if let Some(group) = self.groups.get(&id) {
             return Ok(group.clone());
         }
+
         self.check_limits(&name.namespace)?;
+        let identity = self.claim_identity(name, service, request)?;
+        let template = self.template(name, service, request, identity);
+        let group = Group { template, scope: scope(service).to_owned() };
+        self.groups.insert(id, group.clone());
+        Ok(group)
+    }
+
+    fn claim_identity(
+        &mut self,
+        name: &Name,
+        service: &Service,
+        request: &DhcpRequest,
+    ) -> Result<Identity, ServiceCondition> {
         let applicant =
             Applicant { namespace: &name.namespace, link: &request.link, context: self.context };
-        let generated =
-            || generated_macs(service).find(|mac| self.identities.is_free(*mac, applicant));
-        let identity = identity(service, request, request.mac.or_else(generated));
+        let mac = request.mac.or_else(|| {
+            generated_macs(service).find(|mac| self.identities.is_free(*mac, applicant))
+        });
+
+        let identity = identity(service, request, mac);
         self.identities.claim(&identity, applicant)?;
-        let macvlan =
-            Macvlan { name: request.link.clone(), mac: identity.mac, rp_filter: request.rp_filter };
+        Ok(identity)
+    }
+
+    /// The settings that a group's IPv4 and IPv6 clients share.
+    fn template(
+        &self,
+        name: &Name,
+        service: &Service,
+        request: &DhcpRequest,
+        identity: Identity,
+    ) -> DhcpClient {
+        let Context { rules, dhcp, leases, bindings, .. } = self.context;
+
+        let interface = match interface(rules, service) {
+            Some(VipInterface::Named(name)) => Some(name),
+            _ => None,
+        };
+        let macvlan = match request.dns_name {
+            Some(_) => None,
+            None => Some(Arc::new(Macvlan {
+                name: request.link.clone(),
+                mac: identity.mac,
+                rp_filter: request.rp_filter,
+            })),
+        };
+
         // `leaseName` is not checked before the Service has an address.
-        let own = own_lease(rules, name, service).map(|_| LeaseName::of_service(name));
-        let template = DhcpClient {
-            interface: match interface(rules, service) {
-                Some(VipInterface::Named(name)) => Some(name),
-                _ => None,
-            },
-            macvlan: request.dns_name.is_none().then(|| Arc::new(macvlan)),
-            lease: own.or_else(|| shared_lease(leases, &identity)),
+        let lease = if has_own_election(rules, service) {
+            Some(LeaseName::of_service(name))
+        } else {
+            shared_lease(leases, &identity)
+        };
+
+        DhcpClient {
+            interface,
+            macvlan,
+            lease,
             identity,
             attempts: dhcp.attempts,
             is_admitted: bindings.is_some(),
             ..DhcpClient::default()
-        };
-        let scope = scope(service).to_owned();
-        Ok(self.groups.entry(id).or_insert(Group { template, scope }).clone())
+        }
     }
 
     /// The namespace that has a running lease on a macvlan.
-    fn incumbent(&self, link: &str) -> Option<&'a str> {
-        let mut running = self.context.bindings?.values().filter(|it| it.address.is_some());
-        running.find(|it| !link.is_empty() && it.link == link).map(|it| &*it.namespace)
+    fn macvlan_owner(&self, link: &str) -> Option<&'a str> {
+        if link.is_empty() {
+            return None;
+        }
+
+        let bindings = self.context.bindings?;
+        let running =
+            bindings.values().find(|binding| binding.address.is_some() && binding.link == link)?;
+        Some(&running.namespace)
     }
 
     fn check_limits(&self, namespace: &str) -> Result<(), ServiceCondition> {
+        if self.by_key.len() >= MAX_CLIENTS {
+            let why = format!("the cluster has reached its limit of {MAX_CLIENTS} DHCP leases");
+            return Err(too_many(&why));
+        }
+
         let limit = self.context.rules.dhcp_limit;
-        let text = if self.by_key.len() >= MAX_CLIENTS {
-            format!("the cluster has reached its limit of {MAX_CLIENTS} DHCP leases")
-        } else if self.by_key.values().filter(|it| it.namespace() == namespace).count() >= limit {
-            format!(
-                "namespace {namespace} has reached its limit of {limit} DHCP leases (svc_dhcp_limit)"
-            )
-        } else {
-            return Ok(());
-        };
-        Err(ServiceCondition::new(
-            "TooMany",
-            format!("{text}; share one with kube-vip.io/macvlanName"),
-        ))
+        let used = self.by_key.values().filter(|client| client.namespace() == namespace).count();
+        if used >= limit {
+            let why = format!(
+                "namespace {namespace} has reached its limit of {limit} DHCP leases \
+                 (svc_dhcp_limit)"
+            );
+            return Err(too_many(&why));
+        }
+        Ok(())
     }
 
     /// Adds the Service to its group's client of one IP version, and returns that client's address.
-    fn lease(
+    fn join_client(
         &mut self,
-        (name, service): (&Name, &Service),
-        Group { template, scope }: &Group,
+        name: &Name,
+        service: &Service,
+        group: &Group,
         ipv6: bool,
         hint: Option<IpAddr>,
     ) -> Result<IpAddr, ServiceCondition> {
-        let identity = Identity { ipv6, ..template.identity.clone() };
-        let key = identities::key(&identity, scope);
-        let mut client = DhcpClient { identity, hint, ..template.clone() };
+        let identity = Identity { ipv6, ..group.template.identity.clone() };
+        let key = identities::key(&identity, &group.scope);
+
+        let mut client = DhcpClient { identity, hint, ..group.template.clone() };
         if !self.by_key.contains_key(&key) {
             self.check_limits(&name.namespace)?;
-            let binding = self.context.bindings.and_then(|it| it.get(&key));
-            client.address =
-                binding.map_or_else(|| self.inherited(service, &client), |it| it.address);
+            client.address = match self.context.bindings.and_then(|bindings| bindings.get(&key)) {
+                Some(binding) => binding.address,
+                None => self.inherited_address(service, &client),
+            };
         }
+
         let client = Arc::make_mut(self.by_key.entry(key).or_insert_with(|| Arc::new(client)));
         client.services.push((name.clone(), Arc::clone(&service.uid)));
+
         client.address.ok_or_else(|| {
             let text = format!("waiting for a DHCPv{} lease", if ipv6 { 6 } else { 4 });
             ServiceCondition { reason: "DHCPPending", text, waits: true }
@@ -238,26 +313,68 @@ impl<'a> Clients<'a> {
 
     /// The address that a Service has without a record, as after a migration from Go kube-vip. Tenants cannot write
     /// the status, but they can have another Service's address there by sharing it.
-    fn inherited(&self, service: &Service, client: &DhcpClient) -> Option<IpAddr> {
-        let mut in_status = service.ingress.iter().filter_map(Ingress::address);
-        let address = in_status.find(|it| it.is_ipv6() == client.identity.ipv6)?;
-        let published = self.published.get_or_init(|| {
-            let mut published = HashMap::<_, Vec<_>>::new();
-            for service in self.all.values() {
-                for address in service.ingress.iter().filter_map(Ingress::address) {
-                    published.entry(address).or_default().push(&**service);
-                }
-            }
-            published
-        });
+    fn inherited_address(&self, service: &Service, client: &DhcpClient) -> Option<IpAddr> {
+        let address =
+            in_status(service).find(|address| address.is_ipv6() == client.identity.ipv6)?;
+        let is_leased = client.macvlan.is_none() || client.hint == Some(address);
+        if !is_leased {
+            return None;
+        }
+
         let shared_by = if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
         let group = service.annotations.get(shared_by);
-        let is_member = |it: &&Service| {
-            it.uid == service.uid || group.is_some() && it.annotations.get(shared_by) == group
-        };
-        let is_leased = client.macvlan.is_none() || client.hint == Some(address);
-        (is_leased && published.get(&address)?.iter().all(is_member)).then_some(address)
+
+        let published = self.published.get_or_init(|| by_status_address(self.all));
+        for user in published.get(&address)? {
+            let is_in_group = group.is_some() && user.annotations.get(shared_by) == group;
+            if user.uid != service.uid && !is_in_group {
+                return None;
+            }
+        }
+        Some(address)
     }
+}
+
+fn by_status_address(services: &Services) -> HashMap<IpAddr, Vec<&Service>> {
+    let mut by_address: HashMap<IpAddr, Vec<&Service>> = HashMap::new();
+    for service in services.values() {
+        for address in in_status(service) {
+            by_address.entry(address).or_default().push(service);
+        }
+    }
+    by_address
+}
+
+/// Whether the Service's own annotations describe a recorded lease of either IP version.
+fn has_recorded_lease(
+    name: &Name,
+    service: &Service,
+    request: &DhcpRequest,
+    bindings: &DhcpBindings,
+) -> bool {
+    let vlan = request::vlan(service);
+    let scope = match &vlan {
+        Ok(Some((link, _))) => link,
+        _ => scope(service),
+    };
+    let mac = request.mac.or_else(|| generated_macs(service).next());
+    let identity = identity(service, request, mac);
+
+    for ipv6 in [false, true] {
+        let key = identities::key(&Identity { ipv6, ..identity.clone() }, scope);
+        if let Some(binding) = bindings.get(&key)
+            && binding.namespace == *name.namespace
+            && binding.link == request.link
+            && binding.hostname == identities::first_label(&identity.hostname)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+fn too_many(why: &str) -> ServiceCondition {
+    ServiceCondition::new("TooMany", format!("{why}; share one with kube-vip.io/macvlanName"))
 }
 
 fn generated_macs(service: &Service) -> impl Iterator<Item = Mac> {
@@ -265,13 +382,17 @@ fn generated_macs(service: &Service) -> impl Iterator<Item = Mac> {
 }
 
 fn identity(service: &Service, request: &DhcpRequest, mac: Option<Mac>) -> Identity {
-    request.dns_name.as_deref().map(ddns::identity).unwrap_or_else(|| Identity {
+    if let Some(dns_name) = &request.dns_name {
+        return ddns::identity(dns_name);
+    }
+
+    Identity {
         client_id: request.client_id.clone(),
         hostname: request.hostname.clone(),
         ddns: service.annotations.is_on("ddns"),
         broadcast: service.annotations.is_on("dhcp-broadcast"),
         ..identities::with_mac(mac.unwrap_or_default())
-    })
+    }
 }
 
 fn scope(service: &Service) -> &str {
@@ -280,32 +401,28 @@ fn scope(service: &Service) -> &str {
 
 /// Puts leased VIPs on their macvlans. A MAC address can be on only one node, so its VIPs get the same Lease.
 pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option<LeaseName>]) {
-    let mut by_mac = HashMap::new();
+    let mut lease_by_mac = HashMap::new();
     for client in network.dhcp.values() {
-        let is_served = |address: &IpAddr| {
-            client
-                .services
-                .iter()
-                .filter_map(|it| config.services.get(&it.0))
-                .any(|it| it.vips.contains(address))
-        };
-        let Some(address) = client.address.filter(is_served) else { continue };
+        let Some(address) = served_address(client, config) else { continue };
+
         config.vips.update(&address, |vip| {
             vip.macvlan.clone_from(&client.macvlan);
             vip.interface = client.interface.clone().map(VipInterface::Named);
+
             if let Owner::Lease { name, tied } = &mut vip.owner {
-                let own = if leases.contains(name) {
+                let candidate = if leases.contains(name) {
                     shared_lease(leases, &client.identity)
                 } else {
                     name.clone()
                 };
-                name.clone_from(by_mac.entry(client.identity.mac).or_insert(own));
-                tied.retain(|it| Some(it) != name.as_ref());
+                name.clone_from(lease_by_mac.entry(client.identity.mac).or_insert(candidate));
+                tied.retain(|lease| Some(lease) != name.as_ref());
             }
         });
     }
+
     for client in network.dhcp.values_mut() {
-        if let Some(lease) = by_mac.get(&client.identity.mac) {
+        if let Some(lease) = lease_by_mac.get(&client.identity.mac) {
             Arc::make_mut(client).lease.clone_from(lease);
         }
     }
@@ -315,6 +432,15 @@ fn shared_lease(leases: &[Option<LeaseName>], identity: &Identity) -> Option<Lea
     common_lease(leases, &link_local(identity.mac).into())
 }
 
-fn join(addresses: &[IpAddr]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+/// The client's address, if one of its Services is served there.
+fn served_address(client: &DhcpClient, config: &Config) -> Option<IpAddr> {
+    let address = client.address?;
+    for (name, _) in &client.services {
+        if let Some(service) = config.services.get(name)
+            && service.vips.contains(&address)
+        {
+            return Some(address);
+        }
+    }
+    None
 }

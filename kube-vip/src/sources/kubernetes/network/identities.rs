@@ -20,16 +20,18 @@ pub(super) fn key(identity: &Identity, interface: &str) -> String {
 
 /// Derives a MAC address from `seed`, identically on all nodes.
 pub(super) fn generate(seed: &str) -> Mac {
-    let ([a, b, c], digest) = (Macvlan::PREFIX, Sha256::digest(seed));
+    let [a, b, c] = Macvlan::PREFIX;
+    let digest = Sha256::digest(seed);
     Mac([a, b, c, digest[0], digest[1], digest[2]])
 }
 
-pub(super) fn with_mac(Mac(mac @ [_, _, iaid @ ..]): Mac) -> Identity {
+pub(super) fn with_mac(Mac(mac): Mac) -> Identity {
+    let [_, _, iaid @ ..] = mac;
     Identity { mac, iaid: u32::from_be_bytes(iaid), ..Identity::default() }
 }
 
 pub(super) fn first_label(name: &str) -> &str {
-    name.split_once('.').map_or(name, |it| it.0)
+    name.split_once('.').map_or(name, |(label, _)| label)
 }
 
 /// The identities that have been given out.
@@ -51,17 +53,17 @@ pub(super) struct Applicant<'a> {
 impl Applicant<'_> {
     /// The running leases of other namespaces and of control planes. They win over an older Service.
     fn rivals(&self) -> impl Iterator<Item = &DhcpBinding> {
-        let all = self.context.bindings.into_iter().flat_map(|it| it.values());
-        let is_shared = |it: &DhcpBinding| !self.link.is_empty() && it.link == self.link;
-        all.filter(move |it| {
-            it.address.is_some() && it.namespace != self.namespace && !is_shared(it)
+        let bindings = self.context.bindings.into_iter().flat_map(|bindings| bindings.values());
+        bindings.filter(|binding| {
+            let shares_link = !self.link.is_empty() && binding.link == self.link;
+            binding.address.is_some() && binding.namespace != self.namespace && !shares_link
         })
     }
 }
 
 impl Identities {
-    pub(super) fn is_free(&self, mac: Mac, applicant: Applicant<'_>) -> bool {
-        !self.macs.contains(&mac.0) && applicant.rivals().all(|it| it.mac != mac.0)
+    pub(super) fn is_free(&self, Mac(mac): Mac, applicant: Applicant<'_>) -> bool {
+        !self.macs.contains(&mac) && applicant.rivals().all(|rival| rival.mac != mac)
     }
 
     pub(super) fn claim(
@@ -69,31 +71,45 @@ impl Identities {
         identity: &Identity,
         applicant: Applicant<'_>,
     ) -> Result<(), ServiceCondition> {
-        let Context { rules, nodes, .. } = applicant.context;
-        let (mac, label) = (Mac(identity.mac), first_label(&identity.hostname).to_lowercase());
-        let mut names =
-            self.labels.iter().chain(nodes.keys()).chain(applicant.rivals().map(|it| &it.hostname));
-        let problem = if !label.is_empty()
-            && names.any(|it| first_label(it).eq_ignore_ascii_case(&label))
-        {
-            format!(
-                "host name {} belongs to a node, the control plane or another Service; choose another",
+        let label = first_label(&identity.hostname).to_lowercase();
+        if !label.is_empty() && self.is_label_taken(&label, applicant) {
+            return Err(refused(format!(
+                "host name {} belongs to a node, the control plane or another Service; choose \
+                 another",
                 quote(&label)
-            )
-        } else if !self.is_free(mac, applicant) {
-            format!(
-                "MAC address {mac} belongs to another Service; remove kube-vip.io/hwaddr, or share its macvlanName"
-            )
-        } else if rules.networks.is_some() && !mac.0.starts_with(&Macvlan::PREFIX) {
-            format!(
-                "MAC address {mac} is not allowed: with svc_allowed_networks, kube-vip.io/hwaddr must begin with 00:00:6c"
-            )
-        } else {
-            drop(names);
-            self.macs.insert(mac.0);
-            self.labels.insert(label);
-            return Ok(());
-        };
-        Err(ServiceCondition::new("DHCPRefused", problem))
+            )));
+        }
+
+        let mac = Mac(identity.mac);
+        if !self.is_free(mac, applicant) {
+            return Err(refused(format!(
+                "MAC address {mac} belongs to another Service; remove kube-vip.io/hwaddr, or \
+                 share its macvlanName"
+            )));
+        }
+
+        let is_restricted = applicant.context.rules.networks.is_some();
+        if is_restricted && !identity.mac.starts_with(&Macvlan::PREFIX) {
+            return Err(refused(format!(
+                "MAC address {mac} is not allowed: with svc_allowed_networks, kube-vip.io/hwaddr \
+                 must begin with 00:00:6c"
+            )));
+        }
+
+        self.macs.insert(identity.mac);
+        self.labels.insert(label);
+        Ok(())
     }
+
+    fn is_label_taken(&self, label: &str, applicant: Applicant<'_>) -> bool {
+        let nodes = applicant.context.nodes.keys();
+        let rivals = applicant.rivals().map(|rival| &rival.hostname);
+
+        let mut names = self.labels.iter().chain(nodes).chain(rivals);
+        names.any(|name| first_label(name).eq_ignore_ascii_case(label))
+    }
+}
+
+fn refused(why: String) -> ServiceCondition {
+    ServiceCondition::new("DHCPRefused", why)
 }

@@ -57,10 +57,14 @@ pub(super) struct Resolved {
 /// `candidates` includes all Services that are [involved](is_involved).
 pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_>) -> Resolved {
     let mut resolved = Resolved { services: all.clone(), ..Resolved::default() };
-    let mut involved: Vec<_> =
-        candidates.iter().filter(|(_, it)| is_involved(it) && is_ours(it, context.rules)).collect();
+
+    let mut involved: Vec<_> = candidates
+        .iter()
+        .filter(|(_, service)| is_involved(service) && is_ours(service, context.rules))
+        .collect();
     involved.sort_by_key(|(name, service)| (&service.created, *name));
     resolved.vlans = admit_vlans(&involved, context);
+
     let mut clients = Clients::new(all, context);
     involved.sort_by_cached_key(|(name, service)| clients.precedence(name, service));
     for (name, service) in involved {
@@ -72,26 +76,32 @@ pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_
             }
         }
     }
-    (resolved.network.dhcp, resolved.network.annotations) = clients.finish();
+
+    clients.finish(&mut resolved.network);
     resolved
 }
 
 /// Each namespace gets its first VLAN before any gets its second, and so on.
 fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTreeSet<String> {
     let allowed = interfaces::allowed(context.rules, context.interface);
+
     let mut by_namespace = BTreeMap::<_, BTreeSet<String>>::new();
     let mut ranked = Vec::new();
     for (name, service) in by_age {
         let Ok(Some((link, _))) = request::vlan(service) else { continue };
-        let own = by_namespace.entry(&name.namespace).or_default();
-        if allowed.as_ref().is_none_or(|all| all.contains(&link)) && own.insert(link.clone()) {
-            ranked.push((own.len(), link));
+        let is_allowed = allowed.as_ref().is_none_or(|allowed| allowed.contains(&link));
+        let links = by_namespace.entry(&name.namespace).or_default();
+        if is_allowed && links.insert(link.clone()) {
+            ranked.push((links.len(), link));
         }
     }
+
     ranked.sort_by_key(|(rank, _)| *rank);
     let mut admitted = BTreeSet::new();
     for (_, link) in ranked {
-        admitted.extend((admitted.len() < MAX_VLANS).then_some(link));
+        if admitted.len() < MAX_VLANS {
+            admitted.insert(link);
+        }
     }
     admitted
 }
@@ -102,62 +112,85 @@ impl Resolved {
         name: &Name,
         mut service: Service,
         clients: &mut Clients<'_>,
-        Context { rules, interface, .. }: Context<'_>,
+        context: Context<'_>,
     ) -> Result<Service, ServiceCondition> {
-        let (vlan, dhcp) = (request::vlan(&service)?, request::dhcp(name, &service)?);
-        service.annotations.extend(vlan.as_ref().map(|(link, _)| ("serviceInterface", &**link)));
-        interfaces::check(&service, interfaces::allowed(rules, interface).as_deref())?;
+        let vlan = request::vlan(&service)?;
+        let dhcp = request::dhcp(name, &service)?;
+
+        if let Some((link, _)) = &vlan {
+            service.annotations.extend([("serviceInterface", link.as_str())]);
+        }
+        let allowed = interfaces::allowed(context.rules, context.interface);
+        interfaces::check(&service, allowed.as_deref())?;
+
         if let Some((link, vlan)) = vlan {
-            self.add_vlan(link, vlan)?.services.push((name.clone(), Arc::clone(&service.uid)));
+            let vlan = self.add_vlan(link, vlan)?;
+            vlan.services.push((name.clone(), Arc::clone(&service.uid)));
         }
-        let mut warnings = Vec::new();
+
         if let Some(request) = dhcp {
-            warnings.extend(clients.add(name, &mut service, request)?);
+            if let Some(warning) = clients.add(name, &mut service, &request)? {
+                self.warnings.push((name.clone(), warning));
+            }
         } else if service.annotations.is_on("ddns") {
-            let text = "kube-vip.io/ddns needs DHCP; put a DNS name, 0.0.0.0 or :: in kube-vip.io/loadbalancerIPs";
-            warnings.push(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
+            let text = "kube-vip.io/ddns needs DHCP; put a DNS name, 0.0.0.0 or :: in \
+                        kube-vip.io/loadbalancerIPs";
+            let warning = ServiceCondition::new("AnnotationUnclear", text.to_owned());
+            self.warnings.push((name.clone(), warning));
         }
-        self.warnings.extend(warnings.into_iter().map(|it| (name.clone(), it)));
         Ok(service)
     }
 
     fn add_vlan(&mut self, link: String, vlan: Vlan) -> Result<&mut Vlan, ServiceCondition> {
         if !self.vlans.contains(&link) {
             let text = format!(
-                "cannot add {link}: Services already use {MAX_VLANS} VLANs, and namespaces that use fewer have priority"
+                "cannot add {link}: Services already use {MAX_VLANS} VLANs, and namespaces that \
+                 use fewer have priority"
             );
             return Err(ServiceCondition::new("TooMany", text));
         }
+
         Ok(self.network.vlans.entry(link).or_insert(vlan))
     }
 
     /// The addresses from DHCP, which their clients check for conflicts.
     pub(super) fn leased(&self) -> BTreeSet<IpAddr> {
-        self.network.dhcp.values().filter_map(|it| it.address).collect()
+        self.network.dhcp.values().filter_map(|client| client.address).collect()
     }
 
     /// Completes a configuration that [`services`](Self::services) have been added to.
     pub(super) fn apply(self, config: &mut Config, context: Context<'_>) {
         let Self { unserved, warnings, mut network, .. } = self;
-        unserved.into_iter().for_each(|service| config.add_service(service));
+
+        for service in unserved {
+            config.add_service(service);
+        }
         for (name, warning) in warnings {
             if let Some(service) = config.services.get_mut(&name) {
                 Arc::make_mut(service).troubles.push(warning);
             }
         }
+
         for vlan in network.vlans.values_mut() {
-            let vips = vlan
+            vlan.subnets = vlan
                 .services
                 .iter()
-                .filter_map(|it| config.services.get(&it.0))
-                .flat_map(|it| &it.vips);
-            let subnet = |vip: &IpAddr| {
-                IpNet::new(*vip, context.rules.prefixes[usize::from(vip.is_ipv6())]?).ok()
-            };
-            vlan.subnets =
-                vips.filter_map(subnet).filter(config::is_network).map(|it| it.trunc()).collect();
+                .filter_map(|(name, _)| config.services.get(name))
+                .flat_map(|service| &service.vips)
+                .filter_map(|vip| subnet(*vip, context.rules))
+                .collect();
         }
+
         dhcp::place(&mut network, config, context.leases);
         config.network = Arc::new(network);
     }
+}
+
+/// The subnet of `vip`, if the settings give its IP version a prefix length that makes one.
+fn subnet(vip: IpAddr, rules: &settings::Services) -> Option<IpNet> {
+    let [ipv4_prefix, ipv6_prefix] = rules.prefixes;
+    let prefix = if vip.is_ipv4() { ipv4_prefix? } else { ipv6_prefix? };
+
+    let subnet = IpNet::new(vip, prefix).ok()?;
+    config::is_network(&subnet).then_some(subnet.trunc())
 }

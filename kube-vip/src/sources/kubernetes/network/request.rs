@@ -6,7 +6,8 @@ use kube_vip_kubernetes::services::{Name, Service};
 
 use crate::config::{ServiceCondition, Vlan};
 use crate::plan::features::annotation::{invalid, parse};
-use crate::sources::kubernetes::quota::counted;
+use crate::sources::kubernetes::addresses::has_family_of;
+use crate::sources::kubernetes::quota::annotated;
 use crate::text::{is_dns_name, words};
 use crate::view::Mac;
 
@@ -30,73 +31,110 @@ pub(in super::super) struct DhcpRequest {
 
 /// Whether a Service may use DHCP or a VLAN.
 pub(in super::super) fn is_involved(service: &Service) -> bool {
-    ["ddns", "serviceVLAN"].iter().any(|it| service.annotations.get(it).is_some())
+    ["ddns", "serviceVLAN"].iter().any(|key| service.annotations.get(key).is_some())
         || address_words(service).any(is_unspecified)
 }
 
 fn address_words(service: &Service) -> impl Iterator<Item = &str> {
-    counted(service).chain(service.address.as_deref().filter(|_| counted(service).next().is_none()))
+    let is_annotated = annotated(service).next().is_some();
+    let in_spec = if is_annotated { None } else { service.address.as_deref() };
+    annotated(service).chain(in_spec)
 }
 
 fn address(word: &str) -> Option<IpAddr> {
-    word.parse().ok().as_ref().map(IpAddr::to_canonical)
+    let address: IpAddr = word.parse().ok()?;
+    Some(address.to_canonical())
 }
 
 fn is_unspecified(word: &str) -> bool {
-    word.starts_with(['0', ':']) && address(word).is_some_and(|it| it.is_unspecified())
+    word.starts_with(['0', ':']) && address(word).is_some_and(|address| address.is_unspecified())
 }
 
 /// At most one address per IP version.
 fn address_pair<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
-    let all: Vec<IpAddr> = words.take(3).map(address).collect::<Option<_>>()?;
-    (all.len() < 2 || all.len() == 2 && all[0].is_ipv4() != all[1].is_ipv4()).then_some(all)
+    let mut addresses = Vec::new();
+    for word in words {
+        let address = address(word)?;
+        if has_family_of(&addresses, address) {
+            return None;
+        }
+        addresses.push(address);
+    }
+    Some(addresses)
 }
 
 pub(in super::super) fn dhcp(
     name: &Name,
     service: &Service,
 ) -> Result<Option<DhcpRequest>, ServiceCondition> {
-    let (words, ddns): (Vec<&str>, _) =
-        (address_words(service).collect(), service.annotations.is_on("ddns"));
-    let has_name = ddns && words.iter().any(|word| address(word).is_none());
+    let words: Vec<&str> = address_words(service).collect();
+    let has_name =
+        service.annotations.is_on("ddns") && words.iter().any(|word| address(word).is_none());
     if !has_name && !words.iter().copied().any(is_unspecified) {
         return Ok(None);
     }
-    let invalid_addresses = |expected| invalid("loadbalancerIPs", &words.join(","), expected);
-    let hints = parse(service, "requestedIP", "at most one address per IP version", |it| {
-        address_pair(words::list(it))
-    });
-    let request = DhcpRequest { hints: hints?.unwrap_or_default(), ..DhcpRequest::default() };
-    if has_name {
-        return match words[..] {
-            [name] if is_dns_name(name) => {
-                Ok(Some(DhcpRequest { dns_name: Some(name.to_owned()), ..request }))
-            }
-            _ => Err(invalid_addresses("a single DNS name, because kube-vip.io/ddns is set")),
-        };
+
+    let expected = "at most one address per IP version";
+    let hints = parse(service, "requestedIP", expected, |text| address_pair(words::list(text)))?;
+
+    let mut request =
+        if has_name { ddns_request(&words)? } else { macvlan_request(name, service, &words)? };
+    request.hints = hints.unwrap_or_default();
+    Ok(Some(request))
+}
+
+fn ddns_request(words: &[&str]) -> Result<DhcpRequest, ServiceCondition> {
+    if let &[name] = words
+        && is_dns_name(name)
+    {
+        return Ok(DhcpRequest { dns_name: Some(name.to_owned()), ..DhcpRequest::default() });
     }
-    let hostname = parse(service, "loadbalancerHostname", "a host name like web", |it| {
-        is_dns_name(it).then_some(it)
-    })?;
-    let link = parse(
-        service,
-        "macvlanName",
-        "up to 15 letters, digits, dots, dashes or underscores",
-        link_name,
-    )?;
-    let unicast = |text| Mac::parse(text).filter(|mac| mac.0[0] & 1 == 0 && *mac != Mac::default());
-    Ok(Some(DhcpRequest {
-        addresses: address_pair(words.iter().copied())
-            .ok_or_else(|| invalid_addresses("at most one address per IP version with DHCP"))?,
+    Err(invalid_addresses(words, "a single DNS name, because kube-vip.io/ddns is set"))
+}
+
+fn macvlan_request(
+    name: &Name,
+    service: &Service,
+    words: &[&str],
+) -> Result<DhcpRequest, ServiceCondition> {
+    let hostname = parse(service, "loadbalancerHostname", "a host name like web", host_name)?;
+    let default_hostname = if service.annotations.is_on("ddns") { &*name.name } else { "" };
+
+    let expected = "up to 15 letters, digits, dots, dashes or underscores";
+    let link = parse(service, "macvlanName", expected, link_name)?;
+
+    let Some(addresses) = address_pair(words.iter().copied()) else {
+        return Err(invalid_addresses(words, "at most one address per IP version with DHCP"));
+    };
+
+    Ok(DhcpRequest {
+        addresses,
         link: link.unwrap_or_else(|| format!("vip-{:.8}", service.uid)),
-        mac: parse(service, "hwaddr", "a unicast MAC address like 00:00:6c:12:34:56", unicast)?,
+        mac: parse(service, "hwaddr", "a unicast MAC address like 00:00:6c:12:34:56", unicast_mac)?,
         client_id: hostname.unwrap_or_default().to_owned(),
-        hostname: hostname.or(ddns.then_some(&*name.name)).unwrap_or_default().to_owned(),
-        rp_filter: parse(service, "rp_filter", "0, 1 or 2", |it| {
-            it.parse().ok().filter(|it| *it <= 2)
-        })?,
-        ..request
-    }))
+        hostname: hostname.unwrap_or(default_hostname).to_owned(),
+        rp_filter: parse(service, "rp_filter", "0, 1 or 2", rp_filter_mode)?,
+        ..DhcpRequest::default()
+    })
+}
+
+fn invalid_addresses(words: &[&str], expected: &str) -> ServiceCondition {
+    invalid("loadbalancerIPs", &words.join(","), expected)
+}
+
+fn host_name(text: &str) -> Option<&str> {
+    is_dns_name(text).then_some(text)
+}
+
+fn unicast_mac(text: &str) -> Option<Mac> {
+    let mac = Mac::parse(text)?;
+    let Mac(octets) = mac;
+    let is_multicast = octets[0] & 1 != 0;
+    if is_multicast || mac == Mac::default() { None } else { Some(mac) }
+}
+
+fn rp_filter_mode(text: &str) -> Option<u8> {
+    text.parse().ok().filter(|mode| *mode <= 2)
 }
 
 /// Parses `serviceVLAN` into the link name and its VLAN.
@@ -108,17 +146,20 @@ pub(in super::super) fn vlan(
     parse(service, "serviceVLAN", expected, |text| {
         let (parent, id) = text.rsplit_once('.')?;
         let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
-        Some((
-            link_name(&format!("{parent}.{id}"))?,
-            Vlan { parent: link_name(parent)?, id, ..Vlan::default() },
-        ))
+
+        let link = link_name(&format!("{parent}.{id}"))?;
+        let vlan = Vlan { parent: link_name(parent)?, id, ..Vlan::default() };
+        Some((link, vlan))
     })
 }
 
 /// Validates an interface name. `all` and `default` are reserved in `/proc/sys/net`.
 fn link_name(text: &str) -> Option<String> {
-    let is_valid = text.len() <= MAX_LINK_NAME
-        && text.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it))
-        && !["", ".", "..", "all", "default"].contains(&text);
+    let is_reserved = ["", ".", "..", "all", "default"].contains(&text);
+    if is_reserved || text.len() > MAX_LINK_NAME {
+        return None;
+    }
+
+    let is_valid = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
     is_valid.then(|| text.to_owned())
 }

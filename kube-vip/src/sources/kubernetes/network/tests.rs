@@ -173,9 +173,11 @@ fn an_address_is_inherited_only_from_its_own_status_and_without_a_record() {
 fn the_gateways_address_never_becomes_a_vip() {
     for annotation in [("forwardUPNP", "true"), ("upnp-external-ip", "192.0.2.1")] {
         let (_, service) = service("a/web", &[annotation], &["10.0.0.7", "192.0.2.1"]);
-        let (vips, _) =
-            crate::sources::kubernetes::addresses::of(&service, &crate::sources::dns::Names::new())
-                .unwrap();
+        let (vips, _) = crate::sources::kubernetes::addresses::resolve(
+            &service,
+            &crate::sources::dns::Names::new(),
+        )
+        .unwrap();
         assert_eq!(vips, [IpAddr::from([10, 0, 0, 7])]);
     }
 }

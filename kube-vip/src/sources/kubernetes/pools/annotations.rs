@@ -19,15 +19,26 @@ pub(in super::super) fn node_rule(
     service: &Service,
     warnings: &mut Vec<ServiceCondition>,
 ) -> Result<NodeRule, ServiceCondition> {
-    let seconds =
-        |text: &str| text.parse::<u32>().map_err(|_| format!("{} is not a number", quote(text)));
-    let failback = read(service, "failback-seconds", seconds).map_err(|it| warnings.push(it));
-    let preferred = read(service, "preferred-nodes", str::parse).map_err(|it| warnings.push(it));
-    Ok(NodeRule {
-        eligible: read(service, "nodes", str::parse)?.unwrap_or_default(),
-        preferred: Vec::from_iter(preferred.unwrap_or_default().map(|selector| (1, selector))),
-        failback: failback.unwrap_or_default().map(|seconds| Duration::from_secs(seconds.into())),
-    })
+    let mut rule = NodeRule::default();
+
+    match read(service, "failback-seconds", parse_seconds) {
+        Ok(failback) => rule.failback = failback,
+        Err(warning) => warnings.push(warning),
+    }
+
+    match read(service, "preferred-nodes", str::parse) {
+        Ok(Some(selector)) => rule.preferred.push((1, selector)),
+        Ok(None) => {}
+        Err(warning) => warnings.push(warning),
+    }
+
+    rule.eligible = read(service, "nodes", str::parse)?.unwrap_or_default();
+    Ok(rule)
+}
+
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let seconds: u32 = text.parse().map_err(|_| format!("{} is not a number", quote(text)))?;
+    Ok(Duration::from_secs(seconds.into()))
 }
 
 fn read<T>(
@@ -35,12 +46,15 @@ fn read<T>(
     name: &str,
     parse: impl Fn(&str) -> Result<T, String>,
 ) -> Result<Option<T>, ServiceCondition> {
-    text(service, name).map(parse).transpose().map_err(|error| {
-        ServiceCondition::new(
-            "InvalidAnnotation",
-            format!("kube-vip.io/{name}: {error}; correct or remove it"),
-        )
-    })
+    let Some(text) = text(service, name) else { return Ok(None) };
+
+    match parse(text) {
+        Ok(value) => Ok(Some(value)),
+        Err(error) => {
+            let why = format!("kube-vip.io/{name}: {error}; correct or remove it");
+            Err(ServiceCondition::new("InvalidAnnotation", why))
+        }
+    }
 }
 
 fn text<'a>(service: &'a Service, name: &str) -> Option<&'a str> {

@@ -9,13 +9,14 @@ use super::Exposure;
 use crate::config::{ServiceCondition, VipInterface, is_network};
 use crate::sources::links::Links;
 use crate::sources::preflight::primary_name;
+use crate::view::Link;
 
 /// The interfaces that these advertisements name; empty if one of them allows any.
 pub(super) fn allowed<'a>(advertisements: &[&'a Advertisement]) -> Vec<&'a String> {
-    if advertisements.iter().any(|it| it.interfaces.is_empty()) {
+    if advertisements.iter().any(|advertisement| advertisement.interfaces.is_empty()) {
         return Vec::new();
     }
-    advertisements.iter().flat_map(|it| &it.interfaces).collect()
+    advertisements.iter().flat_map(|advertisement| &advertisement.interfaces).collect()
 }
 
 /// An allowed interface that was asked for stays. Otherwise it is the one in the address's subnet, else the first.
@@ -24,38 +25,61 @@ pub(super) fn choose(
     exposure: &mut Exposure,
     address: IpAddr,
     allowed: &[&String],
-    (links, uplink): (&Links, &String),
+    links: &Links,
+    uplink: &String,
 ) {
-    exposure.rule.is_confined = !allowed.is_empty();
-    if matches!(&exposure.interface, Some(VipInterface::Named(name)) if allowed.is_empty() || allowed.contains(&name))
+    let allows_any = allowed.is_empty();
+    exposure.rule.is_confined = !allows_any;
+    if let Some(VipInterface::Named(name)) = &exposure.interface
+        && (allows_any || allowed.contains(&name))
     {
         return;
     }
-    let mut present =
-        Vec::from_iter(allowed.iter().map(|name| primary_name(name, links).unwrap_or(name)));
+
+    let mut present: Vec<&String> =
+        allowed.iter().map(|name| primary_name(name, links).unwrap_or(name)).collect();
     present.retain(|name| links.contains_key(*name));
-    let usable = links.iter().filter(|(name, link)| {
-        carries_traffic(link) && (allowed.is_empty() || present.contains(name))
-    });
-    let around = usable.flat_map(|(name, link)| {
-        let networks = link.addresses.iter().filter(|it| is_network(it) && it.contains(&address));
-        networks.map(move |network| (network.prefix_len(), name == uplink, name))
-    });
-    let chosen = around.max().map(|(.., name)| name).unwrap_or_else(|| {
-        let first = present.first().or(allowed.first()).map_or(uplink, |name| name);
-        if allowed.is_empty() && exposure.rule.routes.is_none() {
-            let text = format!(
-                "{address} is in no subnet of this node, which would announce it on {first}; name the \
-                 clients' interface in the field interfaces, or select only the nodes on that network"
-            );
-            exposure.warnings.push(ServiceCondition::new("InterfaceGuessed", text));
-        }
-        first
-    });
-    exposure.interface = (chosen != uplink).then(|| VipInterface::Named(chosen.clone()));
+
+    let candidates = links.iter().filter(|(name, _)| allows_any || present.contains(name));
+    let in_subnet = longest_match(candidates, address, uplink);
+    let first = present.first().or(allowed.first()).copied();
+    let chosen = in_subnet.or(first).unwrap_or(uplink);
+
+    if in_subnet.is_none() && allows_any && exposure.rule.routes.is_none() {
+        exposure.warnings.push(guessed(address, chosen));
+    }
+    exposure.interface =
+        if chosen == uplink { None } else { Some(VipInterface::Named(chosen.clone())) };
 
     present.sort_unstable();
     present.dedup();
     present.retain(|name| *name != chosen && carries_traffic(&links[*name]));
     exposure.reach.interfaces = present.into_iter().cloned().collect();
+}
+
+/// The interface with the smallest subnet that contains `address`. The uplink wins a tie.
+fn longest_match<'a>(
+    links: impl Iterator<Item = (&'a String, &'a Link)>,
+    address: IpAddr,
+    uplink: &str,
+) -> Option<&'a String> {
+    let mut best = None;
+    for (name, link) in links.filter(|(_, link)| carries_traffic(link)) {
+        for subnet in &link.addresses {
+            if is_network(subnet) && subnet.contains(&address) {
+                let rank = (subnet.prefix_len(), name == uplink, name);
+                best = best.max(Some(rank));
+            }
+        }
+    }
+
+    best.map(|(.., name)| name)
+}
+
+fn guessed(address: IpAddr, interface: &str) -> ServiceCondition {
+    let text = format!(
+        "{address} is in no subnet of this node, which would announce it on {interface}; name the \
+         clients' interface in the field interfaces, or select only the nodes on that network"
+    );
+    ServiceCondition::new("InterfaceGuessed", text)
 }

@@ -17,7 +17,7 @@ use kube_vip_kubernetes::services::{Name, Service, Slice};
 use kube_vip_kubernetes::store::POOLS_STORE;
 
 pub(super) use self::annotations::selects_nodes;
-use super::placement::own_lease;
+use super::placement::has_own_election;
 use super::{lease_name, placement};
 use crate::config::{
     AddressRule, Announce, Config, NodeRule, Reach, ServiceCondition, VipInterface,
@@ -26,12 +26,9 @@ use crate::settings::{Lease, Manager, Mode, Services};
 use crate::sources::links::Links;
 
 pub(super) fn sources(rules: &Services) -> Sources {
-    let record = Lease { namespace: None, name: POOLS_STORE.to_owned(), ..rules.lease.clone() };
-    Sources {
-        config_map: rules.pools.clone(),
-        metallb: rules.metallb.clone(),
-        record: lease_name(&record).ok().filter(|_| rules.pools.is_some()),
-    }
+    let lease = Lease { namespace: None, name: POOLS_STORE.to_owned(), ..rules.lease.clone() };
+    let record = if rules.pools.is_some() { lease_name(&lease).ok() } else { None };
+    Sources { config_map: rules.pools.clone(), metallb: rules.metallb.clone(), record }
 }
 
 /// The policy, and the facts of this agent that it is applied to.
@@ -66,7 +63,7 @@ impl Exposure {
         service.policy == "Local" && !self.routing_nodes.is_empty()
     }
 
-    /// As the settings have it.
+    /// The exposure of an address to which no pool or node rule applies.
     pub(super) fn from_settings(rules: &Services, service: &Service) -> Self {
         Self {
             announce: rules.announce,
@@ -83,15 +80,71 @@ impl Exposure {
 
 type Pool<'a> = (&'a str, &'a NamedPool);
 
+/// An address of a Service, with the pool and the advertisements that apply to it.
+struct Advertised<'a> {
+    name: &'a Name,
+    service: &'a Service,
+    address: IpAddr,
+    pool: Option<Pool<'a>>,
+    on_link: Vec<&'a Advertisement>,
+    routed: Vec<&'a Advertisement>,
+}
+
+impl Advertised<'_> {
+    fn is_on_link(&self) -> bool {
+        !self.on_link.is_empty()
+    }
+
+    fn is_routed(&self) -> bool {
+        !self.routed.is_empty()
+    }
+
+    fn is_metallb(&self) -> bool {
+        self.pool.is_some_and(|(_, pool)| pool.is_metallb)
+    }
+
+    /// The advertisements that decide the method and the eligible nodes.
+    fn primary(&self) -> &[&Advertisement] {
+        if self.is_on_link() { &self.on_link } else { &self.routed }
+    }
+
+    fn selects_interfaces(&self) -> bool {
+        self.on_link.iter().any(|advertisement| !advertisement.interfaces.is_empty())
+    }
+
+    fn selects_services(&self) -> bool {
+        let mut all = self.on_link.iter().chain(&self.routed);
+        all.any(|advertisement| !advertisement.services.is_empty())
+    }
+
+    /// Makes `nodes` prefer those that can announce the route, if that depends on the owner.
+    fn prefer_routing_nodes(&self, nodes: &mut NodeRule, routing_nodes: &Selector) {
+        // Only the owner announces the route of an elected address, unless that is on a link too.
+        let needs_owner = !self.is_on_link() || self.service.annotations.is_on("egress");
+        if !needs_owner || *routing_nodes == nodes.eligible {
+            return;
+        }
+
+        nodes.preferred.push((ROUTING_WEIGHT, routing_nodes.clone()));
+        if self.is_metallb() {
+            nodes.failback.get_or_insert(Duration::ZERO);
+        }
+    }
+}
+
 impl<'a> Pools<'a> {
     /// Refuses an address from another namespace's pool.
     pub(super) fn admit(self, namespace: &str, address: IpAddr) -> Result<(), ServiceCondition> {
         let Some((name, pool)) = self.policy.pool_of(address) else { return Ok(()) };
-        if self.policy.admits(pool, namespace).ok_or_else(|| awaits_labels(Kind::Namespace))? {
+        let is_admitted =
+            self.policy.admits(pool, namespace).ok_or_else(|| awaits_labels(Kind::Namespace))?;
+        if is_admitted {
             return Ok(());
         }
+
         let text = format!(
-            "{address} is in pool {name}, which is reserved for other namespaces; use another address"
+            "{address} is in pool {name}, which is reserved for other namespaces; use another \
+             address"
         );
         Err(ServiceCondition::new("AddressRefused", text))
     }
@@ -100,113 +153,192 @@ impl<'a> Pools<'a> {
     /// No node announces the address.
     pub(super) fn expose(
         self,
-        (name, service): (&Name, &Service),
+        name: &Name,
+        service: &Service,
         address: IpAddr,
         config: &Config,
     ) -> Result<Exposure, ServiceCondition> {
         let mut exposure = Exposure::from_settings(self.rules, service);
-        let (pool, unlimited) =
-            (self.pool(address, &mut exposure.warnings), Advertisement::default());
-        let all = match pool {
+        let pool = self.pool(address, &mut exposure.warnings);
+
+        let unlimited = Advertisement::default();
+        let advertisements = match pool {
             Some(pool) => self.advertisements(pool, name, &mut exposure.warnings)?,
-            None if self.policy.metallb.is_some()
-                && !service.has_own_addresses()
-                && !self.policy.has_lost_pools() =>
-            {
-                return Err(not_announced(format!(
-                    "{address} is in no valid IPAddressPool; add it to one"
-                )));
+            None if self.requires_pool(service) => {
+                let text = format!("{address} is in no valid IPAddressPool; add it to one");
+                return Err(not_announced(text));
             }
             None if selects_nodes(service) => vec![&unlimited],
             None => return Ok(exposure),
         };
-        let (on_link, routed): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|it| self.method(it) == Announce::Link);
-        let leading = if on_link.is_empty() { &routed } else { &on_link };
-        exposure.announce = leading.first().map_or(exposure.announce, |it| self.method(it));
-        let is_metallb = pool.is_some_and(|(_, pool)| pool.is_metallb);
 
-        let own = annotations::node_rule(service, &mut exposure.warnings)?;
-        let mut nodes = node_rule(leading, &own);
-        self.check_nodes(&nodes.eligible)?;
-        let unmatched = nodes.preferred.iter().filter_map(|(_, it)| self.check_nodes(it).err());
-        let unmatched = unmatched.filter(|it| !it.waits);
-        exposure
-            .warnings
-            .extend(unmatched.map(|it| ServiceCondition { reason: "FieldNotApplied", ..it }));
-        exposure.is_elected = !on_link.is_empty()
-            || !nodes.preferred.is_empty()
-            || self.rules.elected && exposure.announce == self.rules.announce;
-        if !routed.is_empty() {
-            let request = routes::Request {
-                address,
-                advertisements: &routed,
-                nodes: &own.eligible,
-                is_metallb,
-            };
-            routes::add(self, &request, config, &mut exposure);
-        }
-        let routing =
-            Vec::from_iter(routed.iter().map(|it| routes::nodes(self.policy, self.manager, it)));
-        if !routed.is_empty() {
-            let eligible = if on_link.is_empty() { &nodes.eligible } else { &own.eligible };
-            exposure.routing_nodes = Selector::union(&routing).and(eligible);
-            exposure.warnings.extend(self.unroutable(address, &routed, &exposure));
+        let (on_link, routed) = advertisements
+            .into_iter()
+            .partition(|advertisement| self.method(advertisement) == Announce::Link);
+        let advertised = Advertised { name, service, address, pool, on_link, routed };
+        self.apply_advertisements(&mut exposure, &advertised, config)?;
+        Ok(exposure)
+    }
 
-            // Only the owner announces the route of an elected address, unless that is on a link too.
-            let needs_owner = on_link.is_empty() || service.annotations.is_on("egress");
-            if needs_owner && exposure.routing_nodes != nodes.eligible {
-                nodes.preferred.push((ROUTING_WEIGHT, exposure.routing_nodes.clone()));
-                nodes.failback = nodes.failback.or(is_metallb.then_some(Duration::ZERO));
-            }
-        }
-        if pool.is_some() && !on_link.is_empty() {
-            let mut here = on_link.clone();
-            here.retain(|it| routes::selects(self.policy, &it.nodes, &config.local_peer.id));
-            interface::choose(
-                &mut exposure,
-                address,
-                &interface::allowed(&here),
-                (self.links, &config.interface),
-            );
-        }
-        if is_metallb {
-            self.defer_to_speakers(&exposure)?;
+    fn requires_pool(self, service: &Service) -> bool {
+        self.policy.metallb.is_some()
+            && !service.has_own_addresses()
+            && !self.policy.has_lost_pools()
+    }
+
+    fn apply_advertisements(
+        self,
+        exposure: &mut Exposure,
+        advertised: &Advertised<'_>,
+        config: &Config,
+    ) -> Result<(), ServiceCondition> {
+        if let Some(first) = advertised.primary().first() {
+            exposure.announce = self.method(first);
         }
 
-        // Without preferred nodes the annotation has no effect, and is no reason to move to another Lease.
+        let own = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
+        let mut nodes = node_rule(advertised.primary(), &own);
+        self.check_node_rule(&nodes, &mut exposure.warnings)?;
+        exposure.is_elected = self.needs_election(advertised, &nodes, exposure.announce);
+
+        if advertised.is_routed() {
+            self.add_routes(exposure, advertised, &own, &nodes, config);
+            advertised.prefer_routing_nodes(&mut nodes, &exposure.routing_nodes);
+        }
+        if advertised.pool.is_some() && advertised.is_on_link() {
+            self.choose_interface(exposure, advertised, config);
+        }
+        if advertised.is_metallb() {
+            self.defer_to_speakers(exposure)?;
+        }
+
+        // Without preferred nodes `failback-seconds` has no effect, and is no reason to move to another Lease.
         if own.failback.is_some() && nodes.preferred.is_empty() {
             nodes.failback = None;
         }
 
         let has_rule = nodes != NodeRule::default();
-        let is_limited = has_rule || on_link.iter().any(|it| !it.interfaces.is_empty());
-        // With policy Local, the service proxy serves only on a node with a Pod.
-        let is_individual = selects_nodes(service) && has_rule
-            || (is_limited || is_metallb || !on_link.is_empty() && !routed.is_empty())
-                && service.policy == "Local"
-            || is_limited && on_link.iter().chain(&routed).any(|it| !it.services.is_empty());
-        exposure.is_elected |= own_lease(self.rules, name, service).is_some();
-        exposure.rule.nodes = (has_rule && exposure.is_elected).then_some(nodes);
-        exposure.lease = match pool {
-            _ if is_individual => Some(LeaseName::of_service(name)),
-            Some((pool, _)) if is_limited => Some(LeaseName {
-                namespace: self.namespace.to_owned(),
-                name: format!("{}{POOL_INFIX}{pool}", self.rules.lease.name),
-            }),
-            _ => None,
+        if has_rule && exposure.is_elected {
+            exposure.rule.nodes = Some(nodes);
+        }
+        exposure.lease = self.lease(advertised, has_rule);
+        Ok(())
+    }
+
+    /// Fails if no node is eligible, and warns of each preference that no node matches.
+    fn check_node_rule(
+        self,
+        rule: &NodeRule,
+        warnings: &mut Vec<ServiceCondition>,
+    ) -> Result<(), ServiceCondition> {
+        self.check_nodes(&rule.eligible)?;
+
+        for (_, selector) in &rule.preferred {
+            if let Err(condition) = self.check_nodes(selector)
+                && !condition.waits
+            {
+                warnings.push(ServiceCondition { reason: "FieldNotApplied", ..condition });
+            }
+        }
+        Ok(())
+    }
+
+    fn needs_election(
+        self,
+        advertised: &Advertised<'_>,
+        nodes: &NodeRule,
+        announce: Announce,
+    ) -> bool {
+        let is_elected_by_default = self.rules.elected && announce == self.rules.announce;
+        advertised.is_on_link()
+            || !nodes.preferred.is_empty()
+            || is_elected_by_default
+            || has_own_election(self.rules, advertised.service)
+    }
+
+    /// Sets this node's routes, and which nodes may announce any. `own` is the Service's rule, and `combined` includes
+    /// the pool's.
+    fn add_routes(
+        self,
+        exposure: &mut Exposure,
+        advertised: &Advertised<'_>,
+        own: &NodeRule,
+        combined: &NodeRule,
+        config: &Config,
+    ) {
+        let address = advertised.address;
+        let routed = &advertised.routed;
+        let request = routes::Request {
+            address,
+            advertisements: routed,
+            nodes: &own.eligible,
+            is_metallb: advertised.is_metallb(),
         };
-        Ok(exposure)
+        routes::add(self, &request, config, exposure);
+
+        let with_router: Vec<Selector> = routed
+            .iter()
+            .map(|advertisement| routes::nodes(self.policy, self.manager, advertisement))
+            .collect();
+        let eligible = if advertised.is_on_link() { &own.eligible } else { &combined.eligible };
+        exposure.routing_nodes = Selector::union(&with_router).and(eligible);
+
+        if let Some(warning) = self.unroutable(address, routed, exposure) {
+            exposure.warnings.push(warning);
+        }
+    }
+
+    fn choose_interface(
+        self,
+        exposure: &mut Exposure,
+        advertised: &Advertised<'_>,
+        config: &Config,
+    ) {
+        let node = &config.local_peer.id;
+        let mut local = advertised.on_link.clone();
+        local.retain(|advertisement| routes::selects(self.policy, &advertisement.nodes, node));
+
+        let allowed = interface::allowed(&local);
+        interface::choose(exposure, advertised.address, &allowed, self.links, &config.interface);
+    }
+
+    /// The Lease of the Service or of its pool, if the address cannot use the shared one.
+    fn lease(self, advertised: &Advertised<'_>, has_rule: bool) -> Option<LeaseName> {
+        let service = advertised.service;
+        let is_limited = has_rule || advertised.selects_interfaces();
+        let is_mixed = advertised.is_on_link() && advertised.is_routed();
+
+        let has_own_rule = has_rule && selects_nodes(service);
+        // With policy Local, the service proxy serves only on a node with a Pod.
+        let follows_pods =
+            service.policy == "Local" && (is_limited || advertised.is_metallb() || is_mixed);
+        let differs_within_pool = is_limited && advertised.selects_services();
+        if has_own_rule || follows_pods || differs_within_pool {
+            return Some(LeaseName::of_service(advertised.name));
+        }
+
+        if !is_limited {
+            return None;
+        }
+        let (pool, _) = advertised.pool?;
+        Some(LeaseName {
+            namespace: self.namespace.to_owned(),
+            name: format!("{}{POOL_INFIX}{pool}", self.rules.lease.name),
+        })
     }
 
     /// The pool whose rules apply to an address.
     fn pool(self, address: IpAddr, warnings: &mut Vec<ServiceCondition>) -> Option<Pool<'a>> {
-        self.policy.pool_of(address).or_else(|| {
-            let former @ (name, _) = self.policy.former_pool_of(address)?;
-            let text = format!("{address} is no longer in pool {name}, whose last rules still apply; add it to a pool");
-            warnings.push(ServiceCondition::new("AddressOutsidePool", text));
-            Some(former)
-        })
+        if let Some(pool) = self.policy.pool_of(address) {
+            return Some(pool);
+        }
+
+        let (name, pool) = self.policy.former_pool_of(address)?;
+        let text = format!(
+            "{address} is no longer in pool {name}, whose last rules still apply; add it to a pool"
+        );
+        warnings.push(ServiceCondition::new("AddressOutsidePool", text));
+        Some((name, pool))
     }
 
     /// Why no node can announce an address's route.
@@ -216,33 +348,48 @@ impl<'a> Pools<'a> {
         routed: &[&Advertisement],
         exposure: &Exposure,
     ) -> Option<ServiceCondition> {
-        let has_router =
-            |it: &&Advertisement| routes::has_router(self.policy, self.manager, it, Some(address));
-        let text = if exposure.announce == Announce::Routers && !routed.iter().any(has_router) {
-            format!(
-                "no BGPPeer has the IP version of {address}; add one, or set dualStackAddressFamily"
-            )
-        } else {
-            self.check_nodes(&exposure.routing_nodes).err().filter(|it| !it.waits)?;
-            format!(
-                "{address} gets no route, because no node that may hold it has a router for it; make the node selectors overlap"
-            )
-        };
-        Some(not_announced(text))
+        if exposure.announce == Announce::Routers {
+            let has_router = routed.iter().any(|advertisement| {
+                routes::has_router(self.policy, self.manager, advertisement, Some(address))
+            });
+            if !has_router {
+                return Some(not_announced(format!(
+                    "no BGPPeer has the IP version of {address}; add one, or set \
+                     dualStackAddressFamily"
+                )));
+            }
+        }
+
+        match self.check_nodes(&exposure.routing_nodes) {
+            Err(condition) if !condition.waits => Some(not_announced(format!(
+                "{address} gets no route, because no node that may hold it has a router for it; \
+                 make the node selectors overlap"
+            ))),
+            _ => None,
+        }
     }
 
     /// With policy Local, only a node with a Pod announces a route.
-    pub(super) fn lacks_local_pod(
+    pub(super) fn local_pod_warning(
         self,
         exposure: &Exposure,
         slices: &[Arc<Slice>],
     ) -> Option<ServiceCondition> {
         let nodes = &exposure.routing_nodes;
-        let serving = slices.iter().filter(|slice| slice.serves());
-        let mut hosts = serving.flat_map(|it| &*it.backends).filter_map(|it| it.node.as_deref());
-        (!hosts.any(|node| routes::selects(self.policy, nodes, node))).then(|| {
-            not_announced(format!("it gets no route, because no Pod runs on a node with the labels {nodes}; run one there, or set externalTrafficPolicy to Cluster"))
-        })
+        let has_pod = slices
+            .iter()
+            .filter(|slice| slice.serves())
+            .flat_map(|slice| slice.backends.iter())
+            .filter_map(|backend| backend.node.as_deref())
+            .any(|node| routes::selects(self.policy, nodes, node));
+        if has_pod {
+            return None;
+        }
+
+        Some(not_announced(format!(
+            "it gets no route, because no Pod runs on a node with the labels {nodes}; run one \
+             there, or set externalTrafficPolicy to Cluster"
+        )))
     }
 
     fn method(self, advertisement: &Advertisement) -> Announce {
@@ -256,77 +403,86 @@ impl<'a> Pools<'a> {
     /// The pool's advertisements that apply to a Service, and that this agent can make. There is at least one.
     fn advertisements(
         self,
-        pool @ (name, definition): Pool<'a>,
+        pool: Pool<'a>,
         service: &Name,
         warnings: &mut Vec<ServiceCondition>,
     ) -> Result<Vec<&'a Advertisement>, ServiceCondition> {
+        let (name, definition) = pool;
+
         let mut usable = Vec::new();
         for advertisement in self.policy.advertisements(pool) {
-            let is_selected =
-                self.policy.matches(&advertisement.services, Kind::Service, &service.to_string());
-            if !is_selected.ok_or_else(|| awaits_labels(Kind::Service))? {
+            let is_selected = self
+                .policy
+                .matches(&advertisement.services, Kind::Service, &service.to_string())
+                .ok_or_else(|| awaits_labels(Kind::Service))?;
+            if !is_selected {
                 continue;
             }
-            let obstacle = match self.method(advertisement) {
-                Announce::Link if self.manager.mode != Mode::Arp => "ARP; set vip_arp",
-                Announce::Routers
-                    if !routes::has_router(self.policy, self.manager, advertisement, None) =>
-                {
-                    match definition.is_metallb {
-                        true => {
-                            "BGP, but no node has a usable BGPPeer; create one, or check its nodeSelectors"
-                        }
-                        false => {
-                            "BGP, but has no router; set bgp_enable, and list the pool's routers in bgp_peers"
-                        }
-                    }
-                }
-                _ => {
-                    usable.push(advertisement);
-                    continue;
-                }
-            };
-            warnings.push(not_announced(format!("pool {name} is to be announced by {obstacle}")));
+
+            if let Some(obstacle) = self.obstacle(advertisement, definition) {
+                let text = format!("pool {name} is to be announced by {obstacle}");
+                warnings.push(not_announced(text));
+            } else {
+                usable.push(advertisement);
+            }
         }
-        if !usable.is_empty() {
-            return Ok(usable);
+
+        if usable.is_empty() {
+            return Err(warnings.pop().unwrap_or_else(|| no_advertisement(name, definition)));
         }
-        Err(warnings.pop().unwrap_or_else(|| match definition.is_metallb {
-            true => not_announced(format!(
-                "no L2Advertisement or BGPAdvertisement covers it in pool {name}; create one, unless \
-                 another program announces the pool"
-            )),
-            false => ServiceCondition {
-                reason: "AllocatedOnly",
-                text: format!("pool {name} leaves announcing to another program; otherwise change its field announce"),
-                waits: true,
-            },
-        }))
+        Ok(usable)
+    }
+
+    /// Why this agent cannot make an advertisement, phrased to follow "announced by".
+    fn obstacle(self, advertisement: &Advertisement, pool: &NamedPool) -> Option<&'static str> {
+        let method = self.method(advertisement);
+        if method == Announce::Link && self.manager.mode != Mode::Arp {
+            return Some("ARP; set vip_arp");
+        }
+
+        let lacks_router = method == Announce::Routers
+            && !routes::has_router(self.policy, self.manager, advertisement, None);
+        if !lacks_router {
+            return None;
+        }
+
+        if pool.is_metallb {
+            Some("BGP, but no node has a usable BGPPeer; create one, or check its nodeSelectors")
+        } else {
+            Some("BGP, but has no router; set bgp_enable, and list the pool's routers in bgp_peers")
+        }
     }
 
     fn defer_to_speakers(self, exposure: &Exposure) -> Result<(), ServiceCondition> {
-        let metallb = self.policy.metallb.as_ref();
-        if !metallb.is_some_and(|it| {
-            if exposure.announce == Announce::Link { it.holds_link() } else { it.holds_routes() }
-        }) {
+        let Some(metallb) = &self.policy.metallb else { return Ok(()) };
+        let is_held = match exposure.announce {
+            Announce::Link => metallb.holds_link(),
+            _ => metallb.holds_routes(),
+        };
+        if !is_held {
             return Ok(());
         }
-        if let Some(ServiceCondition { reason, text, .. }) = exposure.warnings.first() {
-            return Err(ServiceCondition::new(
-                reason,
-                format!("once MetalLB's speakers are gone, {text}"),
-            ));
+
+        if let Some(warning) = exposure.warnings.first() {
+            let text = format!("once MetalLB's speakers are gone, {}", warning.text);
+            return Err(ServiceCondition::new(warning.reason, text));
         }
+
         let text =
             "MetalLB's speakers announce it; delete their DaemonSet to let kube-vip take over";
         Err(ServiceCondition { reason: "LeftToMetalLB", text: text.to_owned(), waits: true })
     }
 
     fn check_nodes(self, eligible: &Selector) -> Result<(), ServiceCondition> {
-        let nodes = || self.policy.labels.get(&Kind::Node).ok_or_else(|| awaits_labels(Kind::Node));
-        if eligible.is_empty() || nodes()?.values().any(|labels| eligible.matches(labels)) {
+        if eligible.is_empty() {
             return Ok(());
         }
+
+        let nodes = self.policy.labels.get(&Kind::Node).ok_or_else(|| awaits_labels(Kind::Node))?;
+        if nodes.values().any(|labels| eligible.matches(labels)) {
+            return Ok(());
+        }
+
         let text = format!("no Node has the labels {eligible}; label one, or change the selector");
         Err(ServiceCondition::new("NoEligibleNode", text))
     }
@@ -340,16 +496,39 @@ const ROUTING_WEIGHT: u32 = 1 << 20;
 
 /// A Service can narrow its pool's eligible nodes, and replace its preference.
 fn node_rule(advertisements: &[&Advertisement], own: &NodeRule) -> NodeRule {
-    let all = || advertisements.iter();
-    let failback = all().filter_map(|it| it.failback_seconds).min();
+    let pool_nodes =
+        Selector::union(advertisements.iter().map(|advertisement| &advertisement.nodes));
+    let pool_failback = advertisements
+        .iter()
+        .filter_map(|advertisement| advertisement.failback_seconds)
+        .min()
+        .map(|seconds| Duration::from_secs(seconds.into()));
+
+    let preferred = if own.preferred.is_empty() {
+        advertisements.iter().flat_map(|advertisement| advertisement.preferred.clone()).collect()
+    } else {
+        own.preferred.clone()
+    };
+
     NodeRule {
-        eligible: Selector::union(all().map(|it| &it.nodes)).and(&own.eligible),
-        preferred: match own.preferred.is_empty() {
-            true => all().flat_map(|it| it.preferred.clone()).collect(),
-            false => own.preferred.clone(),
-        },
-        failback: own.failback.or(failback.map(|seconds| Duration::from_secs(seconds.into()))),
+        eligible: pool_nodes.and(&own.eligible),
+        preferred,
+        failback: own.failback.or(pool_failback),
     }
+}
+
+fn no_advertisement(name: &str, pool: &NamedPool) -> ServiceCondition {
+    if pool.is_metallb {
+        return not_announced(format!(
+            "no L2Advertisement or BGPAdvertisement covers it in pool {name}; create one, unless \
+             another program announces the pool"
+        ));
+    }
+
+    let text = format!(
+        "pool {name} leaves announcing to another program; otherwise change its field announce"
+    );
+    ServiceCondition { reason: "AllocatedOnly", text, waits: true }
 }
 
 fn not_announced(text: String) -> ServiceCondition {

@@ -12,7 +12,7 @@ impl Pools<'_> {
         addresses.iter().any(|address| self.policy.node_ports(*address).is_some())
     }
 
-    /// Returns the note for a Service at such addresses.
+    /// Returns the note for a Service at a node's own addresses.
     ///
     /// # Errors
     /// It has other addresses too, or a port that the pool does not allow.
@@ -21,7 +21,9 @@ impl Pools<'_> {
         service: &Service,
         addresses: &[IpAddr],
     ) -> Result<Option<ServiceCondition>, ServiceCondition> {
-        let Some(own) = addresses.iter().find(|it| self.policy.node_ports(**it).is_some()) else {
+        let Some(own) =
+            addresses.iter().find(|address| self.policy.node_ports(**address).is_some())
+        else {
             return Ok(None);
         };
 

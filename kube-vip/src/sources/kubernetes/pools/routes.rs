@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use kube_vip_bgp::bfd::Timers;
 use kube_vip_bgp::{ANY_EXTERNAL_AS, Attributes, Community};
 use kube_vip_kubernetes::nodes::EXCLUDED;
-use kube_vip_kubernetes::pools::policy::{Advertisement, BgpPeer, Kind, Labels, Policy, Selector};
+use kube_vip_kubernetes::pools::policy::{Advertisement, BgpPeer, Kind, Policy, Selector};
 
 use super::super::routers::default_router_id;
 use super::{Exposure, Pools};
@@ -25,18 +25,18 @@ const RESTART_TIME: Duration = Duration::from_secs(120);
 const NO_EXPORT: Community = Community::Standard(0xffff, 0xff01);
 
 pub(in super::super) fn peerings(policy: &Policy, local: &Peer) -> Vec<Peering> {
-    if policy.metallb.as_ref().is_none_or(|it| it.holds_sessions_of(&local.id)) {
+    if policy.metallb.as_ref().is_none_or(|metallb| metallb.holds_sessions_of(&local.id)) {
         return Vec::new();
     }
     peers(policy, &local.id).map(|(_, peer)| peering(peer, local)).collect()
 }
 
 fn peers<'a>(policy: &'a Policy, node: &str) -> impl Iterator<Item = (&'a String, &'a BgpPeer)> {
-    policy
-        .definitions
-        .peers
-        .iter()
-        .filter(|(_, peer)| !peer.is_disabled && selects(policy, &peer.nodes, node))
+    enabled_peers(policy).filter(|(_, peer)| selects(policy, &peer.nodes, node))
+}
+
+fn enabled_peers(policy: &Policy) -> impl Iterator<Item = (&String, &BgpPeer)> {
+    policy.definitions.peers.iter().filter(|(_, peer)| !peer.is_disabled)
 }
 
 pub(super) fn selects(policy: &Policy, selector: &Selector, node: &str) -> bool {
@@ -44,8 +44,10 @@ pub(super) fn selects(policy: &Policy, selector: &Selector, node: &str) -> bool 
 }
 
 fn address_of(peer: &BgpPeer) -> RouterAddress {
-    peer.address
-        .map_or_else(|| RouterAddress::Unnumbered(peer.interface.clone()), RouterAddress::Numbered)
+    match peer.address {
+        Some(address) => RouterAddress::Numbered(address),
+        None => RouterAddress::Unnumbered(peer.interface.clone()),
+    }
 }
 
 fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
@@ -58,11 +60,13 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
         source_address: peer.source_address,
         source_interface: None,
     };
+
+    // MetalLB's native speaker reaches distant peers without `ebgpMultiHop`.
+    let is_multihop = peer.multihop || (peer.bfd.is_none() && peer.address.is_some());
     let router = Router {
         port: peer.port,
         password: Password::new(&peer.password).ok().flatten(),
-        // MetalLB's native speaker reaches distant peers without `ebgpMultiHop`.
-        ttl: (peer.multihop || peer.bfd.is_none() && peer.address.is_some()).then_some(u8::MAX),
+        ttl: is_multihop.then_some(u8::MAX),
         bfd: peer.bfd.map(|(receive, transmit, multiplier)| Timers {
             receive: Duration::from_millis(receive.into()),
             transmit: Duration::from_millis(transmit.into()),
@@ -70,16 +74,23 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
         }),
         ..Router::new(address_of(peer), peer.remote_as.or(Some(ANY_EXTERNAL_AS)))
     };
+
     Peering { speaker, router }
 }
 
-fn names(advertisement: &Advertisement, name: Option<&String>, address: &RouterAddress) -> bool {
-    let all = &advertisement.routers;
-    all.is_empty() || name.is_some_and(|it| all.contains(it)) || all.contains(&address.to_string())
+fn selects_router(
+    advertisement: &Advertisement,
+    name: Option<&String>,
+    address: &RouterAddress,
+) -> bool {
+    let routers = &advertisement.routers;
+    routers.is_empty()
+        || name.is_some_and(|name| routers.contains(name))
+        || routers.contains(&address.to_string())
 }
 
-fn carries(peer: &BgpPeer, address: IpAddr) -> bool {
-    peer.dual_stack || peer.address.is_none_or(|it| it.is_ipv4() == address.is_ipv4())
+fn supports_family(peer: &BgpPeer, address: IpAddr) -> bool {
+    peer.dual_stack || peer.address.is_none_or(|router| router.is_ipv4() == address.is_ipv4())
 }
 
 /// Whether any node can have a router for this advertisement, and if given, for this address's IP version.
@@ -89,32 +100,42 @@ pub(super) fn has_router(
     advertisement: &Advertisement,
     address: Option<IpAddr>,
 ) -> bool {
-    let has_node = |peer: &BgpPeer| {
-        let mut nodes = policy.labels.get(&Kind::Node).into_iter().flatten();
-        peer.nodes.is_empty()
-            || nodes.any(|(_, it)| peer.nodes.matches(it) && advertisement.nodes.matches(it))
-    };
-    let mut peers = policy
-        .definitions
-        .peers
-        .iter()
-        .filter(|(_, peer)| !peer.is_disabled && address.is_none_or(|it| carries(peer, it)));
-    peers.any(|(name, peer)| names(advertisement, Some(name), &address_of(peer)) && has_node(peer))
-        || manager.bgp.as_ref().is_some_and(|bgp| {
-            bgp.secret.is_some()
-                || bgp.annotations.is_some()
-                || bgp.routers.iter().any(|router| names(advertisement, None, &router.address))
-        })
+    for (name, peer) in enabled_peers(policy) {
+        if address.is_none_or(|address| supports_family(peer, address))
+            && selects_router(advertisement, Some(name), &address_of(peer))
+            && have_common_node(policy, peer, advertisement)
+        {
+            return true;
+        }
+    }
+
+    let Some(bgp) = &manager.bgp else { return false };
+    let has_dynamic_routers = bgp.secret.is_some() || bgp.annotations.is_some();
+    has_dynamic_routers
+        || bgp.routers.iter().any(|router| selects_router(advertisement, None, &router.address))
+}
+
+fn have_common_node(policy: &Policy, peer: &BgpPeer, advertisement: &Advertisement) -> bool {
+    if peer.nodes.is_empty() {
+        return true;
+    }
+
+    let Some(nodes) = policy.labels.get(&Kind::Node) else { return false };
+    nodes.values().any(|labels| peer.nodes.matches(labels) && advertisement.nodes.matches(labels))
 }
 
 /// The nodes that an advertisement selects, and that have one of its routers.
 pub(super) fn nodes(policy: &Policy, manager: &Manager, advertisement: &Advertisement) -> Selector {
-    let peers = policy.definitions.peers.iter().filter(|(name, peer)| {
-        manager.bgp.is_none()
-            && !peer.is_disabled
-            && names(advertisement, Some(name), &address_of(peer))
-    });
-    Selector::union(peers.map(|(_, peer)| &peer.nodes)).and(&advertisement.nodes)
+    let mut selectors = Vec::new();
+    if manager.bgp.is_none() {
+        for (name, peer) in enabled_peers(policy) {
+            if selects_router(advertisement, Some(name), &address_of(peer)) {
+                selectors.push(&peer.nodes);
+            }
+        }
+    }
+
+    Selector::union(selectors).and(&advertisement.nodes)
 }
 
 pub(super) struct Request<'a> {
@@ -137,10 +158,10 @@ pub(super) fn add(
     let node = &config.local_peer.id;
     exposure.warnings.extend(oversized_aggregate(policy, request));
 
-    let mut here = advertisements.to_vec();
-    here.retain(|advertisement| selects(policy, &advertisement.nodes, node));
+    let mut local = advertisements.to_vec();
+    local.retain(|advertisement| selects(policy, &advertisement.nodes, node));
     let is_unfit = is_metallb && (pools.lacks_network || is_excluded(policy, node));
-    if here.is_empty() || is_unfit || !selects(policy, nodes, node) {
+    if local.is_empty() || is_unfit || !selects(policy, nodes, node) {
         exposure.rule.routes = Some(Vec::new());
         return;
     }
@@ -151,16 +172,8 @@ pub(super) fn add(
     let peerings = config.routing.as_ref().map_or(&[][..], |routing| &routing.peerings);
     let mut routes = Vec::new();
     for Peering { router, .. } in peerings {
-        let key = (router.address.clone(), router.port);
-        let (name, peer) =
-            peers(policy, node).find(|(_, it)| (address_of(it), it.port) == key).unzip();
-        if peer.is_some_and(|peer| !carries(peer, address)) {
-            continue;
-        }
-
-        let matching = here.iter().copied().filter(|it| names(it, name, &router.address));
-        for (prefix, attributes) in prefixes(policy, matching, address) {
-            let route = Route { router: key.clone(), attributes };
+        for (prefix, attributes) in prefixes_for_router(policy, node, router, &local, address) {
+            let route = Route { router: (router.address.clone(), router.port), attributes };
             if prefix == address.into() {
                 routes.push(route);
             } else {
@@ -172,10 +185,34 @@ pub(super) fn add(
     let is_usual = exposure.announce == Announce::Routers
         && routes.len() == peerings.len().max(1)
         && routes.iter().all(|route| route.attributes == Attributes::default());
-    exposure.rule.routes = (!is_usual).then_some(routes);
+    exposure.rule.routes = if is_usual { None } else { Some(routes) };
 }
 
-/// What one router gets for an address. A host route stands in for an oversized aggregate, and stays in the router's AS.
+/// What `node` announces to one router for an address.
+fn prefixes_for_router(
+    policy: &Policy,
+    node: &str,
+    router: &Router,
+    advertisements: &[&Advertisement],
+    address: IpAddr,
+) -> BTreeMap<IpNet, Attributes> {
+    let peer = peers(policy, node)
+        .find(|(_, peer)| address_of(peer) == router.address && peer.port == router.port);
+    if let Some((_, peer)) = peer
+        && !supports_family(peer, address)
+    {
+        return BTreeMap::new();
+    }
+
+    let name = peer.map(|(name, _)| name);
+    let matching = advertisements
+        .iter()
+        .copied()
+        .filter(|advertisement| selects_router(advertisement, name, &router.address));
+    prefixes(policy, matching, address)
+}
+
+/// Merges the advertisements by prefix. A host route stands in for an oversized aggregate, and stays in the router's AS.
 fn prefixes<'a>(
     policy: &Policy,
     advertisements: impl Iterator<Item = &'a Advertisement>,
@@ -198,7 +235,13 @@ fn prefixes<'a>(
 
 fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<ServiceCondition> {
     let address = request.address;
-    request.advertisements.iter().find(|it| policy.prefix(it, address).is_none())?;
+    let all_fit = request
+        .advertisements
+        .iter()
+        .all(|advertisement| policy.prefix(advertisement, address).is_some());
+    if all_fit {
+        return None;
+    }
 
     let text = format!(
         "{address} gets a host route marked no-export, because its aggregate is larger than its \
@@ -209,9 +252,7 @@ fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<Service
 
 /// If all nodes are excluded, MetalLB must have run with `--ignore-exclude-lb`.
 fn is_excluded(policy: &Policy, node: &str) -> bool {
-    let has_label = |labels: &Labels| labels.contains_key(EXCLUDED);
-    policy
-        .labels
-        .get(&Kind::Node)
-        .is_some_and(|all| all.get(node).is_some_and(has_label) && !all.values().all(has_label))
+    let Some(nodes) = policy.labels.get(&Kind::Node) else { return false };
+    let Some(own_labels) = nodes.get(node) else { return false };
+    own_labels.contains_key(EXCLUDED) && !nodes.values().all(|labels| labels.contains_key(EXCLUDED))
 }

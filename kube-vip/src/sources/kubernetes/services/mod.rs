@@ -8,6 +8,7 @@
 //! The last terminating Pod on a node still receives traffic forwarded by other nodes, because nodes see an
 //! EndpointSlice change some milliseconds apart.
 
+mod cached;
 mod pending;
 mod records;
 mod reservation;
@@ -19,12 +20,13 @@ use std::sync::Arc;
 use kube_vip_base::reuse;
 use kube_vip_common::lease::LEASES;
 use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::policy::NODE_ADDRESS_REMEDY;
 use kube_vip_kubernetes::services::{Name, Omission, Service, Services as Objects, Slice, Slices};
 
 use self::reservation::Request;
-use super::cache::{Cache, CacheEntry};
-use super::capacity::{self, Backends, MAX_EXTRA_SLOTS};
+use super::cache::{Cache, CacheEntry, all_ptr_eq};
+use super::capacity::{self, Backends};
 use super::pools::Pools;
 use super::ports::awaits_endpoints;
 use super::watches::Snapshot;
@@ -40,8 +42,9 @@ use crate::sources::dns::Names;
 /// Prepares `config` for Services, making them reachable from all local network namespaces, including Pods.
 pub(super) fn prepare(config: &mut Config) {
     config.local_clients = LocalClients::All;
+
     // Pin existing load balancers to the current VIPs, so that they do not bind to Service addresses.
-    for balancer in config.load_balancers.iter_mut().filter(|it| it.bind_to_vip) {
+    for balancer in config.load_balancers.iter_mut().filter(|balancer| balancer.bind_to_vip) {
         balancer.vips.get_or_insert_with(|| config.vips.addresses().copied().collect());
     }
 }
@@ -52,83 +55,61 @@ pub(super) fn add(
     config: &mut Config,
     (rules, holding): (&Services, Holding),
     leases: &[Option<LeaseName>],
-    known: &Snapshot<'_>,
-    memory: &mut Cache,
+    snapshot: &Snapshot<'_>,
+    cache: &mut Cache,
 ) -> ServicePorts {
-    let (nodes, Some((services, slices))) = (known.nodes, known.services) else {
-        return ServicePorts::default();
-    };
-    let ours = services.iter().filter(|(_, service)| is_ours(service, &rules.class));
-    let mut ours: Vec<(&Name, &Arc<Service>)> = ours.collect();
+    let Some((services, slices)) = snapshot.services else { return ServicePorts::default() };
+    let nodes = nodes_by_address(snapshot.nodes);
+
     // The oldest Service wins a conflict.
+    let mut ours: Vec<_> =
+        services.iter().filter(|(_, service)| is_ours(service, &rules.class)).collect();
     ours.sort_by_key(|(name, service)| (&service.created, *name));
-    let names = known.names;
-    let hosts =
-        nodes.iter().flat_map(|(name, node)| node.addresses.iter().map(move |it| (*it, name)));
-    let nodes: HashMap<IpAddr, &String> = hosts.collect();
-    let mut had = None;
-    loop {
-        let mut adding = Builder {
-            rules,
-            holding,
-            leases,
-            had: had.as_ref(),
-            taken: HashMap::new(),
-            ports: BTreeMap::new(),
-            backends: Backends::default(),
-            excess_ports: 0,
-            ranges: 0,
-            slots: 0,
-            is_full: false,
-            vips: config
-                .vips
-                .iter()
-                .map(|(address, vip)| (*address, Arc::new(vip.clone())))
-                .collect(),
-            records: HashSet::new(),
-            pools: known.pools,
-            draining: &known.draining,
-            address_rules: BTreeMap::new(),
-            reaches: BTreeMap::new(),
-            depends_on_pods: false,
-            nodes: &nodes,
-            names,
-            evaluated: Vec::with_capacity(ours.len()),
-            config,
-        };
-        let changed = adding.all(&ours, slices, memory);
-        let Builder {
-            taken,
-            ports,
-            backends,
-            is_full,
-            vips,
-            evaluated,
-            address_rules,
-            reaches,
-            ..
-        } = adding;
-        if is_full && had.is_none() {
-            // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
-            let need = |name: &Name, service: &Service| {
-                let vips = addresses::of(service, names).map_or(0, |(vips, _)| vips.len());
-                fair_share::required_share(service, vips, slices.of(name), &config.limits)
-            };
-            ours = fair_share::fair_order(&ours, need);
-            had = Some(taken);
-            continue;
-        }
-        config.vips = vips.into_iter().collect();
-        Arc::make_mut(&mut config.features).rules = address_rules.into_iter().collect();
-        Arc::make_mut(&mut config.features).set_reaches(reaches.into_iter().collect());
-        let misspelt =
-            services.iter().filter_map(|(name, it)| pending::wrong_class(name, it, &rules.class));
-        config.services =
-            evaluated.into_iter().chain(misspelt).map(|it| (it.name.clone(), it)).collect();
-        let spare = backends.spare(capacity::for_pods(&config.limits));
-        memory.store(changed, &ours, (!is_full).then_some(spare));
-        return ports.into_iter().collect();
+
+    let mut builder = Builder::new(config, rules, holding, leases, snapshot, &nodes);
+    let mut changed = builder.add_all(&ours, slices, cache);
+
+    if builder.is_full {
+        // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
+        ours = fair_share::fair_order(&ours, |name, service| {
+            let vips =
+                addresses::resolve(service, snapshot.names).map_or(0, |(vips, _)| vips.len());
+            fair_share::required_share(service, vips, slices.of(name), &config.limits)
+        });
+
+        // Free the first pass's results before the second pass allocates its own.
+        drop(changed);
+        let first_owners = builder.taken;
+        builder = Builder::new(config, rules, holding, leases, snapshot, &nodes);
+        builder.first_owners = first_owners;
+        changed = builder.add_all(&ours, slices, cache);
     }
+
+    let spare = builder.spare_backends();
+    let Builder { ports, vips, evaluated, address_rules, reaches, .. } = builder;
+    config.vips = vips.into_iter().collect();
+    let features = Arc::make_mut(&mut config.features);
+    features.rules = address_rules.into_iter().collect();
+    features.set_reaches(reaches.into_iter().collect());
+
+    let misspelt = services
+        .iter()
+        .filter_map(|(name, service)| pending::wrong_class(name, service, &rules.class));
+    let reported = evaluated.into_iter().chain(misspelt);
+    config.services = reported.map(|service| (service.name.clone(), service)).collect();
+
+    cache.store(changed, &ours, spare);
+    ports.into_iter().collect()
+}
+
+fn nodes_by_address(nodes: &Nodes) -> HashMap<IpAddr, &String> {
+    let mut by_address = HashMap::new();
+    for (name, node) in nodes {
+        for address in &node.addresses {
+            by_address.insert(*address, name);
+        }
+    }
+    by_address
 }
 
 /// The DNS names in Service addresses, each with its namespace, up to the per-namespace quota.
@@ -136,20 +117,23 @@ pub(super) fn names<'a>(
     services: &'a Objects,
     rules: &'a Services,
 ) -> impl Iterator<Item = (String, Option<Arc<str>>)> {
-    let ours = services.iter().filter(|(_, service)| is_ours(service, &rules.class));
-    let names = ours.filter(|(_, service)| !service.annotations.is_on("ddns")).flat_map(
-        |(name, service)| addresses::names(service).map(|it| (it, Arc::clone(&name.namespace))),
-    );
-    // Services are sorted by namespace.
-    let (mut last, mut count) = (None, 0);
-    let names = names.filter(move |(_, namespace)| {
-        if last.as_ref() != Some(namespace) {
-            (last, count) = (Some(Arc::clone(namespace)), 0);
+    let mut names = Vec::new();
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+
+    for (name, service) in services.iter() {
+        if !is_ours(service, &rules.class) || service.annotations.is_on("ddns") {
+            continue;
         }
-        count += 1;
-        count <= quota::MAX_NAMES_PER_NAMESPACE
-    });
-    names.map(|(name, namespace)| (name.to_owned(), Some(namespace)))
+
+        for dns_name in addresses::names(service) {
+            let count = counts.entry(&name.namespace).or_default();
+            *count += 1;
+            if *count <= quota::MAX_NAMES_PER_NAMESPACE {
+                names.push((dns_name.to_owned(), Some(Arc::clone(&name.namespace))));
+            }
+        }
+    }
+    names.into_iter()
 }
 
 /// Whether this agent serves the Service, according to its class and `ignore` annotation.
@@ -163,7 +147,7 @@ struct Builder<'a, 'c> {
     holding: Holding,
     leases: &'c [Option<LeaseName>],
     /// Port owners from the first pass, which still win conflicts after fair-share reordering.
-    had: Option<&'c HashMap<TransportAddr, &'a Name>>,
+    first_owners: HashMap<TransportAddr, &'a Name>,
     taken: HashMap<TransportAddr, &'a Name>,
     ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     backends: Backends,
@@ -193,120 +177,155 @@ struct Builder<'a, 'c> {
     config: &'c Config,
 }
 
-impl<'a> Builder<'a, '_> {
+impl<'a, 'c> Builder<'a, 'c> {
+    fn new(
+        config: &'c Config,
+        rules: &'c Services,
+        holding: Holding,
+        leases: &'c [Option<LeaseName>],
+        snapshot: &'c Snapshot<'c>,
+        nodes: &'c HashMap<IpAddr, &'c String>,
+    ) -> Self {
+        let vips = config.vips.iter().map(|(address, vip)| (*address, Arc::new(vip.clone())));
+
+        Self {
+            rules,
+            holding,
+            leases,
+            first_owners: HashMap::new(),
+            taken: HashMap::new(),
+            ports: BTreeMap::new(),
+            backends: Backends::default(),
+            excess_ports: 0,
+            ranges: 0,
+            slots: 0,
+            is_full: false,
+            vips: vips.collect(),
+            records: HashSet::new(),
+            pools: snapshot.pools,
+            draining: &snapshot.draining,
+            address_rules: BTreeMap::new(),
+            reaches: BTreeMap::new(),
+            depends_on_pods: false,
+            nodes,
+            names: snapshot.names,
+            evaluated: Vec::new(),
+            config,
+        }
+    }
+
+    /// The remaining backend capacity; `None` if any limit was hit.
+    fn spare_backends(&self) -> Option<usize> {
+        if self.is_full {
+            return None;
+        }
+        Some(self.backends.spare(capacity::for_pods(&self.config.limits)))
+    }
+
     /// Adds the Services in order, and returns the cache entries that changed.
-    fn all(
+    fn add_all(
         &mut self,
         ours: &[(&'a Name, &'a Arc<Service>)],
         slices: &Slices,
-        memory: &Cache,
+        cache: &Cache,
     ) -> Vec<(Name, CacheEntry)> {
+        self.evaluated.reserve_exact(ours.len());
+
         let mut changed = Vec::new();
-        for (name, service) in ours {
-            let slices = slices.of(name);
-            let last = memory.of(name);
-            let before = last.filter(|it| it.is_derived_from(service, slices));
-            if before.is_some_and(|it| self.add_cached(name, it)) {
-                continue;
+        for &(name, service) in ours {
+            if let Some(entry) = self.add(name, service, slices.of(name), cache.get(name)) {
+                changed.push((name.clone(), entry));
             }
-            let mut evaluated = config::Service {
-                name: (*name).clone(),
-                uid: Arc::clone(&service.uid),
-                policy: service.policy,
-                vips: Vec::new(),
-                ports: Vec::new(),
-                last_owner: None,
-                true_status: None,
-                troubles: Vec::new(),
-            };
-            let known = last.map_or(&[][..], |it| &it.balancers);
-            let balancers = self.service(&mut evaluated, name, service, slices, known);
-            let balancers = balancers.unwrap_or_else(|condition| {
-                evaluated.troubles.push(condition);
-                Vec::new()
-            });
-            // Only for unserved Services: otherwise every status update by the owner would change the configuration.
-            if evaluated.vips.is_empty() {
-                evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
-                let admitted = evaluated.true_status.take();
-                evaluated.true_status = admitted.map_or_else(
-                    || addresses::corrected_status(service),
-                    |status| Some(status).filter(|it| !addresses::is_published(service, it)),
-                );
-            }
-            let evaluated = reuse(last.and_then(|it| it.evaluated.as_ref()), evaluated);
-            let same = |(old, new): (&Arc<LoadBalancer>, &Arc<LoadBalancer>)| Arc::ptr_eq(old, new);
-            let all_same = known.len() == balancers.len() && known.iter().zip(&balancers).all(same);
-            let depends_on_pods = std::mem::take(&mut self.depends_on_pods);
-            if before.is_none() || !all_same || depends_on_pods {
-                let is_whole = !depends_on_pods
-                    && evaluated.troubles.is_empty()
-                    && evaluated.ports.len() == service.ports.len()
-                    && service.source_ranges.is_empty()
-                    && addresses::names(service).next().is_none();
-                changed.push((
-                    (*name).clone(),
-                    CacheEntry {
-                        service: Arc::clone(service),
-                        slices: slices.into(),
-                        balancers: balancers.into(),
-                        evaluated: is_whole.then(|| Arc::clone(&evaluated)),
-                    },
-                ));
-            }
-            self.evaluated.push(evaluated);
         }
         changed
     }
 
-    /// Adds a Service from its cache entry. Returns false if it must be re-evaluated, e.g. because of a new conflict.
-    fn add_cached(&mut self, name: &'a Name, known: &CacheEntry) -> bool {
-        let Some(evaluated) = &known.evaluated else { return false };
-        let exposures = self.exposures(name, &known.service, &evaluated.vips).ok();
-        let Some(exposures) = exposures.filter(|all| {
-            all.iter().all(|(_, it)| it.warnings.is_empty() && !it.needs_local_pod(&known.service))
-        }) else {
-            return false;
-        };
-        let new = evaluated.vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
-        let addresses = || {
-            let ports = known.balancers.iter().map(|it| (it.port, it.protocol));
-            ports.flat_map(|(port, protocol)| {
-                evaluated.vips.iter().map(move |vip| (*vip, port, protocol))
-            })
-        };
-        let more: usize = known.balancers.iter().map(|it| capacity::slots(it)).sum();
-        let fits = self.vips.len() + new <= LEASES
-            && self.slots + more <= MAX_EXTRA_SLOTS
-            && self.frontends() + addresses().count() <= self.config.limits.frontends as usize
-            && !evaluated.vips.iter().any(|vip| self.nodes.contains_key(vip))
-            && !self.pools.is_some_and(|pools| pools.has_node_address(&evaluated.vips))
-            && !addresses().any(|address| self.conflicting_service(&address, name).is_some());
-        let most = capacity::for_pods(&self.config.limits);
-        let mut balancers = known.balancers.iter();
-        let fits = fits && balancers.all(|it| self.backends.take(it, &self.ports, most));
-        self.backends.commit_or_roll_back(fits);
-        if !fits {
-            return false;
+    /// Adds one Service, and returns its cache entry if that has changed.
+    fn add(
+        &mut self,
+        name: &'a Name,
+        service: &Arc<Service>,
+        slices: &[Arc<Slice>],
+        cached: Option<&CacheEntry>,
+    ) -> Option<CacheEntry> {
+        let up_to_date = cached.filter(|entry| entry.is_derived_from(service, slices));
+        if let Some(entry) = up_to_date
+            && self.add_cached(name, entry)
+        {
+            return None;
         }
-        self.taken.extend(addresses().map(|address| (address, name)));
-        self.register_ports(&known.balancers);
-        self.upsert(name, &known.service, exposures);
-        self.evaluated.push(Arc::clone(evaluated));
-        true
+
+        let old_balancers = cached.map_or(&[][..], |entry| &entry.balancers);
+        let old_evaluated = cached.and_then(|entry| entry.evaluated.as_ref());
+        let (evaluated, balancers) = self.add_uncached(name, service, slices, old_balancers);
+        let evaluated = reuse(old_evaluated, evaluated);
+        self.evaluated.push(Arc::clone(&evaluated));
+
+        let depends_on_pods = std::mem::take(&mut self.depends_on_pods);
+        if up_to_date.is_some() && all_ptr_eq(old_balancers, &balancers) && !depends_on_pods {
+            return None;
+        }
+
+        let is_reusable = !depends_on_pods && is_cacheable(service, &evaluated);
+        Some(CacheEntry {
+            service: Arc::clone(service),
+            slices: slices.into(),
+            balancers: balancers.into(),
+            evaluated: is_reusable.then_some(evaluated),
+        })
+    }
+
+    /// Like [`Self::try_add`], but records an error among the Service's conditions.
+    fn add_uncached(
+        &mut self,
+        name: &'a Name,
+        service: &Service,
+        slices: &[Arc<Slice>],
+        before: &[Arc<LoadBalancer>],
+    ) -> (config::Service, Vec<Arc<LoadBalancer>>) {
+        let mut evaluated = without_addresses(name, service);
+        evaluated.troubles.extend(quota::excess(service));
+        evaluated.troubles.extend(annotations::warnings(service));
+        evaluated.troubles.extend(dropped_slice_condition(name, slices));
+
+        let balancers = match self.try_add(&mut evaluated, name, service, slices, before) {
+            Ok(balancers) => balancers,
+            Err(condition) => {
+                evaluated.troubles.push(condition);
+                Vec::new()
+            }
+        };
+
+        // Only for unserved Services: otherwise every status update by the owner would change the configuration.
+        if evaluated.vips.is_empty() {
+            evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
+            evaluated.true_status = match evaluated.true_status.take() {
+                Some(status) if addresses::is_published(service, &status) => None,
+                Some(status) => Some(status),
+                None => addresses::corrected_status(service),
+            };
+        }
+        (evaluated, balancers)
+    }
+
+    fn has_room_for_vips(&self, vips: &[IpAddr]) -> bool {
+        let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
+        self.vips.len() + new <= LEASES
     }
 
     /// The other Service that holds this port, if any.
     fn conflicting_service(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
-        let had = self.had.and_then(|had| had.get(address)).filter(|it| **it != name);
-        self.taken.get(address).or(had).copied()
+        if let Some(owner) = self.taken.get(address) {
+            return Some(owner);
+        }
+        self.first_owners.get(address).copied().filter(|owner| *owner != name)
     }
 
     /// Records that a capacity limit was hit, and returns the error.
-    fn capacity_exceeded(&mut self, most: usize, what: &str, remedy: &str) -> ServiceCondition {
+    fn mark_full(&mut self, limit: usize, what: &str, remedy: &str) -> ServiceCondition {
         self.is_full = true;
         let why = format!(
-            "the limit of {most} {what} is reached, and namespaces that use fewer have \
+            "the limit of {limit} {what} is reached, and namespaces that use fewer have \
              priority; {remedy}"
         );
         ServiceCondition::new("TooMany", why)
@@ -315,15 +334,17 @@ impl<'a> Builder<'a, '_> {
     /// Registers each load balancer on all its VIPs.
     fn register_ports(&mut self, balancers: &[Arc<LoadBalancer>]) {
         for balancer in balancers {
-            let address = |vip: &IpAddr| (*vip, balancer.port, balancer.protocol);
             self.slots += capacity::slots(balancer);
-            let vips = balancer.vips.iter().flatten();
-            self.ports.extend(vips.map(|vip| (address(vip), Arc::clone(balancer))));
+
+            for vip in balancer.vips.iter().flatten() {
+                let address = (*vip, balancer.port, balancer.protocol);
+                self.ports.insert(address, Arc::clone(balancer));
+            }
         }
     }
 
     /// Evaluates and adds one Service, records the outcome in `evaluated`, and returns its load balancers.
-    fn service(
+    fn try_add(
         &mut self,
         evaluated: &mut config::Service,
         name: &'a Name,
@@ -331,39 +352,18 @@ impl<'a> Builder<'a, '_> {
         slices: &[Arc<Slice>],
         before: &[Arc<LoadBalancer>],
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
-        evaluated
-            .troubles
-            .extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
-        evaluated.troubles.extend(dropped_slice_condition(name, slices));
-        let (vips, lost) = addresses::of(service, self.names)?;
-        if let Some(pools) = self.pools
-            && let Some(note) = pools.node_address(service, &vips)?
-        {
-            evaluated.true_status = addresses::admitted_status(service, &vips);
-            return Err(note);
-        }
+        let vips = self.resolve_vips(evaluated, service)?;
+        let exposures = match self.exposures(name, service, &vips) {
+            Ok(exposures) => exposures,
+            Err(condition) => {
+                evaluated.true_status = addresses::admitted_status(service, &vips);
+                return Err(condition);
+            }
+        };
 
-        let of_node = |vip: &IpAddr| Some((*vip, *self.nodes.get(vip)?));
-        if let Some((vip, node)) = vips.iter().find_map(of_node) {
-            let why = format!(
-                "{vip} is the address of node {node}, which would be cut off; set an unused \
-                 address (annotation kube-vip.io/loadbalancerIPs), or {NODE_ADDRESS_REMEDY}"
-            );
-            return Err(ServiceCondition::new("AddressRefused", why));
-        }
-        match lost {
-            Some(condition) if vips.is_empty() => return Err(condition),
-            lost => evaluated.troubles.extend(lost),
-        }
-        if vips.is_empty() {
-            return Err(pending::no_address(self.rules));
-        }
-        let exposures = self.exposures(name, service, &vips).inspect_err(|_| {
-            evaluated.true_status = addresses::admitted_status(service, &vips);
-        })?;
-        evaluated
-            .troubles
-            .extend(BTreeSet::from_iter(exposures.iter().flat_map(|(_, it)| it.warnings.clone())));
+        let warnings: BTreeSet<_> =
+            exposures.iter().flat_map(|(_, exposure)| exposure.warnings.clone()).collect();
+        evaluated.troubles.extend(warnings);
 
         let is_draining = self.draining.contains(name);
         if is_draining {
@@ -373,16 +373,12 @@ impl<'a> Builder<'a, '_> {
             evaluated.true_status = addresses::admitted_status(service, &vips);
             return Err(pending::no_endpoints(&vips, slices, is_draining));
         } else {
-            evaluated.troubles.extend(self.lacks_local_pod(service, &exposures, slices));
+            evaluated.troubles.extend(self.require_local_pod(service, &exposures, slices));
         }
 
-        let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
-        if self.vips.len() + new > LEASES {
-            return Err(self.capacity_exceeded(
-                LEASES,
-                "addresses",
-                "several Services may share one",
-            ));
+        if !self.has_room_for_vips(&vips) {
+            let remedy = "several Services may share one";
+            return Err(self.mark_full(LEASES, "addresses", remedy));
         }
 
         let request = Request { name, service, slices, vips: &vips };
@@ -394,6 +390,59 @@ impl<'a> Builder<'a, '_> {
         }
         Ok(balancers)
     }
+
+    /// The Service's VIPs. Fails if it has none, or if a node has one of them.
+    fn resolve_vips(
+        &self,
+        evaluated: &mut config::Service,
+        service: &Service,
+    ) -> Result<Vec<IpAddr>, ServiceCondition> {
+        let (vips, dns_error) = addresses::resolve(service, self.names)?;
+        if let Some(pools) = self.pools
+            && let Some(note) = pools.node_address(service, &vips)?
+        {
+            evaluated.true_status = addresses::admitted_status(service, &vips);
+            return Err(note);
+        }
+
+        for vip in &vips {
+            if let Some(node) = self.nodes.get(vip) {
+                let why = format!(
+                    "{vip} is the address of node {node}, which would be cut off; set an unused \
+                     address (annotation kube-vip.io/loadbalancerIPs), or {NODE_ADDRESS_REMEDY}"
+                );
+                return Err(ServiceCondition::new("AddressRefused", why));
+            }
+        }
+
+        if vips.is_empty() {
+            return Err(dns_error.unwrap_or_else(|| pending::no_address(self.rules)));
+        }
+        evaluated.troubles.extend(dns_error);
+        Ok(vips)
+    }
+}
+
+/// A Service's record before it has been given addresses, ports or conditions.
+fn without_addresses(name: &Name, service: &Service) -> config::Service {
+    config::Service {
+        name: name.clone(),
+        uid: Arc::clone(&service.uid),
+        policy: service.policy,
+        vips: Vec::new(),
+        ports: Vec::new(),
+        last_owner: None,
+        true_status: None,
+        troubles: Vec::new(),
+    }
+}
+
+/// Whether the Service is served in full, and uses neither source ranges nor DNS names.
+fn is_cacheable(service: &Service, evaluated: &config::Service) -> bool {
+    evaluated.troubles.is_empty()
+        && evaluated.ports.len() == service.ports.len()
+        && service.source_ranges.is_empty()
+        && addresses::names(service).next().is_none()
 }
 
 /// An error for one of the Service's endpoint slices that was dropped as invalid or over quota.

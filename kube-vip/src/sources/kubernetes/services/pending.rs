@@ -31,22 +31,22 @@ pub(super) fn no_endpoints(
     is_draining: bool,
 ) -> ServiceCondition {
     // Without Pods, the EndpointSlice controller writes a placeholder that has no ports.
-    let (cause, remedy) = match slices.iter().all(|slice| slice.ports.is_empty()) {
-        true => (
-            "the selector matches no Pod that runs and has the target port",
-            "compare it with `kubectl get pods --show-labels`",
-        ),
-        false => ("its Pods are not ready", "check their readiness probes"),
+    let has_no_pods = slices.iter().all(|slice| slice.ports.is_empty());
+    let advice = if has_no_pods {
+        "the selector matches no Pod that runs and has the target port; compare it with \
+         `kubectl get pods --show-labels`"
+    } else {
+        "its Pods are not ready; check their readiness probes"
     };
+
     let vips: Vec<String> = vips.iter().map(ToString::to_string).collect();
     let vips = vips.join(", ");
+
     let text = if is_draining {
-        format!(
-            "no ready endpoints, so only open connections continue at {vips}: {cause}; {remedy}"
-        )
+        format!("no ready endpoints, so only open connections continue at {vips}: {advice}")
     } else {
         format!(
-            "no ready endpoints, so not announcing {vips}: {cause}; {remedy}, or to announce anyway \
+            "no ready endpoints, so not announcing {vips}: {advice}, or to announce anyway \
              set the annotation kube-vip.io/allow-reconcile-without-endpoints: \"true\""
         )
     };
@@ -59,28 +59,28 @@ pub(super) fn wrong_class(
     service: &Service,
     served: &Class,
 ) -> Option<Arc<config::Service>> {
-    let class = service.class.as_deref().filter(|class| !served.serves(Some(class)))?;
+    let class = service.class.as_deref()?;
+    if served.serves(Some(class)) {
+        return None;
+    }
+
     let is_similar = class.to_lowercase().replace('-', "").contains("kubevip")
         || nearest(class, &[&served.name]).is_some();
     if !is_similar || !service.ingress.is_empty() || service.annotations.is_on("ignore") {
         return None;
     }
+
     let remedy = match served.name.as_str() {
         "" => "without a class".to_owned(),
         name => format!("with the class {name}"),
     };
     let text = format!(
-        "this agent does not serve the loadBalancerClass {}; recreate the Service {remedy}, or set lb_class_name",
+        "this agent does not serve the loadBalancerClass {}; recreate the Service {remedy}, or \
+         set lb_class_name",
         quote(class)
     );
-    Some(Arc::new(config::Service {
-        name: name.clone(),
-        uid: Arc::clone(&service.uid),
-        policy: service.policy,
-        vips: Vec::new(),
-        ports: Vec::new(),
-        last_owner: None,
-        true_status: None,
-        troubles: vec![ServiceCondition { reason: "ClassNotServed", text, waits: true }],
-    }))
+
+    let mut unserved = super::without_addresses(name, service);
+    unserved.troubles = vec![ServiceCondition { reason: "ClassNotServed", text, waits: true }];
+    Some(Arc::new(unserved))
 }

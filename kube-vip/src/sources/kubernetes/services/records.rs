@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use kube_vip_bgp::Attributes;
 use kube_vip_kubernetes::services::{Name, Service, Slice};
 
 use super::super::placement::{common_lease, own_lease};
@@ -20,18 +21,22 @@ impl Builder<'_, '_> {
         service: &Service,
         vips: &[IpAddr],
     ) -> Result<Exposures, ServiceCondition> {
-        let of = |address: &IpAddr| {
+        let mut exposures = Vec::with_capacity(vips.len());
+        for &address in vips {
             let mut exposure = match self.pools {
-                Some(pools) => pools.expose((name, service), *address, self.config)?,
+                Some(pools) => pools.expose(name, service, address, self.config)?,
                 None => Exposure::from_settings(self.rules, service),
             };
+
             if uses_bgp(&exposure) {
-                exposure.warnings.extend(routing::attributes(service).1);
+                let (_, warnings) = routing::attributes(service);
+                exposure.warnings.extend(warnings);
             }
-            exposure.warnings.extend(self.overridden_rule_condition(*address, &exposure));
-            Ok((*address, exposure))
-        };
-        vips.iter().map(of).collect()
+            exposure.warnings.extend(self.overridden_rule_condition(address, &exposure));
+
+            exposures.push((address, exposure));
+        }
+        Ok(exposures)
     }
 
     fn overridden_rule_condition(
@@ -41,45 +46,49 @@ impl Builder<'_, '_> {
     ) -> Option<ServiceCondition> {
         let applied = self.address_rules.get(&address).map(Arc::as_ref);
         let differs = exposure.rule != AddressRule::default() && applied != Some(&exposure.rule);
-        (differs && self.vips.contains_key(&address)).then(|| {
-            let text = format!("{address} is shared, and is announced from the nodes that its oldest user chooses; give all of them the same rules");
-            ServiceCondition::new("FieldNotApplied", text)
-        })
+        if !differs || !self.vips.contains_key(&address) {
+            return None;
+        }
+
+        let text = format!(
+            "{address} is shared, and is announced from the nodes that its oldest user chooses; \
+             give all of them the same rules"
+        );
+        Some(ServiceCondition::new("FieldNotApplied", text))
     }
 
     /// Warns if a route needs a Pod on particular nodes, and there is none.
-    pub(super) fn lacks_local_pod(
+    pub(super) fn require_local_pod(
         &mut self,
         service: &Service,
         exposures: &Exposures,
         slices: &[Arc<Slice>],
     ) -> Option<ServiceCondition> {
-        let (_, exposure) = exposures.iter().find(|(_, it)| it.needs_local_pod(service))?;
+        let (_, exposure) =
+            exposures.iter().find(|(_, exposure)| exposure.needs_local_pod(service))?;
         self.depends_on_pods = true;
-        self.pools?.lacks_local_pod(exposure, slices)
+        self.pools?.local_pod_warning(exposure, slices)
     }
 
     pub(super) fn guards(&self, service: &Service) -> bool {
         self.rules.guards && !service.annotations.is_on("ignore-service-security")
     }
 
-    /// Creates or updates the records.
+    /// Creates or updates the VIP record of each address.
     pub(super) fn upsert(&mut self, name: &Name, service: &Service, exposures: Exposures) {
         let own = own_lease(self.rules, name, service);
         let guards = self.guards(service);
-        for (address, exposure) in exposures {
+
+        for (address, mut exposure) in exposures {
+            if own.is_some() {
+                exposure.is_elected = true;
+                exposure.lease.clone_from(&own);
+            }
             let mut vip = match self.vips.get(&address) {
                 Some(known) => Vip::clone(known),
-                None => self.first_record(
-                    address,
-                    service,
-                    Exposure {
-                        is_elected: exposure.is_elected || own.is_some(),
-                        lease: own.clone().or(exposure.lease),
-                        ..exposure
-                    },
-                ),
+                None => self.register_address(address, service, exposure),
             };
+
             if let Owner::Lease { name, tied } = &mut vip.owner
                 && *name != own
                 && vip.of_service
@@ -88,17 +97,32 @@ impl Builder<'_, '_> {
             }
             vip.guarded |= guards && !self.config.vips.contains(&address);
             vip.flushed |= service.annotations.is_on("flush-conntrack");
-            let record = self.records.get(&vip).cloned().unwrap_or_else(|| {
-                let record = Arc::new(vip);
-                self.records.insert(Arc::clone(&record));
-                record
-            });
+
+            let record = self.intern(vip);
             self.vips.insert(address, record);
         }
     }
 
-    fn first_record(&mut self, address: IpAddr, service: &Service, exposure: Exposure) -> Vip {
-        let attributes = uses_bgp(&exposure).then(|| routing::attributes(service).0);
+    /// Returns the shared copy of a record.
+    fn intern(&mut self, vip: Vip) -> Arc<Vip> {
+        if let Some(record) = self.records.get(&vip) {
+            return Arc::clone(record);
+        }
+
+        let record = Arc::new(vip);
+        self.records.insert(Arc::clone(&record));
+        record
+    }
+
+    /// Stores the rules of an address that no Service has used yet, and returns its record.
+    fn register_address(&mut self, address: IpAddr, service: &Service, exposure: Exposure) -> Vip {
+        let attributes = if uses_bgp(&exposure) {
+            let (attributes, _) = routing::attributes(service);
+            attributes
+        } else {
+            Attributes::default()
+        };
+
         let Exposure { announce, is_elected, lease, interface, rule, reach, .. } = exposure;
         if reach != Reach::default() {
             self.reaches.insert(address, Arc::new(reach));
@@ -106,14 +130,16 @@ impl Builder<'_, '_> {
         if rule != AddressRule::default() {
             self.address_rules.insert(address, Arc::new(rule));
         }
-        let owner = match is_elected {
-            true => Owner::lease(lease.or_else(|| common_lease(self.leases, &address))),
-            false => Owner::Everyone,
+
+        let owner = if is_elected {
+            Owner::lease(lease.or_else(|| common_lease(self.leases, &address)))
+        } else {
+            Owner::Everyone
         };
         Vip {
             interface,
             announce,
-            attributes: attributes.unwrap_or_default(),
+            attributes,
             holding: if announce == Announce::Link { Holding::Interface } else { self.holding },
             of_service: true,
             ..Vip::new(owner)

@@ -51,14 +51,14 @@ impl<'a> Builder<'a, '_> {
         let conditions = &mut evaluated.troubles;
         let free = self.free_ports(request, conditions)?;
 
-        let result = self.balance(request, &free, before, conditions);
+        let result = self.build_balancers(request, &free, before, conditions);
         self.backends.commit_or_roll_back(result.is_ok());
         let balancers = match result {
             Ok(balancers) => balancers,
             Err(limit) if self.can_leave_to_proxy(request, &free) => {
                 let text = format!("it is left to the service proxy, because {}", limit.text);
                 conditions.push(ServiceCondition { text, ..limit });
-                self.excess_ports += count(&free);
+                self.excess_ports += frontend_count(&free);
                 self.without_frontends(request, &free)
             }
             Err(limit) => return Err(limit),
@@ -100,7 +100,7 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// Makes a load balancer for each port, or names the limit that they exceed.
-    fn balance(
+    fn build_balancers(
         &mut self,
         request: &Request<'_, '_>,
         free: &[FreePort<'_>],
@@ -113,9 +113,9 @@ impl<'a> Builder<'a, '_> {
             conditions.push(ServiceCondition::new("SourceRangeRefused", error));
         }
 
-        let ranges = sources.as_ref().map_or(0, Vec::len) * count(free);
-        self.check_room(count(free), ranges)?;
-        let table_size = self.table_size(service, count(free), conditions);
+        let ranges = sources.as_ref().map_or(0, Vec::len) * frontend_count(free);
+        self.check_room(frontend_count(free), ranges)?;
+        let table_size = self.table_size(service, frontend_count(free), conditions);
 
         let unusable = ports::unusable_endpoints(service, slices);
         let is_bypassed = unusable.is_some() || ports::is_announce_only(self.rules, service);
@@ -140,8 +140,8 @@ impl<'a> Builder<'a, '_> {
             }
 
             conditions.extend(ports::unsupported(&new));
-            if !self.backends.take(&new, &self.ports, max_backends) {
-                return Err(self.capacity_exceeded(max_backends, "backends", CAPACITY_HINT));
+            if !self.backends.reserve(&new, &self.ports, max_backends) {
+                return Err(self.mark_full(max_backends, "backends", CAPACITY_HINT));
             }
 
             let old = before.iter().find(|old| old.port == port.port && old.protocol == protocol);
@@ -155,12 +155,12 @@ impl<'a> Builder<'a, '_> {
     fn check_room(&mut self, frontends: usize, ranges: usize) -> Result<(), ServiceCondition> {
         if self.ranges + ranges > RANGES {
             let what = "source ranges (counted per port and address)";
-            return Err(self.capacity_exceeded(RANGES, what, "use fewer ranges"));
+            return Err(self.mark_full(RANGES, what, "use fewer ranges"));
         }
 
         let max_frontends = self.config.limits.frontends as usize;
         if self.frontends() + frontends > max_frontends {
-            return Err(self.capacity_exceeded(max_frontends, "ports", CAPACITY_HINT));
+            return Err(self.mark_full(max_frontends, "ports", CAPACITY_HINT));
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl<'a> Builder<'a, '_> {
         }
 
         let effect = "using the default table size";
-        conditions.push(self.capacity_exceeded(MAX_EXTRA_SLOTS, "extra table slots", effect));
+        conditions.push(self.mark_full(MAX_EXTRA_SLOTS, "extra table slots", effect));
         TABLE_SIZE
     }
 
@@ -186,7 +186,7 @@ impl<'a> Builder<'a, '_> {
     fn can_leave_to_proxy(&self, request: &Request<'_, '_>, free: &[FreePort<'_>]) -> bool {
         self.rules.writes
             && !self.guards(request.service)
-            && self.excess_ports + count(free) <= MAX_EXCESS_PORTS
+            && self.excess_ports + frontend_count(free) <= MAX_EXCESS_PORTS
     }
 
     /// One port of each address stands for all, so that elections and routes still follow the Service's Pods.
@@ -213,7 +213,7 @@ impl<'a> Builder<'a, '_> {
     }
 }
 
-fn count(free: &[FreePort<'_>]) -> usize {
+fn frontend_count(free: &[FreePort<'_>]) -> usize {
     free.iter().map(|port| port.vips.len()).sum()
 }
 

@@ -7,12 +7,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::nodes::Nodes;
-use kube_vip_kubernetes::pools::networks::{ALLOWED, Namespaces, ServiceNetworks};
+use kube_vip_kubernetes::pools::networks::{
+    ALLOWED, Allowed, Namespaces, Networks, ServiceNetworks,
+};
 use kube_vip_kubernetes::pools::policy::NODE_ADDRESS_REMEDY;
 use kube_vip_kubernetes::services::{Ingress, Name, Services};
 
-use super::super::link_addresses::LinkAddresses;
-use crate::config::is_network;
+use super::super::link_addresses::{self, LinkAddresses};
 use crate::sources::links::Links;
 use crate::text::{quote, words};
 
@@ -40,7 +41,7 @@ pub(super) struct AddressSources<'a> {
 
 /// Decides which addresses Services may use.
 pub(super) struct Admission<'a> {
-    addresses: HashMap<IpAddr, AddressOwner<'a>>,
+    addresses: AddressOwners<'a>,
     /// Reserved networks, sorted and non-overlapping.
     networks: Vec<(IpNet, Purpose<'a>)>,
     allowed: Option<&'a [IpNet]>,
@@ -92,150 +93,199 @@ impl fmt::Display for AddressOwner<'_> {
 impl<'a> Admission<'a> {
     /// `allowed` applies to namespaces without their own allowed-networks annotation.
     pub(super) fn new(
-        estate: &AddressSources<'a>,
+        sources: &AddressSources<'a>,
         allowed: Option<&'a [IpNet]>,
         namespaces: &'a Namespaces,
     ) -> Self {
-        Self { addresses: addresses(estate), networks: networks(estate), allowed, namespaces }
+        Self {
+            addresses: address_owners(sources),
+            networks: reserved_networks(sources),
+            allowed,
+            namespaces,
+        }
     }
 
     /// The reason why Services in `namespace` cannot use `address`, or `None` if they can.
     pub(super) fn refusal(&self, namespace: &str, address: IpAddr) -> Option<String> {
-        const FREE: &str = "set an unused address (annotation kube-vip.io/loadbalancerIPs)";
-        if let Some(holder @ AddressOwner::Node(_)) = self.addresses.get(&address) {
-            return Some(format!("{address} is {holder}; {FREE}, or {NODE_ADDRESS_REMEDY}"));
+        const REMEDY: &str = "set an unused address (annotation kube-vip.io/loadbalancerIPs)";
+
+        if let Some(owner) = self.addresses.get(&address) {
+            if matches!(owner, AddressOwner::Node(_)) {
+                return Some(format!("{address} is {owner}; {REMEDY}, or {NODE_ADDRESS_REMEDY}"));
+            }
+            return Some(format!("{address} is {owner}; {REMEDY}"));
         }
-        if let Some(holder) = self.addresses.get(&address) {
-            return Some(format!("{address} is {holder}; {FREE}"));
-        }
-        let before = self.networks.partition_point(|(it, _)| it.network() <= address);
-        let around = self.networks[..before].last().filter(|(it, _)| it.contains(&address));
-        if let Some((network, purpose)) = around {
-            let whose = match purpose {
+
+        if let Some((network, purpose)) = self.reserved_network(address) {
+            let purpose = match purpose {
                 Purpose::Pods(node) => format!("Pod CIDR of node {node}"),
                 Purpose::Services => "cluster's Service CIDR".to_owned(),
             };
-            return Some(format!("{address} is in {network}, the {whose}; {FREE}"));
+            return Some(format!("{address} is in {network}, the {purpose}; {REMEDY}"));
         }
+
         self.forbidden(namespace, address)
+    }
+
+    /// The reserved network that contains `address`.
+    fn reserved_network(&self, address: IpAddr) -> Option<(IpNet, Purpose<'a>)> {
+        let end = self.networks.partition_point(|(network, _)| network.network() <= address);
+        let &(network, purpose) = self.networks[..end].last()?;
+        network.contains(&address).then_some((network, purpose))
     }
 
     /// The error message if `address` is outside the namespace's allowed networks.
     pub(super) fn forbidden(&self, namespace: &str, address: IpAddr) -> Option<String> {
-        let own = self.namespaces.get(namespace).filter(|text| !text.0.trim().is_empty());
-        let (all, whose) = match own {
-            Some(text) => {
-                let mut all = Vec::new();
-                for word in words::list(&text.0) {
-                    match words::network(word) {
-                        Some(network) => all.push(network),
-                        None => {
-                            return Some(format!(
-                                "invalid network {} in the annotation {ALLOWED} of namespace \
-                                 {namespace}: expected a CIDR like 10.0.0.0/24; its Services \
-                                 get no address",
-                                quote(word)
-                            ));
-                        }
-                    }
-                }
-                (all, format!("annotation {ALLOWED} of the Namespace"))
-            }
-            None => (self.allowed?.to_vec(), "svc_allowed_networks".to_owned()),
+        let annotation = match self.namespaces.get(namespace) {
+            Some(Allowed(text)) if !text.trim().is_empty() => text,
+            _ => return outside_error(namespace, address, self.allowed?, "svc_allowed_networks"),
         };
-        if all.iter().any(|network| network.contains(&address)) {
-            return None;
+
+        let mut allowed = Vec::new();
+        for word in words::list(annotation) {
+            let Some(network) = words::network(word) else {
+                return Some(format!(
+                    "invalid network {} in the annotation {ALLOWED} of namespace {namespace}: \
+                     expected a CIDR like 10.0.0.0/24; its Services get no address",
+                    quote(word)
+                ));
+            };
+            allowed.push(network);
         }
-        let all: Vec<String> = all.iter().map(ToString::to_string).collect();
-        Some(format!(
-            "{address} is outside the allowed networks of namespace {namespace}: {} ({whose})",
-            all.join(", ")
-        ))
+
+        let origin = format!("annotation {ALLOWED} of the Namespace");
+        outside_error(namespace, address, &allowed, &origin)
     }
 }
 
-fn addresses<'a>(estate: &AddressSources<'a>) -> HashMap<IpAddr, AddressOwner<'a>> {
-    let AddressSources {
-        nodes,
-        published,
-        links,
-        control_plane,
-        others,
-        server,
-        services,
-        class,
-        ..
-    } = *estate;
-    // Later entries take precedence.
-    let mut all = HashMap::new();
-    for (name, addresses) in published {
-        all.extend(addresses.iter().map(|it| (it.to_canonical(), AddressOwner::Node(name))));
+/// The error message if no `allowed` network contains `address`. `origin` says where the networks are configured.
+fn outside_error(
+    namespace: &str,
+    address: IpAddr,
+    allowed: &[IpNet],
+    origin: &str,
+) -> Option<String> {
+    if allowed.iter().any(|network| network.contains(&address)) {
+        return None;
     }
-    for (name, service) in services.iter() {
-        let places = service.ingress.iter().filter_map(Ingress::address);
-        match &service.class {
-            Some(other) if other != class => {
-                all.extend(places.map(|it| (it, AddressOwner::Foreign(name))));
-            }
-            // A node may report a VIP that a killed agent left on its interface as its own address.
-            _ => places.for_each(|it| {
-                all.remove(&it);
-            }),
+
+    let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
+    Some(format!(
+        "{address} is outside the allowed networks of namespace {namespace}: {} ({origin})",
+        allowed.join(", ")
+    ))
+}
+
+type AddressOwners<'a> = HashMap<IpAddr, AddressOwner<'a>>;
+
+/// The owner of each reserved address. Later entries take precedence.
+fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
+    let mut owners = HashMap::new();
+    for (name, addresses) in sources.published {
+        add_node(&mut owners, name, addresses);
+    }
+    apply_service_statuses(&mut owners, sources);
+
+    for subnet in link_addresses::subnets(sources.links) {
+        add_subnet(&mut owners, subnet);
+    }
+    for (name, Networks(networks)) in sources.service_networks {
+        for cluster_ip in networks.iter().filter(|network| is_host_prefix(network)) {
+            owners.insert(cluster_ip.addr(), AddressOwner::Service(name));
         }
     }
-    let networks = links.values().flat_map(|link| &link.addresses).filter(|it| is_network(it));
-    all.extend(networks.flat_map(reserved_addresses));
-    for (name, networks) in estate.service_networks {
-        let single = networks.0.iter().filter(|it| is_single(it));
-        all.extend(single.map(|it| (it.addr(), AddressOwner::Service(name))));
+    for (name, node) in sources.nodes {
+        add_node(&mut owners, name, &node.addresses);
     }
-    for (name, node) in nodes {
-        all.extend(node.addresses.iter().map(|it| (it.to_canonical(), AddressOwner::Node(name))));
+
+    if let Some(server) = sources.server {
+        owners.insert(server, AddressOwner::ApiServer);
     }
-    all.extend(server.map(|it| (it, AddressOwner::ApiServer)));
-    all.extend(others.iter().map(|(it, lease)| (*it, AddressOwner::ControlPlane(Some(lease)))));
+    for (vip, lease) in sources.others {
+        owners.insert(*vip, AddressOwner::ControlPlane(Some(lease)));
+    }
+
     // Added last, because a kubelet may report the VIP as a node address.
-    all.extend(control_plane.iter().map(|it| (*it, AddressOwner::ControlPlane(None))));
-    all
+    for vip in sources.control_plane {
+        owners.insert(*vip, AddressOwner::ControlPlane(None));
+    }
+    owners
 }
 
-fn is_single(network: &IpNet) -> bool {
+fn add_node<'a>(owners: &mut AddressOwners<'a>, name: &'a str, addresses: &[IpAddr]) {
+    for address in addresses {
+        owners.insert(address.to_canonical(), AddressOwner::Node(name));
+    }
+}
+
+/// Reserves the addresses that other load balancers have assigned, and frees those of the remaining Services.
+fn apply_service_statuses<'a>(owners: &mut AddressOwners<'a>, sources: &AddressSources<'a>) {
+    for (name, service) in sources.services.iter() {
+        let is_foreign = service.class.as_ref().is_some_and(|class| class != sources.class);
+
+        for address in service.ingress.iter().filter_map(Ingress::address) {
+            if is_foreign {
+                owners.insert(address, AddressOwner::Foreign(name));
+            } else {
+                // A node may report a VIP that a killed agent left on its interface as its own address.
+                owners.remove(&address);
+            }
+        }
+    }
+}
+
+fn is_host_prefix(network: &IpNet) -> bool {
     network.prefix_len() == network.max_prefix_len()
 }
 
-/// A subnet's reserved addresses: network and broadcast (RFC 1122 §3.2.1.3), or subnet-router anycast (RFC 4291
+/// Adds a subnet's reserved addresses: network and broadcast (RFC 1122 §3.2.1.3), or subnet-router anycast (RFC 4291
 /// §2.6.1). Point-to-point subnets have none (RFC 3021, RFC 6164).
-fn reserved_addresses<'a>(
-    network: &IpNet,
-) -> impl Iterator<Item = (IpAddr, AddressOwner<'a>)> + use<'a> {
-    let is_wide = network.prefix_len() + 1 < network.max_prefix_len();
-    let first = (network.network(), AddressOwner::Network);
-    let last = (network.broadcast(), AddressOwner::Broadcast);
-    let last = Some(last).filter(|_| network.addr().is_ipv4());
-    std::iter::once(first).chain(last).filter(move |_| is_wide)
+fn add_subnet(owners: &mut AddressOwners<'_>, subnet: &IpNet) {
+    let is_point_to_point = subnet.prefix_len() + 1 >= subnet.max_prefix_len();
+    if is_point_to_point {
+        return;
+    }
+
+    owners.insert(subnet.network(), AddressOwner::Network);
+    if subnet.addr().is_ipv4() {
+        owners.insert(subnet.broadcast(), AddressOwner::Broadcast);
+    }
 }
 
-fn networks<'a>(estate: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a>)> {
-    let of_pods = estate
-        .nodes
-        .iter()
-        .flat_map(|(name, node)| node.pods.iter().map(move |it| (it.trunc(), Purpose::Pods(name))));
-    let of_services = estate.service_networks.values().flat_map(|it| &it.0);
-    let of_services = of_services.filter(|it| !is_single(it));
-    let of_services = of_services.map(|it| (it.trunc(), Purpose::Services));
-    // Skip ranges that contain a node: they are oversized or shared with the node network.
-    let nodes: Vec<IpAddr> = estate.nodes.values().flat_map(|it| &it.addresses).copied().collect();
-    let mut all: Vec<_> = of_pods.chain(of_services).collect();
-    all.sort_by_key(|(network, _)| (network.network(), network.prefix_len()));
+/// The Pod and Service CIDRs, sorted and non-overlapping.
+fn reserved_networks<'a>(sources: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a>)> {
     // The sort puts enclosing networks first, so nested ones can be dropped.
-    let mut apart: Vec<(IpNet, Purpose<'_>)> = Vec::with_capacity(all.len());
-    for (network, purpose) in all {
-        let is_within = apart.last().is_some_and(|(last, _)| last.contains(&network));
-        if !is_within && !nodes.iter().any(|node| network.contains(node)) {
-            apart.push((network, purpose));
+    let mut candidates = cluster_networks(sources);
+    candidates.sort_by_key(|(network, _)| (network.network(), network.prefix_len()));
+
+    let node_addresses: Vec<IpAddr> =
+        sources.nodes.values().flat_map(|node| &node.addresses).copied().collect();
+
+    let mut reserved: Vec<(IpNet, Purpose<'_>)> = Vec::with_capacity(candidates.len());
+    for (network, purpose) in candidates {
+        let is_nested = reserved.last().is_some_and(|(last, _)| last.contains(&network));
+        // Skip ranges that contain a node: they are oversized or shared with the node network.
+        if !is_nested && !node_addresses.iter().any(|address| network.contains(address)) {
+            reserved.push((network, purpose));
         }
     }
-    apart
+    reserved
+}
+
+fn cluster_networks<'a>(sources: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a>)> {
+    let mut all = Vec::new();
+    for (name, node) in sources.nodes {
+        for network in &node.pods {
+            all.push((network.trunc(), Purpose::Pods(name)));
+        }
+    }
+
+    for Networks(networks) in sources.service_networks.values() {
+        for network in networks.iter().filter(|network| !is_host_prefix(network)) {
+            all.push((network.trunc(), Purpose::Services));
+        }
+    }
+    all
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! by tenants. If no status lists the port, [`services`](crate::sources::kubernetes::services) gives it to the oldest
 //! Service. A Service that waits for endpoints has a status too, but holds its ports only for a limited time.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use kube_vip_base::Change;
 use kube_vip_kubernetes::services::{IngressPort, Name, Port, Service};
 use tokio::time::Instant;
 
+use super::earliest;
 use crate::config::{self, ServiceCondition, ServicesByName};
 
 /// How long a Service keeps its ports without endpoints, so that another namespace cannot take them while its Pods
@@ -29,6 +31,13 @@ pub(super) struct ServiceRequest<'a> {
     pub(super) waits: bool,
 }
 
+impl ServiceRequest<'_> {
+    /// Orders the oldest Service first, and those of the same age by name.
+    pub(super) fn cmp_by_age(&self, other: &Self) -> Ordering {
+        (&self.service.created, self.name).cmp(&(&other.service.created, other.name))
+    }
+}
+
 /// Since when a Service has waited for endpoints, and the addresses and ports that it served until then.
 pub(super) struct Reservation {
     uid: Arc<str>,
@@ -38,7 +47,10 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    /// When the reservation expires.
+    fn covers(&self, vip: IpAddr, port: &IngressPort) -> bool {
+        self.vips.contains(&vip) && self.ports.contains(port)
+    }
+
     fn expires_at(&self) -> Instant {
         self.since + RESERVATION_TIME
     }
@@ -47,7 +59,7 @@ impl Reservation {
 /// A port that a Service does not get.
 struct Loss<'a> {
     /// The index of the losing Service.
-    number: usize,
+    index: usize,
     port: IngressPort,
     vip: IpAddr,
     holder: &'a Name,
@@ -60,55 +72,81 @@ pub(super) fn decide(
     reservations: &BTreeMap<Name, Reservation>,
     now: Instant,
 ) -> (BTreeMap<Name, Vec<ServiceCondition>>, Option<Instant>) {
-    let (mut first, mut shared) = (HashMap::new(), BTreeMap::<IpAddr, Vec<usize>>::new());
-    for (number, request) in requests.iter().enumerate() {
+    let mut losses = Vec::new();
+    let mut expiry = None;
+    for (vip, indices) in shared_addresses(requests) {
+        for (port, rivals) in contested_ports(&indices, requests) {
+            let contest = Contest { vip, port, rivals, requests, reservations };
+
+            let mut holder = contest.serving_holder();
+            if holder.is_none()
+                && let Some((index, until)) = contest.reservation_holder(now)
+            {
+                holder = Some(index);
+                expiry = earliest(expiry, Some(until));
+            }
+            losses.extend(contest.losses(holder));
+        }
+    }
+
+    (remove_lost_ports(requests, losses), expiry)
+}
+
+/// The addresses that several Services use, each with the indices of those Services.
+fn shared_addresses(requests: &[ServiceRequest<'_>]) -> BTreeMap<IpAddr, Vec<usize>> {
+    let mut last_user = HashMap::new();
+    let mut shared = BTreeMap::new();
+
+    for (index, request) in requests.iter().enumerate() {
         for vip in &request.vips {
             // Most addresses are not shared, so allocate only for those that are.
-            if let Some(other) = first.insert(*vip, number) {
-                shared.entry(*vip).or_insert_with(|| vec![other]).push(number);
+            if let Some(other) = last_user.insert(*vip, index) {
+                shared.entry(*vip).or_insert_with(|| vec![other]).push(index);
             }
         }
     }
-    let (mut lost, mut expiry) = (Vec::new(), None);
-    for (vip, numbers) in shared {
-        for (port, rivals) in contested_ports(&numbers, requests) {
-            let contest = Contest { vip, port, rivals, requests, reservations };
-            let holder = contest.holder(now);
-            expiry = expiry.into_iter().chain(holder.and_then(|(_, until)| until)).min();
-            lost.extend(contest.losses(holder.map(|(number, _)| number)));
-        }
-    }
+    shared
+}
+
+/// Removes each lost port from its Service, and returns an error for it.
+fn remove_lost_ports(
+    requests: &mut [ServiceRequest<'_>],
+    losses: Vec<Loss<'_>>,
+) -> BTreeMap<Name, Vec<ServiceCondition>> {
     let mut conditions: BTreeMap<Name, Vec<ServiceCondition>> = BTreeMap::new();
-    for Loss { number, port, vip, holder } in lost {
-        let request = &mut requests[number];
-        let is_it = |it: &Port| (it.port, it.protocol) == (port.port, port.protocol);
-        Arc::make_mut(&mut request.service).ports.retain(|it| !is_it(it));
+    for Loss { index, port, vip, holder } in losses {
+        let request = &mut requests[index];
+        let service = Arc::make_mut(&mut request.service);
+        service.ports.retain(|other| ingress_port(other) != port);
+
         let why = format!(
             "{} port {} of {vip} is used by {holder}; give one of the two another port or address",
             &*port.protocol, port.port
         );
-        conditions
-            .entry(request.name.clone())
-            .or_default()
-            .push(ServiceCondition::new("PortTaken", why));
+        let condition = ServiceCondition::new("PortTaken", why);
+        conditions.entry(request.name.clone()).or_default().push(condition);
     }
-    (conditions, expiry)
+    conditions
+}
+
+fn ingress_port(port: &Port) -> IngressPort {
+    IngressPort { port: port.port, protocol: port.protocol }
 }
 
 /// The ports that several of these Services ask for, each with the indices of those Services.
 fn contested_ports(
-    numbers: &[usize],
+    indices: &[usize],
     requests: &[ServiceRequest<'_>],
 ) -> BTreeMap<IngressPort, Vec<usize>> {
-    let mut asked: BTreeMap<IngressPort, Vec<usize>> = BTreeMap::new();
-    for number in numbers {
-        for port in &requests[*number].service.ports {
-            let port = IngressPort { port: port.port, protocol: port.protocol };
-            asked.entry(port).or_default().push(*number);
+    let mut by_port: BTreeMap<IngressPort, Vec<usize>> = BTreeMap::new();
+    for index in indices {
+        for port in &requests[*index].service.ports {
+            by_port.entry(ingress_port(port)).or_default().push(*index);
         }
     }
-    asked.retain(|_, rivals| rivals.len() > 1);
-    asked
+
+    by_port.retain(|_, rivals| rivals.len() > 1);
+    by_port
 }
 
 /// A conflict over one port of one address.
@@ -122,62 +160,100 @@ struct Contest<'a, 'r> {
 }
 
 impl<'a> Contest<'a, '_> {
-    fn find(&self, matches: impl Fn(usize) -> bool) -> Option<usize> {
-        self.rivals.iter().copied().find(|number| matches(*number))
+    fn oldest(&self, matches: impl Fn(usize) -> bool) -> Option<usize> {
+        self.rivals.iter().copied().find(|index| matches(*index))
     }
 
-    fn is_listed(&self, number: usize) -> bool {
-        serves(&self.requests[number].service, self.vip, &self.port)
+    fn is_listed(&self, index: usize) -> bool {
+        has_port_in_status(&self.requests[index].service, self.vip, &self.port)
     }
 
-    /// The Service that holds the port, and until when if it only has a reservation.
-    fn holder(&self, now: Instant) -> Option<(usize, Option<Instant>)> {
-        if let Some(served) = self.find(|it| !self.requests[it].waits && self.is_listed(it)) {
-            return Some((served, None));
-        }
-        self.rivals.iter().find_map(|&number| {
-            let ServiceRequest { name, service, .. } = &self.requests[number];
-            let reservation = self.reservations.get(*name).filter(|it| it.uid == service.uid);
-            let was_served = reservation
-                .is_some_and(|it| it.vips.contains(&self.vip) && it.ports.contains(&self.port));
+    /// The Service that has the port in its status and does not wait for endpoints.
+    fn serving_holder(&self) -> Option<usize> {
+        self.oldest(|index| !self.requests[index].waits && self.is_listed(index))
+    }
+
+    /// The Service that has a reservation for the port, and when that expires.
+    fn reservation_holder(&self, now: Instant) -> Option<(usize, Instant)> {
+        for &index in &self.rivals {
+            let reservation = self.reservation(index);
+            let was_served =
+                reservation.is_some_and(|reservation| reservation.covers(self.vip, &self.port));
+            if !was_served && !self.is_listed(index) {
+                continue;
+            }
+
             // A reservation is noted only after the first evaluation without endpoints.
-            let end = reservation.map_or(now + RESERVATION_TIME, Reservation::expires_at);
-            ((was_served || self.is_listed(number)) && now < end).then_some((number, Some(end)))
-        })
+            let expiry = reservation.map_or(now + RESERVATION_TIME, Reservation::expires_at);
+            if now < expiry {
+                return Some((index, expiry));
+            }
+        }
+        None
+    }
+
+    fn reservation(&self, index: usize) -> Option<&Reservation> {
+        let request = &self.requests[index];
+        self.reservations
+            .get(request.name)
+            .filter(|reservation| reservation.uid == request.service.uid)
     }
 
     fn losses(&self, holder: Option<usize>) -> Vec<Loss<'a>> {
-        let requests = self.requests;
-        let loses_to_holder = |number: usize| {
-            holder.filter(|holder| *holder != number).filter(|holder| {
-                // Younger Services lose later anyway. A holder without endpoints yields only to its own namespace.
-                match requests[*holder].has_pods {
-                    true => number < *holder,
-                    false => requests[number].name.namespace != requests[*holder].name.namespace,
-                }
-            })
-        };
-        // Waiting Services take no part in the later decision by age, and only one status may list the port.
-        let winner = self
-            .find(|it| !requests[it].waits && loses_to_holder(it).is_none())
-            .or(holder)
-            .or_else(|| self.find(|it| self.is_listed(it)))
-            .unwrap_or(self.rivals[0]);
-        let loss = |&number: &usize| {
-            let to_winner = (requests[number].waits && number != winner).then_some(winner);
-            let holder = requests[to_winner.or_else(|| loses_to_holder(number))?].name;
-            Some(Loss { number, port: self.port, vip: self.vip, holder })
-        };
-        self.rivals.iter().filter_map(loss).collect()
+        let winner = self.winner(holder);
+
+        let mut losses = Vec::new();
+        for &index in &self.rivals {
+            // Waiting Services take no part in the later decision by age, and only one status may list the port.
+            let lost_to = if self.requests[index].waits && index != winner {
+                winner
+            } else if let Some(holder) = holder
+                && self.loses_to(index, holder)
+            {
+                holder
+            } else {
+                continue;
+            };
+
+            let holder = self.requests[lost_to].name;
+            losses.push(Loss { index, port: self.port, vip: self.vip, holder });
+        }
+        losses
+    }
+
+    /// The Service that gets the port.
+    fn winner(&self, holder: Option<usize>) -> usize {
+        for &index in &self.rivals {
+            let loses = holder.is_some_and(|holder| self.loses_to(index, holder));
+            if !self.requests[index].waits && !loses {
+                return index;
+            }
+        }
+
+        if let Some(holder) = holder {
+            return holder;
+        }
+        self.oldest(|index| self.is_listed(index)).unwrap_or(self.rivals[0])
+    }
+
+    fn loses_to(&self, index: usize, holder: usize) -> bool {
+        if self.requests[holder].has_pods {
+            // Younger Services lose later anyway.
+            index < holder
+        } else {
+            // A holder without endpoints yields only to its own namespace.
+            self.requests[index].name.namespace != self.requests[holder].name.namespace
+        }
     }
 }
 
 /// Whether a Service's status has a port.
-fn serves(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
-    let there = service.ingress.iter().filter(|it| it.address() == Some(vip));
-    // Other controllers list no ports, which means all ports. But a Service can have its address for egress alone.
-    { there }.any(|it| {
-        it.ports.is_empty() && !service.annotations.is_on("egress") || it.ports.contains(port)
+fn has_port_in_status(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
+    let mut entries = service.ingress.iter().filter(|entry| entry.address() == Some(vip));
+    entries.any(|entry| {
+        // Other controllers list no ports, which means all ports. But a Service can have its address for egress alone.
+        let has_all_ports = entry.ports.is_empty() && !service.annotations.is_on("egress");
+        has_all_ports || entry.ports.contains(port)
     })
 }
 
@@ -186,26 +262,38 @@ fn serves(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
 pub(super) fn update_reservations(
     reservations: &mut BTreeMap<Name, Reservation>,
     served: &ServicesByName,
-    now: &ServicesByName,
+    current: &ServicesByName,
 ) -> Vec<IpAddr> {
-    let waits = |it: &Arc<config::Service>| it.troubles.iter().any(|it| it.reason == "NoEndpoints");
-    let (since, mut addresses) = (Instant::now(), Vec::new());
-    for Change { key: name, old, new } in served.changes(now) {
-        let waiting = new.filter(|it| waits(it));
+    let since = Instant::now();
+    let mut addresses = Vec::new();
+
+    for Change { key: name, old, new } in served.changes(current) {
+        let waiting = new.filter(|service| lacks_endpoints(service));
         let old = old.filter(|old| waiting.is_some_and(|new| new.uid == old.uid));
-        if old.is_some_and(waits) {
+        let is_still_waiting = old.is_some_and(|service| lacks_endpoints(service));
+        if is_still_waiting {
             continue;
         }
-        addresses.extend(reservations.remove(name).into_iter().flat_map(|it| it.vips));
-        if let Some(new) = waiting {
-            let (vips, ports) =
-                old.map(|it| (it.vips.clone(), it.ports.clone())).unwrap_or_default();
-            addresses.extend(&vips);
-            let uid = Arc::clone(&new.uid);
-            reservations.insert(name.clone(), Reservation { uid, since, vips, ports });
+
+        if let Some(obsolete) = reservations.remove(name) {
+            addresses.extend(obsolete.vips);
         }
+
+        let Some(waiting) = waiting else { continue };
+        let reservation = Reservation {
+            uid: Arc::clone(&waiting.uid),
+            since,
+            vips: old.map(|service| service.vips.clone()).unwrap_or_default(),
+            ports: old.map(|service| service.ports.clone()).unwrap_or_default(),
+        };
+        addresses.extend(&reservation.vips);
+        reservations.insert(name.clone(), reservation);
     }
     addresses
+}
+
+fn lacks_endpoints(service: &config::Service) -> bool {
+    service.troubles.iter().any(|condition| condition.reason == "NoEndpoints")
 }
 
 #[cfg(test)]

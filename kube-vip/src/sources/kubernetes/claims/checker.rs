@@ -1,0 +1,170 @@
+//! Checks the addresses, interface and Lease that each Service requests.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::services::{Name, Service, Services, Slices};
+
+use super::admission::{AddressSources, Admission};
+use super::in_use::ConflictCheck;
+use super::leases::{self, LeaseOwners};
+use super::port_conflicts::ServiceRequest;
+use super::{
+    AdmissionInputs, ClusterState, interfaces, is_ours, refused_edits, server_address,
+    unserved_service,
+};
+use crate::config::{self, ServiceCondition};
+use crate::sources::duplicates::ProbeResults;
+use crate::sources::kubernetes::link_addresses::LinkAddresses;
+use crate::sources::kubernetes::ports::{awaits_endpoints, has_endpoints};
+use crate::sources::kubernetes::{addresses, wireguard};
+
+static NO_ADDRESSES: LinkAddresses = LinkAddresses::new();
+
+/// Checks Services one by one, and collects the probes and Lease lookups that they need.
+pub(super) struct Checker<'a> {
+    inputs: &'a AdmissionInputs<'a>,
+    admission: Admission<'a>,
+    lease_owners: &'a LeaseOwners,
+    /// The interfaces that Services may use; `None` allows any.
+    pub(super) interfaces: Option<Arc<[String]>>,
+    pub(super) named_leases: BTreeSet<LeaseName>,
+    pub(super) conflicts: ConflictCheck<'a>,
+}
+
+#[derive(Default)]
+pub(super) struct Checked<'a> {
+    /// The Services that have passed, oldest first.
+    pub(super) requests: Vec<ServiceRequest<'a>>,
+    pub(super) refused: Vec<config::Service>,
+    /// The Services that have passed only without an edit, and why that was refused.
+    pub(super) reverted_edits: Vec<(&'a Name, ServiceCondition)>,
+}
+
+#[derive(PartialEq)]
+enum AddressKind {
+    Virtual,
+    Node,
+}
+
+impl<'a> Checker<'a> {
+    pub(super) fn new(
+        services: &'a Services,
+        inputs: &'a AdmissionInputs<'a>,
+        cluster: &'a ClusterState,
+        probe_results: &'a ProbeResults,
+    ) -> Self {
+        let AdmissionInputs { rules, nodes, links, interface, control_plane, .. } = *inputs;
+
+        // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
+        let published = if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.published };
+        let sources = AddressSources {
+            nodes,
+            published,
+            links,
+            control_plane,
+            others: &cluster.control_planes,
+            server: inputs.server.as_deref().and_then(server_address),
+            service_networks: &cluster.service_networks,
+            services,
+            class: &rules.class.name,
+        };
+
+        Self {
+            inputs,
+            admission: Admission::new(&sources, rules.networks.as_deref(), &cluster.namespaces),
+            lease_owners: &cluster.lease_owners,
+            interfaces: interfaces::allowed(rules, interface),
+            named_leases: BTreeSet::new(),
+            conflicts: ConflictCheck::new(rules, services, probe_results, (links, interface)),
+        }
+    }
+
+    pub(super) fn check_all<'s>(&mut self, services: &'s Services, slices: &Slices) -> Checked<'s> {
+        let AdmissionInputs { rules, names, pools, .. } = *self.inputs;
+
+        let mut checked = Checked::default();
+        for (name, service) in services.iter().filter(|(_, service)| is_ours(service, rules)) {
+            let mut result = self.check(name, service);
+            if let Err(refusal) = &result
+                && let Some(reverted) = refused_edits::revert(service, refusal, names)
+                && let Ok(admitted) = self.check(name, &reverted)
+            {
+                checked.reverted_edits.push((name, refusal.clone()));
+                result = Ok(admitted);
+            }
+
+            match result {
+                Ok((service, vips)) => {
+                    let has_pods = has_endpoints(&service, slices.of(name));
+                    // A Service at a node's address gets only a status, like one without endpoints.
+                    let waits = awaits_endpoints(rules, &service, slices.of(name))
+                        || pools.is_some_and(|pools| pools.has_node_address(&vips));
+                    checked.requests.push(ServiceRequest { name, service, vips, has_pods, waits });
+                }
+                // Invalid addresses are reported later, by `services::add`.
+                Err(_) if addresses::resolve(service, names).is_err() => {}
+                Err(condition) => checked.refused.push(unserved_service(name, service, condition)),
+            }
+        }
+
+        checked.requests.sort_by(ServiceRequest::cmp_by_age);
+        checked
+    }
+
+    /// Returns the Service as admitted, and its addresses.
+    fn check(
+        &mut self,
+        name: &Name,
+        service: &Arc<Service>,
+    ) -> Result<(Arc<Service>, Vec<IpAddr>), ServiceCondition> {
+        let (mut vips, _) = addresses::resolve(service, self.inputs.names)?;
+        let kind = self.check_addresses(&name.namespace, service, &vips)?;
+        if kind == AddressKind::Node {
+            return Ok((Arc::clone(service), vips));
+        }
+
+        if let Some(tunnels) = self.inputs.wireguard {
+            wireguard::check(tunnels, vips.iter())?;
+        }
+        interfaces::check(service, self.interfaces.as_deref())?;
+        leases::check(
+            self.inputs.rules,
+            (name, service),
+            self.lease_owners,
+            &mut self.named_leases,
+        )?;
+
+        let service = self.conflicts.check(service, &mut vips)?;
+        Ok((service, vips))
+    }
+
+    fn check_addresses(
+        &self,
+        namespace: &str,
+        service: &Service,
+        addresses: &[IpAddr],
+    ) -> Result<AddressKind, ServiceCondition> {
+        let kind = match self.inputs.pools {
+            Some(pools) if pools.node_address(service, addresses)?.is_some() => AddressKind::Node,
+            _ => AddressKind::Virtual,
+        };
+
+        for address in addresses {
+            let refusal = match kind {
+                AddressKind::Virtual => self.admission.refusal(namespace, *address),
+                AddressKind::Node => self.admission.forbidden(namespace, *address),
+            };
+            if let Some(why) = refusal {
+                return Err(ServiceCondition::new("AddressRefused", why));
+            }
+
+            if let Some(pools) = self.inputs.pools {
+                pools.admit(namespace, *address)?;
+            }
+        }
+        Ok(kind)
+    }
+}

@@ -1,0 +1,359 @@
+//! Builds this node's configuration from a snapshot of the cluster.
+
+use std::env;
+use std::net::IpAddr;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use kube_vip_kubernetes::nodes::{self, Nodes};
+use kube_vip_kubernetes::pools::policy::Kind;
+use kube_vip_kubernetes::services::Services;
+
+use super::{Node, Scope, bindings};
+use crate::config::{Config, ConfigError, DhcpClient, Mirror, ServicePorts, VipInterface};
+use crate::plan::features::Inputs;
+use crate::sources::Change;
+use crate::sources::dns::{Names, Wanted};
+use crate::sources::kubernetes::catalog::{Catalog, EvaluationInputs};
+use crate::sources::kubernetes::claims::AdmissionInputs;
+use crate::sources::kubernetes::control_plane::{self, Host};
+use crate::sources::kubernetes::feature_steps::FeatureSteps;
+use crate::sources::kubernetes::link_addresses::{self, LinkAddresses};
+use crate::sources::kubernetes::pools::Pools;
+use crate::sources::kubernetes::routing;
+use crate::sources::kubernetes::watches::{ClusterWatches, Delta, Snapshot};
+use crate::sources::kubernetes::{agentless, capacity, network, node_name, services};
+use crate::sources::links::Links;
+
+impl Node {
+    /// Evaluates incrementally if that is possible, and otherwise in full.
+    pub(super) fn evaluate_change(
+        &self,
+        cluster: &mut ClusterWatches,
+        scope: Scope,
+        current: &(Config, ServicePorts),
+    ) -> Result<Change, ConfigError> {
+        let incremental = cluster.evaluate(|snapshot, delta| {
+            self.evaluate_incremental(snapshot, delta?, scope, current)
+        });
+        if let Some(change) = incremental {
+            return Ok(change);
+        }
+
+        let (previous, _) = current;
+        let (config, ports) = self.evaluate(cluster, &previous.link_addresses)?;
+        Ok(Change::All(Box::new(config), ports))
+    }
+
+    /// Evaluates the full configuration and starts resolving new DNS names. `published` holds the extra addresses
+    /// that other nodes have published so far.
+    pub(super) fn evaluate(
+        &self,
+        cluster: &mut ClusterWatches,
+        published: &LinkAddresses,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        self.catalog().invalidate();
+        let (names, config) = cluster
+            .evaluate_all(|snapshot| (self.names(snapshot), self.config(snapshot, published)));
+        cluster.resolve_names(names);
+        config
+    }
+
+    /// Updates `current` incrementally for changed Services or endpoints. `None` if a full evaluation is needed.
+    fn evaluate_incremental(
+        &self,
+        snapshot: &Snapshot<'_>,
+        delta: Delta<'_>,
+        scope: Scope,
+        current: &(Config, ServicePorts),
+    ) -> Option<Change> {
+        if scope == Scope::All {
+            return None;
+        }
+        let (services, slices) = snapshot.services?;
+
+        let mut catalog = self.catalog();
+        let dirty_addresses = self.claims.take_dirty_addresses();
+        if dirty_addresses.is_empty()
+            && scope == Scope::Reported
+            && delta.services == *services
+            && let Some(ports) = catalog.apply_endpoint_changes(slices, &delta.slices)
+        {
+            return Some(Change::Ports(ports));
+        }
+
+        let (current_config, current_ports) = current;
+        let links = self.links.borrow().clone();
+        let vips = self.control_plane_vips(snapshot.names);
+        let published = link_addresses::published(snapshot.nodes, &current_config.link_addresses);
+        let inputs = self.evaluation_inputs(snapshot, (&links, &published), &vips)?;
+
+        let (before, base) = self.feature_steps().last.take()?;
+        let delta = Delta { services: before, ..delta };
+        let (mut config, ports) = self.add_services(services, &inputs, |services| {
+            catalog.evaluate_incrementally(
+                &(base, current_ports.clone()),
+                &inputs,
+                (services, slices),
+                &delta,
+                &dirty_addresses,
+            )
+        })?;
+
+        self.complete(&mut config, snapshot, &links, &published);
+        Some(Change::All(Box::new(config), ports))
+    }
+
+    /// Runs the catalog's `evaluate` between the steps of the optional features.
+    fn add_services(
+        &self,
+        services: &Services,
+        inputs: &EvaluationInputs<'_>,
+        evaluate: impl FnOnce(&Services) -> Option<(Config, ServicePorts)>,
+    ) -> Option<(Config, ServicePorts)> {
+        let AdmissionInputs { rules, nodes, interface, control_plane, links, .. } =
+            inputs.admission_inputs;
+        let published = &self.feature_data.borrow().clone();
+        let context = network::Context {
+            rules,
+            dhcp: self.manager.dhcp,
+            nodes,
+            interface,
+            leases: &self.leases,
+            bindings: bindings(published),
+        };
+
+        let cluster = self.claims.cluster_state();
+        let control_planes: Vec<_> =
+            cluster.borrow().control_planes.keys().chain(control_plane).copied().collect();
+        let api_server =
+            env::var("KUBERNETES_SERVICE_HOST").ok().and_then(|host| host.parse().ok());
+        let feature_inputs =
+            Inputs { settings: rules, published, control_planes: &control_planes, api_server };
+
+        let resolved = self.feature_steps().resolve(
+            services,
+            context,
+            feature_inputs,
+            links,
+            &self.lease_namespace,
+        );
+        self.claims.set_leased(resolved.leased());
+
+        let (mut config, ports) = evaluate(&resolved.services)?;
+        self.feature_steps().apply(&mut config, resolved, context, feature_inputs);
+        Some((config, ports))
+    }
+
+    fn feature_steps(&self) -> MutexGuard<'_, FeatureSteps> {
+        self.feature_steps.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn catalog(&self) -> MutexGuard<'_, Catalog> {
+        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The inputs for evaluating Services; `None` if Services are disabled.
+    fn evaluation_inputs<'a>(
+        &'a self,
+        snapshot: &Snapshot<'a>,
+        (links, published): (&'a Links, &'a LinkAddresses),
+        control_plane: &'a [IpAddr],
+    ) -> Option<EvaluationInputs<'a>> {
+        let manager = &self.manager;
+        let rules = manager.services.as_ref()?;
+        let lacks_network =
+            snapshot.nodes.get(&manager.node).is_some_and(nodes::Node::lacks_network);
+        let pools = Pools {
+            policy: snapshot.policy,
+            manager,
+            rules,
+            links,
+            namespace: &self.lease_namespace,
+            lacks_network,
+        };
+
+        let admission_inputs = AdmissionInputs {
+            rules,
+            pools: Some(pools),
+            nodes: snapshot.nodes,
+            published,
+            links,
+            interface: &self.interface,
+            control_plane,
+            server: self.server.server(),
+            names: snapshot.names,
+            wireguard: self.wireguard.wireguard.as_deref(),
+        };
+
+        let holding = routing::service_vip_device(&self.manager, self.device.as_ref());
+        Some(EvaluationInputs {
+            claims: &self.claims,
+            admission_inputs,
+            holding,
+            leases: &self.leases,
+        })
+    }
+
+    /// The control plane's fixed addresses, followed by those of its DNS names.
+    fn control_plane_vips(&self, names: &Names) -> Vec<IpAddr> {
+        let Some(plane) = &self.manager.control_plane else { return Vec::new() };
+
+        let mut named = if plane.ddns {
+            self.ddns_clients(names).iter().filter_map(|(_, client)| client.address).collect()
+        } else {
+            control_plane::resolved_vips(&self.manager, names)
+        };
+        named.retain(|vip| !plane.vips.contains(vip));
+
+        let mut vips = plane.vips.clone();
+        vips.extend(named);
+        vips
+    }
+
+    fn ddns_clients(&self, names: &Names) -> Vec<(String, Arc<DhcpClient>)> {
+        let feature_data = self.feature_data.borrow();
+        network::control_plane_clients(&self.manager, names, bindings(&feature_data))
+    }
+
+    /// The DNS names to resolve to VIPs.
+    pub(super) fn names(&self, snapshot: &Snapshot<'_>) -> Wanted {
+        let mut wanted = Wanted::new();
+        if let Some(rules) = &self.manager.services
+            && let Some((all, _)) = snapshot.services
+        {
+            wanted.extend(services::names(all, rules));
+        }
+
+        if let Some(plane) = &self.manager.control_plane {
+            for name in &plane.names {
+                wanted.insert(name.clone(), None);
+            }
+        }
+        wanted
+    }
+
+    fn config(
+        &self,
+        snapshot: &Snapshot<'_>,
+        published: &LinkAddresses,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        let vips = self.control_plane_vips(snapshot.names);
+        let links = self.links.borrow().clone();
+        let mut config = self.base_config(snapshot, &links, &vips)?;
+
+        let published = link_addresses::published(snapshot.nodes, published);
+        let agentless = agentless::nodes(&self.manager.node, snapshot.nodes, &published);
+        Arc::make_mut(&mut config.features).agentless_nodes = Arc::new(agentless);
+
+        let mut ports = ServicePorts::default();
+        if let Some(inputs) = self.evaluation_inputs(snapshot, (&links, &published), &vips) {
+            self.prepare_for_services(&mut config, snapshot);
+            if let Some((full_config, service_ports)) =
+                self.with_all_services(&config, snapshot, &inputs)
+            {
+                config = full_config;
+                ports = service_ports;
+            }
+        } else {
+            let balances = !config.load_balancers.is_empty();
+            config.limits = capacity::for_api_servers(&config.limits, balances);
+        }
+
+        self.complete(&mut config, snapshot, &links, &published);
+        Ok((config, ports))
+    }
+
+    /// The configuration without Services.
+    fn base_config(
+        &self,
+        snapshot: &Snapshot<'_>,
+        links: &Links,
+        vips: &[IpAddr],
+    ) -> Result<Config, ConfigError> {
+        let nodes = snapshot.nodes;
+        let host = Host {
+            interface: self.interface.clone(),
+            addresses: self.addresses(links, nodes, vips),
+            device: self.device.clone(),
+        };
+
+        let mut config = control_plane::config(&self.manager, vips, &host, nodes)?;
+        config.notices.extend(node_name::error(&self.manager.node, nodes, &host.addresses));
+        config.notices.extend(self.preferred_node_notice(nodes));
+        self.wireguard.apply(&mut config);
+
+        let node_labels = snapshot.policy.labels.get(&Kind::Node).cloned().unwrap_or_default();
+        let features = Arc::make_mut(&mut config.features);
+        features.preferred_node.clone_from(&self.manager.preferred_node);
+        features.node_labels = Arc::new(node_labels);
+
+        let device = self.device.as_ref();
+        routing::add(&mut config, &self.manager, device, snapshot, links, &self.secret_routers)?;
+        Ok(config)
+    }
+
+    fn preferred_node_notice(&self, nodes: &Nodes) -> Option<String> {
+        let name = &self.manager.preferred_node.as_ref()?.name;
+        if nodes.is_empty() || nodes.contains_key(name) {
+            return None;
+        }
+        Some(format!("cp_preferred_node is {name}, but no such Node has joined; check the name"))
+    }
+
+    fn prepare_for_services(&self, config: &mut Config, snapshot: &Snapshot<'_>) {
+        services::prepare(config);
+        config.mirror = self.mirror();
+
+        let limits = self
+            .map_limits
+            .get_or_init(|| capacity::for_services(&config.limits, snapshot.services));
+        config.limits = limits.clone();
+    }
+
+    /// A copy of `base` with all Services; `None` until they and their tunnels are known.
+    fn with_all_services(
+        &self,
+        base: &Config,
+        snapshot: &Snapshot<'_>,
+        inputs: &EvaluationInputs<'_>,
+    ) -> Option<(Config, ServicePorts)> {
+        let (services, slices) = snapshot.services?;
+        if self.wireguard.is_pending() {
+            return None;
+        }
+
+        self.add_services(services, inputs, |services| {
+            let mut config = base.clone();
+            let ports = self.catalog().add_all(&mut config, inputs, (services, slices));
+            Some((config, ports))
+        })
+    }
+
+    fn complete(
+        &self,
+        config: &mut Config,
+        snapshot: &Snapshot<'_>,
+        links: &Links,
+        published: &LinkAddresses,
+    ) {
+        // Loading the IPv6 programs later would delay a takeover from MetalLB.
+        config.limits.ipv6 = config.vips.has_ipv6() || snapshot.policy.has_ipv6();
+
+        let ddns_clients = self.ddns_clients(snapshot.names);
+        Arc::make_mut(&mut config.network).dhcp.extend(ddns_clients);
+        self.add_uplinks(config, links);
+
+        // Peers must be known on a link before the first Service uses it.
+        config.link_addresses = link_addresses::on_link_peer_addresses(config, links, published);
+    }
+
+    fn mirror(&self) -> Option<Mirror> {
+        let services = self.manager.services.as_ref()?;
+        let source = match &services.interface {
+            Some(VipInterface::Named(name)) => name,
+            _ => &self.interface,
+        };
+
+        Some(Mirror { source: source.clone(), target: services.mirror.clone()? })
+    }
+}

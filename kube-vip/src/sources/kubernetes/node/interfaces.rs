@@ -1,0 +1,157 @@
+//! Determines this node's uplinks and its own addresses.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::Context as _;
+use ipnet::IpNet;
+use kube_vip_kubernetes::nodes::Nodes;
+use tokio::sync::watch;
+use tracing::warn;
+
+use super::Node;
+use crate::config::{Config, VipInterface, is_link_local, is_network};
+use crate::settings::{Manager, Mode};
+use crate::sources::kubernetes::own_links;
+use crate::sources::kubernetes::uplink::{self, Uplinks};
+use crate::sources::links::{self, Links};
+use crate::sources::preflight;
+use crate::view::Mac;
+
+/// Selects the uplinks, and corrects the interfaces in the settings. Also returns this node's interfaces without VIPs.
+pub(super) async fn select_interfaces(
+    manager: &mut Manager,
+) -> anyhow::Result<(Uplinks, watch::Receiver<Links>)> {
+    let all = links::follow().await.context("cannot read this host's interfaces")?;
+    if manager.mode == Mode::WireGuard {
+        unset_tunnel_interface(manager, &all.borrow());
+    }
+
+    let uplinks = uplink::find(manager, &all.borrow().clone()).await?;
+    if manager.mode == Mode::Arp {
+        uplink::wait_for_addresses(manager, &uplinks.first, all.clone()).await;
+    }
+
+    let links = own_links::follow(all);
+    correct_services_interface(manager, &uplinks.first, &links.borrow());
+    Ok((uplinks, links))
+}
+
+/// Unsets `vip_interface` unless it is an Ethernet interface. Go kube-vip's WireGuard manifests name a tunnel there.
+fn unset_tunnel_interface(manager: &mut Manager, links: &Links) {
+    let Some(name) = &manager.interface else { return };
+    let name = preflight::primary_name(name, links).unwrap_or(name);
+
+    if links.get(name).is_none_or(|link| link.mac == Mac::default()) {
+        manager.interface = None;
+    }
+}
+
+/// Replaces `vip_servicesinterface` with its primary name, or unsets it if it carries no traffic.
+fn correct_services_interface(manager: &mut Manager, interface: &str, links: &Links) {
+    let Some(services) = &mut manager.services else { return };
+    let Some(VipInterface::Named(name)) = &mut services.interface else { return };
+    if let Some(primary) = preflight::primary_name(name, links) {
+        primary.clone_into(name);
+    }
+
+    if manager.mode.is_routed() {
+        if uplink::is_address_only_device(name, links) {
+            services.interface = None;
+        }
+    } else if uplink::is_local_device(name, links) {
+        warn!(
+            "vip_servicesinterface: {name} is a loopback or dummy interface; using {interface} \
+             for Services"
+        );
+        services.interface = None;
+    }
+}
+
+impl Node {
+    /// Adds the interfaces besides the first uplink on which traffic may arrive or leave.
+    pub(super) fn add_uplinks(&self, config: &mut Config, links: &Links) {
+        let mut uplinks = BTreeSet::new();
+        uplinks.extend(self.node_interface(links, config));
+        uplinks.extend(self.services_interface(links));
+        for name in uplink::router_interfaces(config, links).chain(self.default_route.clone()) {
+            if name != self.interface && links.contains_key(&name) {
+                uplinks.insert(name);
+            }
+        }
+        config.uplinks.extend(uplinks);
+
+        for reach in config.features.reaches().values() {
+            for name in &reach.interfaces {
+                if config.interfaces().all(|uplink| uplink != name) {
+                    config.uplinks.push(name.clone());
+                }
+            }
+        }
+    }
+
+    /// The interface with this node's address, if it has peers and that is not the VIP interface.
+    fn node_interface(&self, links: &Links, config: &Config) -> Option<String> {
+        if config.remote_peers.is_empty() {
+            return None;
+        }
+
+        let address = *config.local_peer.addresses.first()?;
+        let (name, _) = links.iter().find(|(_, link)| {
+            link.mac != Mac::default() && link.addresses.iter().any(|net| net.addr() == address)
+        })?;
+
+        if *name == self.interface { None } else { Some(name.clone()) }
+    }
+
+    /// `vip_servicesinterface`, if it exists and is not the first uplink. It is always an uplink, because packets may
+    /// arrive there as soon as another node sees a Service.
+    fn services_interface(&self, links: &Links) -> Option<String> {
+        let services = self.manager.services.as_ref()?;
+        let Some(VipInterface::Named(name)) = &services.interface else { return None };
+
+        let link = links.get(name)?;
+        if *name == self.interface || link.mac == Mac::default() {
+            return None;
+        }
+        Some(name.clone())
+    }
+
+    /// This node's address in each family: from its Node object, or else the first on its uplink.
+    pub(super) fn addresses(&self, links: &Links, nodes: &Nodes, vips: &[IpAddr]) -> Vec<IpAddr> {
+        let assigned: Vec<IpAddr> =
+            links.values().flat_map(|link| &link.addresses).map(IpNet::addr).collect();
+
+        let mut candidates: Vec<IpAddr> = Vec::new();
+        if let Some(node) = nodes.get(&self.manager.node) {
+            candidates.extend(node.addresses.iter().filter(|address| assigned.contains(address)));
+        }
+        candidates.extend(self.uplink_addresses(links));
+        candidates.retain(|address| can_identify_node(*address, vips));
+
+        if candidates.is_empty() && self.manager.mode.is_routed() {
+            // Behind unnumbered links a node has its address on lo.
+            candidates = assigned;
+            candidates
+                .retain(|address| can_identify_node(*address, vips) && !address.is_loopback());
+        }
+
+        let ipv4 = candidates.iter().copied().find(IpAddr::is_ipv4);
+        let ipv6 = candidates.iter().copied().find(IpAddr::is_ipv6);
+        ipv4.into_iter().chain(ipv6).collect()
+    }
+
+    /// The first uplink's addresses, beginning with those that have a subnet.
+    fn uplink_addresses(&self, links: &Links) -> Vec<IpAddr> {
+        let Some(uplink) = links.get(&self.interface) else { return Vec::new() };
+
+        // A Service's address has no subnet, and IPv6 lists the newest address first.
+        let mut addresses = uplink.addresses.clone();
+        addresses.sort_by_key(|address| !is_network(address));
+        addresses.iter().map(IpNet::addr).collect()
+    }
+}
+
+fn can_identify_node(address: IpAddr, vips: &[IpAddr]) -> bool {
+    !vips.contains(&address) && !is_link_local(address)
+}

@@ -1,0 +1,323 @@
+//! Builds this node's configuration from the settings and the cluster state, and keeps it up to date.
+
+mod evaluate;
+mod interfaces;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, OnceLock};
+
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::lease::{LeaseName, Shards};
+use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::pools::policy::PolicyWatch;
+use kube_vip_kubernetes::services::Services;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+
+use self::interfaces::select_interfaces;
+use super::catalog::Catalog;
+use super::claims::Claims;
+use super::control_plane::NAME;
+use super::feature_steps::{FeatureSteps, Publisher};
+use super::link_addresses;
+use super::node_addresses::LocalNode;
+use super::reserved::Reserved;
+use super::routing::SecretRouters;
+use super::throttle::Throttle;
+use super::watches::ClusterWatches;
+use super::{capacity, channels, lease_name, wireguard};
+use crate::config::{Config, ConfigError, DhcpBindings, FeatureData, Limits, ServicePorts};
+use crate::settings::Manager;
+use crate::sources::links::Links;
+use crate::sources::{Change, Source};
+
+/// Watches shared with other parts of the agent, so that each resource is watched only once.
+pub struct Watches {
+    /// `None` if the settings do not need Nodes.
+    pub nodes: Option<watch::Receiver<Option<Nodes>>>,
+    /// `None` if Services are disabled.
+    pub services: Option<watch::Receiver<Option<Services>>>,
+    /// The addresses that no pool may give out.
+    pub reserved: Reserved,
+    /// This node's addresses on additional interfaces, at startup.
+    pub link_addresses: Vec<IpAddr>,
+    /// Updates to `link_addresses`.
+    pub link_address_updates: watch::Receiver<Vec<IpAddr>>,
+}
+
+/// Starts the Kubernetes source. With a control-plane VIP it does not require the API server, which may itself depend
+/// on that VIP. `leases` are the Leases that Service addresses are sharded over.
+///
+/// # Errors
+/// The settings are invalid for this host.
+pub async fn follow(
+    manager: Manager,
+    server: &Access,
+    leases: Option<&Shards>,
+) -> anyhow::Result<(Source, Watches)> {
+    follow_with_dhcp(manager, server, leases, channels::constant(None)).await
+}
+
+/// Like [`follow`], with the leases from [`Dhcp::bindings`](crate::features::dhcp::Dhcp::bindings).
+///
+/// # Errors
+/// The settings are invalid for this host.
+pub async fn follow_with_dhcp(
+    manager: Manager,
+    server: &Access,
+    leases: Option<&Shards>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
+) -> anyhow::Result<(Source, Watches)> {
+    let publisher = Publisher::default();
+    publisher.publish(bindings);
+
+    let (source, watches, _) = follow_with_features(manager, server, leases, &publisher).await?;
+    Ok((source, watches))
+}
+
+pub(crate) async fn follow_with_features(
+    mut manager: Manager,
+    server: &Access,
+    leases: Option<&Shards>,
+    publisher: &Publisher,
+) -> anyhow::Result<(Source, Watches, PolicyWatch)> {
+    let (uplinks, links) = select_interfaces(&mut manager).await?;
+    let local = LocalNode {
+        name: manager.node.clone(),
+        interface: uplinks.first.clone(),
+        links: links.clone(),
+    };
+    let mut cluster = ClusterWatches::start(server, &manager, local);
+
+    let mut node = Node {
+        claims: Claims::start(server, &manager, cluster.nodes()),
+        server: server.clone(),
+        leases: leases.map(|shards| shard_leases(&manager, shards)).unwrap_or_default(),
+        lease_namespace: lease_namespace(&manager).unwrap_or_default(),
+        manager,
+        interface: uplinks.first,
+        device: uplinks.device,
+        default_route: uplinks.default_route,
+        secret_routers: SecretRouters::default(),
+        links,
+        feature_data: publisher.subscribe(),
+        feature_steps: Mutex::default(),
+        wireguard: wireguard::Input::default(),
+        map_limits: OnceLock::new(),
+        catalog: Mutex::default(),
+    };
+    let tunnels = node.wait_for_inputs(&mut cluster).await;
+
+    let mut current = node.evaluate(&mut cluster, &BTreeMap::new())?;
+    if node.claims.wait_for_lookups().await {
+        current = node.evaluate(&mut cluster, &BTreeMap::new())?;
+    }
+    let (config, ports) = current.clone();
+
+    let watches = node.shared_watches(&cluster, &config);
+    let policy = cluster.pools.clone();
+    let (sender, changes) = mpsc::channel(1);
+    tokio::spawn(node.follow(current, cluster, tunnels, sender));
+
+    let source = Source { name: NAME.to_owned(), config, ports, changes };
+    Ok((source, watches, policy))
+}
+
+fn lease_namespace(manager: &Manager) -> Option<String> {
+    let services = manager.services.as_ref()?;
+    let lease = lease_name(&services.lease).ok()?;
+    Some(lease.namespace)
+}
+
+/// The minimum map sizes for these settings, regardless of the cluster's size.
+pub fn least_limits(manager: &Manager) -> Limits {
+    let balances = manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some());
+    match manager.services {
+        Some(_) => capacity::default_limits(&Limits::default()),
+        None => capacity::for_api_servers(&Limits::default(), balances),
+    }
+}
+
+/// The Lease of each shard; `None` means the agent's default Lease.
+fn shard_leases(manager: &Manager, shards: &Shards) -> Vec<Option<LeaseName>> {
+    let mut leases = Vec::new();
+    for name in shards.names() {
+        let is_default = manager.control_plane.is_none() && name == shards.first;
+        leases.push(if is_default { None } else { Some(name) });
+    }
+    leases
+}
+
+/// The addresses from outside the cluster; `None` until they have been read.
+fn bindings(feature_data: &FeatureData) -> Option<&DhcpBindings> {
+    feature_data.get::<Option<DhcpBindings>>()?.as_ref()
+}
+
+/// The state from which this node's configuration is built.
+struct Node {
+    manager: Manager,
+    /// The Leases that Service addresses are sharded over; `None` means the agent's default Lease.
+    leases: Vec<Option<LeaseName>>,
+    lease_namespace: String,
+    interface: String,
+    /// See [`Uplinks::device`](super::uplink::Uplinks::device).
+    device: Option<String>,
+    default_route: Option<String>,
+    secret_routers: SecretRouters,
+    /// This node's interfaces, with VIPs filtered out.
+    links: watch::Receiver<Links>,
+    feature_data: watch::Receiver<FeatureData>,
+    wireguard: wireguard::Input,
+    /// The map sizes, fixed by the first evaluation.
+    map_limits: OnceLock<Limits>,
+    /// The state of the last Service evaluation.
+    catalog: Mutex<Catalog>,
+    feature_steps: Mutex<FeatureSteps>,
+    claims: Claims,
+    server: Access,
+}
+
+/// What a change may affect.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    /// Whatever the cluster's watches and the claims report as changed.
+    Reported,
+    /// Also the Services that use an optional feature.
+    Features,
+    All,
+}
+
+impl Node {
+    /// Waits for everything that the first evaluation needs. Returns the watch of the WireGuard tunnels.
+    async fn wait_for_inputs(
+        &mut self,
+        cluster: &mut ClusterWatches,
+    ) -> watch::Receiver<wireguard::Input> {
+        let saved_tunnels = wireguard::saved(&self.server, &self.manager);
+        // The Services that an earlier agent's data plane serves must be in the first configuration.
+        self.claims.wait_for_lists(&self.server, cluster).await;
+
+        let networks = wireguard::Networks {
+            links: self.links.clone(),
+            nodes: cluster.nodes(),
+            cluster: self.claims.cluster_state(),
+        };
+        let mut tunnels =
+            wireguard::follow(&self.server, &self.manager, networks, saved_tunnels).await;
+        self.wireguard = tunnels.borrow_and_update().clone();
+
+        cluster.fetch_labels().await;
+        let names = cluster.evaluate(|snapshot, _| self.names(snapshot));
+        cluster.resolve_names(names);
+        cluster.wait_for_names().await;
+
+        tunnels
+    }
+
+    fn shared_watches(&self, cluster: &ClusterWatches, config: &Config) -> Watches {
+        let link_address_updates =
+            link_addresses::watch_own(config.local_peer.clone(), self.links.clone());
+        let link_addresses = link_address_updates.borrow().clone();
+        let reserved = Reserved {
+            manager: self.manager.clone(),
+            names: cluster.names(),
+            links: self.links.clone(),
+            cluster: self.claims.cluster_state(),
+        };
+
+        Watches {
+            nodes: cluster.nodes(),
+            services: cluster.services(),
+            reserved,
+            link_addresses,
+            link_address_updates,
+        }
+    }
+
+    /// Sends each change of the configuration, until the receiver is dropped.
+    async fn follow(
+        mut self,
+        mut current: (Config, ServicePorts),
+        mut cluster: ClusterWatches,
+        mut tunnels: watch::Receiver<wireguard::Input>,
+        changes: mpsc::Sender<Result<Change, ConfigError>>,
+    ) {
+        let mut throttle = Throttle::default();
+        let mut ended = Instant::now();
+        let mut updates = self.claims.subscribe();
+        let mut links = self.links.clone();
+        let mut feature_data = self.feature_data.clone();
+        let mut ddns_bindings = None;
+
+        loop {
+            // Covers a Service that arrived just before the last snapshot.
+            cluster.fetch_labels().await;
+            let scope = tokio::select! {
+                () = changes.closed() => return,
+                () = cluster.changed() => Scope::Reported,
+                affects_all = self.claims.changed(&mut updates) => {
+                    if affects_all { Scope::All } else { Scope::Reported }
+                }
+                Ok(()) = tunnels.changed() => {
+                    self.wireguard = tunnels.borrow_and_update().clone();
+                    Scope::All
+                }
+                Ok(()) = links.changed() => Scope::All,
+                Ok(()) = feature_data.changed() => {
+                    let old = std::mem::replace(&mut ddns_bindings, self.ddns_bindings());
+                    if old == ddns_bindings { Scope::Features } else { Scope::All }
+                }
+            };
+            cluster.fetch_labels().await;
+
+            let started = Instant::now();
+            let change = self.evaluate_change(&mut cluster, scope, &current);
+            let is_changed = match &change {
+                Ok(change) => apply_change(&mut current, change),
+                Err(_) => true,
+            };
+            if is_changed && changes.send(change).await.is_err() {
+                return;
+            }
+
+            // The runtime may have shut down during a long evaluation, and a timer would then panic. Yielding lets it
+            // cancel this task instead.
+            tokio::task::yield_now().await;
+
+            // Changes that arrive during the pause are batched.
+            let pause = throttle.pause(started - ended, started.elapsed());
+            ended = Instant::now();
+            sleep(pause).await;
+        }
+    }
+
+    fn has_ddns(&self) -> bool {
+        self.manager.control_plane.as_ref().is_some_and(|plane| plane.ddns)
+    }
+
+    /// The DHCP leases, if the control plane's VIPs depend on them.
+    fn ddns_bindings(&self) -> Option<DhcpBindings> {
+        if !self.has_ddns() {
+            return None;
+        }
+        bindings(&self.feature_data.borrow()).cloned()
+    }
+}
+
+/// Applies `change` to `current`, and returns whether that made a difference.
+fn apply_change(current: &mut (Config, ServicePorts), change: &Change) -> bool {
+    match change {
+        Change::Ports(changed) => {
+            let (_, ports) = current;
+            ports.extend(changed.iter().cloned());
+            !changed.is_empty()
+        }
+        Change::All(config, ports) => {
+            let new = (Config::clone(config), ports.clone());
+            let is_changed = *current != new;
+            *current = new;
+            is_changed
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Adds an unchanged Service from its cache entry, if it still fits.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_kubernetes::services::Name;
+
+use super::Builder;
+use crate::config::{LoadBalancer, TransportAddr};
+use crate::sources::kubernetes::cache::CacheEntry;
+use crate::sources::kubernetes::capacity::{self, MAX_EXTRA_SLOTS};
+
+impl<'a> Builder<'a, '_> {
+    /// Adds a Service from its cache entry. Returns false if it must be re-evaluated, e.g. because of a new conflict.
+    pub(super) fn add_cached(&mut self, name: &'a Name, entry: &CacheEntry) -> bool {
+        let CacheEntry { service, balancers, .. } = entry;
+        let Some(evaluated) = &entry.evaluated else { return false };
+        let vips = &evaluated.vips;
+
+        let Ok(exposures) = self.exposures(name, service, vips) else { return false };
+        for (_, exposure) in &exposures {
+            if !exposure.warnings.is_empty() || exposure.needs_local_pod(service) {
+                return false;
+            }
+        }
+
+        let fits = self.has_room_for(vips, balancers)
+            && !self.has_conflict(name, vips, balancers)
+            && self.reserve_backends(balancers);
+        self.backends.commit_or_roll_back(fits);
+        if !fits {
+            return false;
+        }
+
+        for address in transport_addresses(vips, balancers) {
+            self.taken.insert(address, name);
+        }
+        self.register_ports(balancers);
+        self.upsert(name, service, exposures);
+        self.evaluated.push(Arc::clone(evaluated));
+        true
+    }
+
+    fn has_room_for(&self, vips: &[IpAddr], balancers: &[Arc<LoadBalancer>]) -> bool {
+        let slots: usize = balancers.iter().map(|balancer| capacity::slots(balancer)).sum();
+        let frontends = vips.len() * balancers.len();
+
+        self.has_room_for_vips(vips)
+            && self.slots + slots <= MAX_EXTRA_SLOTS
+            && self.frontends() + frontends <= self.config.limits.frontends as usize
+    }
+
+    /// Whether a node has one of the addresses, or another Service one of the ports.
+    fn has_conflict(&self, name: &Name, vips: &[IpAddr], balancers: &[Arc<LoadBalancer>]) -> bool {
+        if vips.iter().any(|vip| self.nodes.contains_key(vip)) {
+            return true;
+        }
+        if self.pools.is_some_and(|pools| pools.has_node_address(vips)) {
+            return true;
+        }
+
+        transport_addresses(vips, balancers)
+            .any(|address| self.conflicting_service(&address, name).is_some())
+    }
+
+    /// Returns false at the first load balancer whose backends do not fit.
+    fn reserve_backends(&mut self, balancers: &[Arc<LoadBalancer>]) -> bool {
+        let capacity = capacity::for_pods(&self.config.limits);
+        balancers.iter().all(|balancer| self.backends.reserve(balancer, &self.ports, capacity))
+    }
+}
+
+/// Each load balancer's port on each of `vips`.
+fn transport_addresses(
+    vips: &[IpAddr],
+    balancers: &[Arc<LoadBalancer>],
+) -> impl Iterator<Item = TransportAddr> {
+    balancers
+        .iter()
+        .flat_map(|balancer| vips.iter().map(|vip| (*vip, balancer.port, balancer.protocol)))
+}
