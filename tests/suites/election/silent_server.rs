@@ -141,6 +141,10 @@ fn a_stale_view_fails_readiness_but_keeps_liveness_and_the_control_plane_route()
             let value =
                 metrics.lines().find_map(|it| it.strip_prefix(name)).context("no metric")?;
             ensure!((value != "0") == stale, "{name}{value}");
+            ensure!(
+                metrics.contains("kube_vip_condition{code=\"StaleView\"") == stale,
+                "{metrics}"
+            );
             ensure!(page("/healthz")?.0 == 200, "the liveness probe fails");
             ensure!(node.shell("ip route show table 198")?.contains("10.99.0.1"), "no route");
             Ok(())

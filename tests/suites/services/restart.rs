@@ -39,6 +39,9 @@ pub(crate) fn non_owner_serves_its_pod(cluster: &mut Services) -> Result<()> {
         let agent = cluster.agent(node);
         let status = agent.wait_until("the same tables", |status| tables(status) == before)?;
         ensure!(status["ready"] == false, "a stale view counts as ready");
+        let diagnosis =
+            agent.cli(&["doctor", "default/web"]).unwrap_or_else(|error| format!("{error:#}"));
+        ensure!(diagnosis.contains("stale view"), "{diagnosis}");
         agent.cli(&["status", "--alive"])?;
         addresses().into_iter().try_for_each(|address| cluster.expect_all_pods(address))?;
         for (who, connection) in &mut open.held {

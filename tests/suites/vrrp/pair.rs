@@ -75,6 +75,7 @@ fn groups_move_without_overlap_and_connections_survive() -> Result<()> {
             {
                 ensure!(connection.who()? == *backend, "a connection to {backend:?} moved");
             }
+            agents.on("n1").wait_until("unreadiness", |status| status["ready"] == false)?;
             expect_move(lab, v4, "n1", "its return", || lab.plug_in("n1"))?;
 
             ensure!(

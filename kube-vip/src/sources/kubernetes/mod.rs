@@ -41,6 +41,5 @@ pub(crate) use feature_steps::Publisher;
 pub(crate) use lease_name::lease_name;
 pub(crate) use node::follow_with_features;
 pub use node::{Watches, follow, follow_with_dhcp, least_limits};
-pub(crate) use node_name::UNKNOWN_NODE;
 pub(crate) use preview::preview;
 pub use reserved::Reserved;

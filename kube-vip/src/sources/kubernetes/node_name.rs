@@ -4,9 +4,6 @@ use std::net::IpAddr;
 
 use kube_vip_kubernetes::nodes::Nodes;
 
-/// The beginning of [`error`].
-pub(crate) const UNKNOWN_NODE: &str = "this host's Node object was not found";
-
 /// `addresses` are this host's. A new cluster has no Nodes yet.
 pub(super) fn error(name: &str, nodes: &Nodes, addresses: &[IpAddr]) -> Option<String> {
     if nodes.is_empty() || nodes.contains_key(name) {
@@ -20,5 +17,5 @@ pub(super) fn error(name: &str, nodes: &Nodes, addresses: &[IpAddr]) -> Option<S
         Some((own, _)) => format!("set vip_nodename to {own}, which has this host's address"),
         None => "unless the node is still joining, set vip_nodename to its name".to_owned(),
     };
-    Some(format!("{UNKNOWN_NODE} under the name {name}; {remedy}"))
+    Some(format!("this host's Node object was not found under the name {name}; {remedy}"))
 }

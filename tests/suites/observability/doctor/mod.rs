@@ -36,6 +36,12 @@ impl<'a> Doctor<'a> {
             output.status.success() == findings.iter().all(|it| it["severity"] != "error"),
             "{output:?}"
         );
+        ensure!(
+            findings
+                .iter()
+                .all(|finding| finding["code"].as_str().is_some_and(|code| code != "Unknown")),
+            "{report}"
+        );
         findings.retain(|it| it["evidence"] != "not checked: timed out");
         Ok(findings)
     }

@@ -382,7 +382,7 @@ fn server_address(url: &str) -> Option<IpAddr> {
     let host = rest.split('/').next()?;
     let address = match host.parse::<SocketAddr>() {
         Ok(socket) => socket.ip(),
-        Err(_) => host.parse().ok()?,
+        Err(_) => host.trim_matches(['[', ']']).parse().ok()?,
     };
 
     let address = address.to_canonical();

@@ -9,7 +9,9 @@ use kube_vip_kubernetes::pools::policy::Kind;
 use kube_vip_kubernetes::services::Services;
 
 use super::{Node, Scope, bindings};
-use crate::config::{Config, ConfigError, DhcpClient, Mirror, ServicePorts, VipInterface};
+use crate::config::{
+    Config, ConfigError, DhcpClient, Mirror, NoticeKind, ServicePorts, VipInterface,
+};
 use crate::plan::features::Inputs;
 use crate::sources::Change;
 use crate::sources::dns::{Names, Wanted};
@@ -278,7 +280,9 @@ impl Node {
         };
 
         let mut config = control_plane::config(&self.manager, vips, &host, nodes)?;
-        config.notices.extend(node_name::error(&self.manager.node, nodes, &host.addresses));
+        if let Some(error) = node_name::error(&self.manager.node, nodes, &host.addresses) {
+            config.add_notice(NoticeKind::UnknownNode, error);
+        }
         config.notices.extend(self.preferred_node_notice(nodes));
         self.wireguard.apply(&mut config);
 

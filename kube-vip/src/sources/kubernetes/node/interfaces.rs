@@ -27,7 +27,8 @@ pub(super) async fn select_interfaces(
         unset_tunnel_interface(manager, &all.borrow());
     }
 
-    let uplinks = uplink::find(manager, &all.borrow().clone()).await?;
+    let current = all.borrow().clone();
+    let uplinks = uplink::find(manager, &current).await?;
     if manager.mode == Mode::Arp {
         uplink::wait_for_addresses(manager, &uplinks.first, all.clone()).await;
     }

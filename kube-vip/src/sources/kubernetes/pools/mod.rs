@@ -410,6 +410,7 @@ impl<'a> Pools<'a> {
         let (name, definition) = pool;
 
         let mut usable = Vec::new();
+        let mut obstacles = Vec::new();
         for advertisement in self.policy.advertisements(pool) {
             let is_selected = self
                 .policy
@@ -421,15 +422,16 @@ impl<'a> Pools<'a> {
 
             if let Some(obstacle) = self.obstacle(advertisement, definition) {
                 let text = format!("pool {name} is to be announced by {obstacle}");
-                warnings.push(not_announced(text));
+                obstacles.push(not_announced(text));
             } else {
                 usable.push(advertisement);
             }
         }
 
         if usable.is_empty() {
-            return Err(warnings.pop().unwrap_or_else(|| no_advertisement(name, definition)));
+            return Err(obstacles.pop().unwrap_or_else(|| no_advertisement(name, definition)));
         }
+        warnings.append(&mut obstacles);
         Ok(usable)
     }
 
