@@ -107,6 +107,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_unready_agent_is_an_error() {
+        let statuses = [("a", true), ("b", false)]
+            .map(|(name, ready)| (name.to_owned(), Status { ready, ..Status::default() }));
+        let found: Vec<_> = unready(&statuses.into()).collect();
+        assert_eq!(found, [Code::AgentNotReady.about("b", "b is not ready")]);
+    }
+
+    #[test]
     fn a_disagreement_names_both_sides() {
         let status = |(host, owner): (&str, &str)| {
             let vips = serde_json::json!([{ "address": "10.0.0.1", "owned": host == owner, "owner": owner, "held": false, "interface": "eth0" }]);

@@ -185,7 +185,8 @@ mod tests {
                 backends: Vec::new(),
             };
             Sample::new(
-                &Status { frontends: vec![frontend(80), &[], frontend(443)], ..Status::default() },
+                &Status { frontends: vec![frontend(80), frontend(443)], ..Status::default() },
+                &[],
                 start + Duration::from_secs(seconds),
             )
         };
