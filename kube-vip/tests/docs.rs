@@ -66,8 +66,8 @@ fn documented_counters_and_metrics_match_the_source() {
 fn design_lists_each_map() {
     let programs = read("kube-vip-ebpf/src/maps/mod.rs");
     let flow_tables = read("kube-vip-ebpf/src/maps/flow_tables.rs");
-    let text = read("docs/design.md");
-    let table = between(&text, "### Maps\n", "\n## ");
+    let text = read("kube-vip-ebpf/DESIGN.md");
+    let table = between(&text, "## Maps\n", "\n## ");
     let maps: Vec<&str> = programs
         .lines()
         .filter_map(|line| line.strip_prefix("pub static "))
@@ -93,9 +93,17 @@ fn pages_name_files_and_directories_that_exist() {
     let is_path = |word: &&str| {
         (word.ends_with(".rs") || word.ends_with('/')) && !word.contains(char::is_whitespace)
     };
-    for page in
-        ["docs/design.md", "docs/develop.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md"]
-    {
+    for page in [
+        "docs/design.md",
+        "kube-vip-ebpf/DESIGN.md",
+        "kube-vip/DESIGN.md",
+        "kube-vip-quorum/DESIGN.md",
+        "kube-vip-kubernetes/DESIGN.md",
+        "docs/develop.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        "tests/README.md",
+    ] {
         let text = read(page);
         for name in text.split('`').filter(is_path) {
             let found = homes.iter().any(|home| root().join(home).join(name).exists());

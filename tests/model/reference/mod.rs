@@ -1,4 +1,4 @@
-//! A simple, slow model of the data plane, following `docs/design.md` and the RFCs. It maps a frame to a verdict, an
+//! A simple, slow model of the data plane, following `kube-vip-ebpf/DESIGN.md` and the RFCs. It maps a frame to a verdict, an
 //! output frame, counters, events and state changes.
 //!
 //! Nothing here is shared with the programs but the names of the counters. Frames are parsed into

@@ -196,7 +196,7 @@ fn a_client_that_was_cut_off_with_the_owner_is_served_after_the_partition() -> R
         sleep(Duration::from_secs(3));
         expect_ready_backends(cluster, [1, 2, 2])?;
         cluster.lab.heal()?;
-        // While tables differ a handshake may be lost: docs/design.md#when-tables-change.
+        // While tables differ a handshake may be lost: kube-vip-ebpf/DESIGN.md#when-tables-change.
         expect_ready_backends(cluster, [3, 3, 3])?;
         expect_served(cluster)?;
         (0..30).try_for_each(|_| VIPS.into_iter().try_for_each(visit))
