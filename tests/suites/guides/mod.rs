@@ -6,6 +6,7 @@ mod cluster;
 mod hosts;
 mod kubernetes;
 mod platforms;
+mod recipes;
 
 use std::time::Duration;
 
