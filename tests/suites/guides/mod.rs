@@ -21,7 +21,7 @@ const ADDRESSES: [(&str, &str); 5] = [
     ("192.168.0.200", "10.77.0.100"),
     ("192.168.0.220", "10.77.0.120"),
     ("192.168.0.", "10.77.0.1"),
-    ("10.0.0.1:", "10.77.1.1:"),
+    ("10.0.0.1", "10.77.1.1"),
 ];
 
 /// Commands that change nothing, and that a reader would repeat until they succeed.
