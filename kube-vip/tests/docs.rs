@@ -128,11 +128,36 @@ fn documented_settings_match_the_settings_table() {
 #[test]
 fn documented_examples_are_valid_configurations() {
     Config::parse(SAMPLE, "the sample", "host").expect("the sample");
-    for name in ["README.md", "docs/hosts.md", "docs/guides/three-hosts.md"] {
-        let text = read(name);
-        for example in text.split("```yaml\n").skip(1) {
+
+    // That page's example is the content of a Secret.
+    for page in pages().iter().filter(|page| *page != "wireguard.md") {
+        let text = read(&format!("docs/{page}"));
+
+        // The lab's `guides::recipes` checks the Kubernetes objects.
+        for example in text.split("```yaml\n").skip(1).filter(|it| !it.starts_with("apiVersion:")) {
             let example = between(example, "", "\n```");
-            Config::parse(example, name, "host").unwrap_or_else(|error| panic!("{error}"));
+            Config::parse(example, page, "host").unwrap_or_else(|error| panic!("{error}"));
+        }
+    }
+}
+
+#[test]
+fn manifest_commands_of_the_reference_succeed() {
+    for page in pages().iter().filter(|page| !page.starts_with("guides/")) {
+        let text = read(&format!("docs/{page}")).replace("\\\n", "");
+
+        for rest in text.lines().filter_map(|line| line.strip_prefix("kube-vip manifest ")) {
+            let arguments = between(rest, "", " | ");
+            let output = Command::new("/bin/sh")
+                .arg("-c")
+                .arg(format!("\"$0\" manifest {arguments}"))
+                .arg(env!("CARGO_BIN_EXE_kube-vip"))
+                .env_clear()
+                .output()
+                .expect("a shell");
+
+            let reported = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{page}: {arguments}: {reported}");
         }
     }
 }
