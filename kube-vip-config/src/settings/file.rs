@@ -155,9 +155,10 @@ fn word(node: &Node) -> Result<String, String> {
     }
 }
 
-/// Converts a BGP peer map to `address:as:password:multihop:port`.
+/// Converts a BGP peer map to `address:as:password:multihop:port:options:bfd`.
 fn router(entries: &[Entry]) -> Result<String, String> {
-    const KEYS: [&str; 5] = ["address", "as", "password", "multiHop", "port"];
+    const KEYS: [&str; 7] = ["address", "as", "password", "multiHop", "port", "options", "bfd"];
+
     let mut words = vec![String::new(); KEYS.len()];
     for Entry { key, value, .. } in entries {
         let Some(index) = KEYS.iter().position(|known| known.eq_ignore_ascii_case(key)) else {
@@ -167,10 +168,34 @@ fn router(entries: &[Entry]) -> Result<String, String> {
             );
             return Err(format!("unknown key {}; {hint}", quote(key)));
         };
-        words[index] = word(value)?;
+        words[index] = match (KEYS[index], &value.value) {
+            ("options", Value::Map(options)) => router_options(options)?,
+            (key, Value::Map(_)) => {
+                return Err(format!("{key}: expected a single value, found a map"));
+            }
+            ("multiHop" | "bfd", Value::Text(text)) => {
+                words::yes_or_no(text).map_or_else(|| text.clone(), |is_on| is_on.to_string())
+            }
+            _ => word(value)?,
+        };
     }
-    if words[0].contains(':') && !words[0].starts_with('[') {
+
+    if words[0].contains(':') && !words[0].starts_with('[') && !words[0].starts_with("unnumbered:")
+    {
         words[0] = format!("[{}]", words[0]);
     }
     Ok(words.join(":").trim_end_matches(':').to_owned())
+}
+
+/// Converts a map to `key=value;key=value`. The items of a list are separated by blanks.
+fn router_options(entries: &[Entry]) -> Result<String, String> {
+    let mut options = Vec::new();
+    for Entry { key, value, .. } in entries {
+        let text = match &value.value {
+            Value::List(items) => items.iter().map(word).collect::<Result<Vec<_>, _>>()?.join(" "),
+            _ => word(value)?,
+        };
+        options.push(format!("{key}={text}"));
+    }
+    Ok(options.join(";"))
 }

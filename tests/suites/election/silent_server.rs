@@ -142,7 +142,7 @@ fn a_stale_view_fails_readiness_but_keeps_liveness_and_the_control_plane_route()
                 metrics.lines().find_map(|it| it.strip_prefix(name)).context("no metric")?;
             ensure!((value != "0") == stale, "{name}{value}");
             ensure!(
-                metrics.contains("kube_vip_condition{code=\"StaleView\"") == stale,
+                metrics.contains("kube_vip_condition{code=\"ApiUnreachable\"") == stale,
                 "{metrics}"
             );
             ensure!(page("/healthz")?.0 == 200, "the liveness probe fails");

@@ -216,7 +216,6 @@ fn a_service_is_announced_by_bgp() -> Result<()> {
         create_service(cluster, "", &[])?;
         router.expect_paths(address, cluster.services.lab.nodes())?;
         cluster.follow("bgp", "## Verify")?;
-        cluster.follow("bgp", "## Turn on BFD")?;
         cluster.services.expect_all_pods(address)
     })
 }

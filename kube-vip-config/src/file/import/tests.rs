@@ -109,7 +109,7 @@ loadBalancers:
         Vec::from_iter(imported.different[1..].iter().filter_map(|it| Some(it.split_once(':')?.0)));
     assert_eq!(
         (places, imported.breaking.len()),
-        (vec!["h, line 13", "h, line 14"], 0),
+        (vec!["h, lines 12, 13", "h, line 13", "h, line 14"], 0),
         "{imported:#?}"
     );
     assert_eq!(imported.no_effect.as_deref(), Some("mode, vrrp_script, garp_master_delay"));

@@ -358,6 +358,27 @@ codes! {
         /// A DHCP client has no lease, or cannot renew it.
         DHCPFailed(Dhcp, Error, Fail):
             "check the DHCP server",
+        /// Another device uses the offered address.
+        DHCPAddressInUse(Dhcp, Warning, MayFail):
+            "take that address out of the server's range",
+        /// The server's reply is malformed, or reports an error.
+        DHCPInvalidReply(Dhcp, Warning, MayFail):
+            "read the server's log",
+        /// A lease ran out, so its address is withdrawn.
+        DHCPLeaseExpired(Dhcp, Error, Fail):
+            "check the DHCP server",
+        /// The server took a lease back.
+        DHCPLeaseRevoked(Dhcp, Error, Fail):
+            "reserve the address on the server",
+        /// A Service has no lease yet.
+        DHCPPending(Service, Warning, MayFail):
+            "check the DHCP server, if this lasts",
+        /// A Service's DHCP request is invalid or not allowed.
+        DHCPRefused(Service, Error, Fail):
+            "correct its annotations",
+        /// No server has answered in time.
+        DHCPTimeout(Dhcp, Warning, MayFail):
+            "check the DHCP server",
         /// A WireGuard tunnel does not work.
         TunnelDown(Wireguard, Error, Fail):
             "check its keys and the hub",
@@ -469,5 +490,23 @@ codes! {
         /// The router does not forward a port.
         UPnPFailed(Service, Warning, MayFail):
             "enable UPnP on the router",
+    }
+
+    "Only in events" {
+        /// No suitable address is free.
+        AddressPoolExhausted(Service, Error, Fail):
+            "enlarge the pool",
+        /// No pool applies to a Service.
+        AddressPoolMissing(Service, Error, Fail):
+            "add a pool, or request an address",
+        /// A pool's definition is invalid.
+        AddressPoolUnreadable(Service, Error, Fail):
+            "correct the pool",
+        /// Another controller keeps reverting kube-vip's writes.
+        ChangedByOthers(Service, Warning, MayFail):
+            "stop it, or use a load balancer class",
+        /// A node has lost an address without shutting down.
+        VirtualIPLost(Owner, Warning, MayFail):
+            "read its agent's log",
     }
 }

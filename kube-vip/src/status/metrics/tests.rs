@@ -78,13 +78,14 @@ fn the_page_has_exactly_the_defined_metrics() {
         Some(crate::status::Code::HandshakesFail.about("", "").error_if(true).into());
     let egress = r#"[{"service": "a/b", "address": "10.0.0.1", "pods": [], "ports": 0, "error": "no ports"}]"#;
     status.egress = serde_json::from_str(egress).unwrap();
-    let page = page(
+    let page = render(
         &Status {
             routing,
             vrrp: vec![Default::default()],
             tables: vec![Default::default()],
             ..status
         },
+        &[crate::status::Code::NoOwner.about("", "")],
         true,
     )
     .unwrap();

@@ -63,7 +63,7 @@ pub(in crate::status) const EXAMPLE: &str = r#"{
              "reason": null, "health": {"up": true, "for_seconds": 3700, "error": null},
              "agreed": true, "weight": 1, "share": 0.5, "packets": 602, "bytes": 45000,
              "reply_packets": 600, "reply_bytes": 1000000, "connections": {"handshakes":
-                {"accepted": 90, "refused": 0, "unanswered": 0, "incomplete": 0}}},
+                {"accepted": 90, "refused": 0, "unanswered": 0, "incomplete": 0, "withheld": 0}}},
             {"address": "10.77.0.12", "port": 8080, "node": "n2", "way": "none",
              "state": "not ready", "reason": "nobody answers for it",
              "health": {"up": false, "for_seconds": 9, "error": "connect: no route to host"},
