@@ -136,6 +136,19 @@ fn documented_examples_are_valid_configurations() {
         // The lab's `guides::recipes` checks the Kubernetes objects.
         for example in text.split("```yaml\n").skip(1).filter(|it| !it.starts_with("apiVersion:")) {
             let example = between(example, "", "\n```");
+            if example.starts_with("bgpConfig:") {
+                let file = kube_vip::settings::File::parse(page, example);
+                let settings = kube_vip::settings::resolve(
+                    &Default::default(),
+                    &Default::default(),
+                    Some(&file),
+                );
+                assert_eq!(
+                    settings.text("bgp_peers"),
+                    "10.0.0.1:65100:s3cret:::communities=65000:1;med=10:true"
+                );
+                continue;
+            }
             Config::parse(example, page, "host").unwrap_or_else(|error| panic!("{error}"));
         }
     }

@@ -9,6 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &["config", "file", "instance", "manifest", "plan", "settings", "testing", "text", "view"],
     &["linux", "sources::peer_annotation", "status::columns"],
     &["status::finding"],
+    &["status::condition"],
     &["features::*::status", "sources::preflight"],
     &[
         "drivers::addresses",
@@ -179,15 +180,16 @@ fn the_example_feature_is_named_in_few_places() {
             }
         }
     }
-    let module_lists = ["kube-vip features", "kube-vip-plan plan::features"];
-    let released_fields = [
+    let registries =
+        ["kube-vip features", "kube-vip status::condition::codes", "kube-vip-plan plan::features"];
+    let released_names = [
+        "kube-vip lib",
         "kube-vip status::model",
         "kube-vip-config config",
         "kube-vip-config config::network",
         "kube-vip-plan plan::desired",
     ];
-    let mut expected =
-        [&module_lists[..], &released_fields, &["kube-vip-kubernetes store"]].concat();
+    let mut expected = [&registries[..], &released_names, &["kube-vip-kubernetes store"]].concat();
     expected.sort_unstable();
     found.sort_unstable();
     assert_eq!(found, expected);

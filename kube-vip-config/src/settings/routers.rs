@@ -118,6 +118,7 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     let is_bfd = |(options, last): &(&str, &str)| {
         !last.contains('=')
             && (last.contains(';')
+                || matches!(*last, "true" | "false")
                 || options.is_empty()
                 || last.is_empty() && !options.ends_with(':'))
     };
@@ -302,6 +303,10 @@ mod tests {
             (
                 "10.0.0.1:65000::::mpbgp_nexthop=fixed;mpbgp_ipv6=fd00:::true;;50;5",
                 Router { bfd: Some(timers), ..fixed },
+            ),
+            (
+                "10.0.0.1:65000::::ttl=9:true",
+                Router { ttl: Some(9), bfd: Some(Timers::default()), ..v4.clone() },
             ),
             ("10.0.0.1:65000:::::true;;;", Router { bfd: Some(Timers::default()), ..v4.clone() }),
             ("10.0.0.1:65000:::::false;300;300;3", v4),

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use kube_vip_kubernetes::pools::policy::ObjectProblem;
-
 use super::condition::Effect;
 use super::{
     BackendState, Code, Condition, DataPlaneKind, EgressMode, FenceStrength, FrontendStatus, HOST,
@@ -366,9 +364,4 @@ pub(crate) fn backends(
         found.push(condition);
     }
     found
-}
-
-pub(crate) fn pool_object(problem: &ObjectProblem) -> Condition {
-    let code = if problem.is_refused { Code::InvalidConfiguration } else { Code::FieldNotApplied };
-    code.about(&problem.name, problem.to_string())
 }

@@ -11,7 +11,6 @@ use super::interface::{
     Applied, Feature, Gauge, PoolInputs, Registration, Sample, Startup, register,
 };
 use crate::drivers::Driver;
-use crate::status::diagnosis;
 use crate::status::{Condition, Report as _, Status, Style};
 
 pub(super) const REGISTRATION: Registration = register::<Pools>("pools");
@@ -33,7 +32,7 @@ impl Feature for Pools {
         {
             let used = services.values().flat_map(|it| &it.ingress).filter_map(Ingress::address);
             report.usage = policy.usage(&used.collect());
-            report.problems = policy.problems.iter().map(diagnosis::pool_object).collect();
+            report.problems = policy.problems.iter().map(Condition::from).collect();
         }
         status.warnings.extend(report.problems.iter().map(Condition::summary));
         report.add_to(status);

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::Effect;
-use crate::status::{Severity, Topic};
+use crate::status::finding::{Severity, Topic};
 
 /// What is usual for a code. A single condition may differ.
 pub(super) struct Definition {

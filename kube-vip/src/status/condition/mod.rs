@@ -9,11 +9,12 @@ mod tests;
 
 use std::fmt::Display;
 
+use kube_vip_kubernetes::pools::policy::ObjectProblem;
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub(crate) use self::codes::Code;
 use super::columns::Style;
-use super::{Finding, Severity, Topic};
+use super::finding::{Finding, Severity, Topic};
 use crate::text::words::printable;
 
 /// The subject of a condition that concerns the reporting host as a whole.
@@ -152,6 +153,14 @@ impl From<Condition> for Finding {
 impl From<Finding> for Condition {
     fn from(Finding { severity, check, evidence, fix }: Finding) -> Self {
         Self { severity, topic: check, ..Code::Unknown.condition("", evidence, fix) }
+    }
+}
+
+impl From<&ObjectProblem> for Condition {
+    fn from(problem: &ObjectProblem) -> Self {
+        let code =
+            if problem.is_refused { Code::InvalidConfiguration } else { Code::FieldNotApplied };
+        code.about(&problem.name, problem.to_string())
     }
 }
 

@@ -10,7 +10,7 @@ use kube_vip_kubernetes::pools::policy::{NODE_ADDRESS_REMEDY, Policy, PolicyWatc
 use serde_json::Value;
 
 use super::cluster::client;
-use crate::status::{Code, Condition, Topic, diagnosis};
+use crate::status::{Code, Condition, Topic};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
@@ -39,7 +39,7 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
 
     let mut findings = Vec::new();
     for problem in policy.iter().flat_map(|policy| &policy.problems) {
-        findings.push(diagnosis::pool_object(problem).under(Topic::OtherBalancer));
+        findings.push(Condition::from(problem).under(Topic::OtherBalancer));
     }
     if let Some(policy) = &*policy {
         findings.extend(nodes.iter().flat_map(|node| node_addresses(policy, node)));
