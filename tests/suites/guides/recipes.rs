@@ -30,8 +30,8 @@ fn the_recipes_are_served_and_the_documented_objects_are_valid() -> Result<()> {
             cluster.services.admin.apply(&with_lab_addresses(object))?;
         }
 
-        expect_tcp(cluster, "192.168.0.51:80", &ingress)?;
-        expect_tcp(cluster, "192.168.0.51:443", &ingress)?;
+        expect_tcp(cluster, "192.168.0.55:80", &ingress)?;
+        expect_tcp(cluster, "192.168.0.55:443", &ingress)?;
         expect_tcp(cluster, "192.168.0.53:53", &dns)?;
         expect_udp(cluster, "192.168.0.53:53", &dns)?;
         expect_tcp(cluster, "192.168.0.52:443", &http3)?;

@@ -17,6 +17,7 @@ mod upstream;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use self::listener::Listener;
@@ -35,6 +36,10 @@ pub struct Proxies {
     groups: Groups,
     threads: Threads,
 }
+
+// Released versions had these. tokio's semaphores lack them, but a panic leaves their counts consistent.
+impl UnwindSafe for Proxies {}
+impl RefUnwindSafe for Proxies {}
 
 impl Proxies {
     /// Updates the load balancers in TCP mode. Call this before [`Self::apply`].

@@ -24,7 +24,7 @@ pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
 
     for name in reverse_path::strict(config.interfaces()) {
         found.push(Code::StrictReversePath.condition(
-            &name,
+            name,
             format!(
                 "{name} has a strict rp_filter, which drops clients whose route uses another device"
             ),

@@ -56,7 +56,7 @@ fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
         if policy.node_ports(address).is_none() {
             let node = text(&node["metadata"]["name"]);
             findings.push(Code::WouldDiffer.condition(
-                &pool,
+                pool,
                 format!(
                     "pool {pool} contains {address} of node {node}, which a Service would lose"
                 ),
