@@ -88,7 +88,7 @@ struct Arguments {
 }
 
 /// Section names, in execution order.
-const SECTIONS: [&str; 22] = [
+const SECTIONS: [&str; 23] = [
     "packets",
     "profile",
     "verifier",
@@ -102,6 +102,7 @@ const SECTIONS: [&str; 22] = [
     "services",
     "changes",
     "kubeProxy",
+    "scaling",
     "refusals",
     "egress",
     "routers",
@@ -114,12 +115,13 @@ const SECTIONS: [&str; 22] = [
 ];
 
 /// Slow sections, which run only when named.
-const LONG: [&str; 13] = [
+const LONG: [&str; 14] = [
     "egress",
     "failover",
     "services",
     "changes",
     "kubeProxy",
+    "scaling",
     "refusals",
     "routers",
     "memory",
@@ -184,7 +186,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 22] = [
+    let sections: [(&str, &dyn Fn() -> Section); 23] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -197,7 +199,16 @@ fn measure(arguments: &Arguments) {
         ("failover", &|| if arguments.kubernetes { by_lease(quick) } else { failover(arguments) }),
         ("services", &|| services(arguments.only.as_deref(), arguments.peer.as_deref())),
         ("changes", &|| changes(quick)),
-        ("kubeProxy", &|| beside_kube_proxy(quick)),
+        ("kubeProxy", &|| Section {
+            key: "kubeProxy",
+            title: "nginx under wrk, beside kube-proxy".to_owned(),
+            rows: reason(kube_proxy::speed(quick)),
+        }),
+        ("scaling", &|| Section {
+            key: "scaling",
+            title: "Downloads from one VIP, with links of 100 Mbit/s".to_owned(),
+            rows: reason(kube_proxy::scaling()),
+        }),
         ("refusals", &|| Section {
             key: "refusals",
             title: "Stopping backends, at 200 new connections a second".to_owned(),
@@ -417,19 +428,6 @@ fn changes(quick: bool) -> Section {
         key: "changes",
         title: format!("From an EndpointSlice to packets, {changes} changes"),
         rows: reason(changes::measure(1000, changes)),
-    }
-}
-
-fn beside_kube_proxy(quick: bool) -> Section {
-    let plan = tcp::Plan::new(quick);
-    Section {
-        key: "kubeProxy",
-        title: format!(
-            "A Service of three Pods, beside kube-proxy: {} samples of {} ms each",
-            plan.samples,
-            plan.each.as_millis()
-        ),
-        rows: reason(kube_proxy::measure(&plan)),
     }
 }
 

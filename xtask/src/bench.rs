@@ -40,7 +40,7 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 10] = [
+const WITH_KUBERNETES: [&str; 11] = [
     "--kubernetes",
     "changes",
     "egress",
@@ -50,6 +50,7 @@ const WITH_KUBERNETES: [&str; 10] = [
     "metallb",
     "refusals",
     "routers",
+    "scaling",
     "services",
 ];
 
