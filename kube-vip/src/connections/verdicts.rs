@@ -62,6 +62,18 @@ impl Verdicts {
         merged
     }
 
+    /// A backend that joins a refusing frontend has no verdict yet. The others must not return meanwhile.
+    pub(super) fn following(mut self, previous: &Self) -> Self {
+        for port in &previous.refusing {
+            let all_refuse =
+                self.of(*port).all(|(_, verdict)| *verdict == Verdict::Fails(Fault::Refused));
+            if all_refuse && self.alarms.contains_key(port) {
+                self.refusing.insert(*port);
+            }
+        }
+        self
+    }
+
     /// The frontends whose clients fail, each with whether the cause lies on the clients' path.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = (Port, bool)> {
         self.alarms.iter().map(|(port, needs_trace)| (*port, *needs_trace))
@@ -136,9 +148,6 @@ impl Verdicts {
         } else {
             if self.refusing.contains(&port) {
                 let reserves = inputs.reserves(port);
-                if reserves.is_empty() {
-                    return None;
-                }
                 for (address, backend) in &mut backends {
                     backend.excluded &= !reserves.contains(address);
                     backend.excluded |= self.verdict(port, *address).is_some();

@@ -182,16 +182,16 @@ fn a_rolling_restart_of_two_servers_refuses_no_client() -> Result<()> {
     ];
 
     // With the check, the first server is still waiting for `rise` when the second stops.
-    for check in ["type: none", "type: tcp, period: 500ms, fall: 3, rise: 5"] {
+    for check in ["type: none", "type: tcp, period: 500ms, fall: 4, rise: 3"] {
         println!("{check}");
         let mut agent = start_agent(&lab, check, "")?;
         expect_reached(&lab, "n1")?;
         expect_reached(&lab, "x1")?;
 
         expect_no_refusal(lab.host("c1"), VIPS, || {
-            for (host, downtime) in [("n1", 2500), ("x1", 900)] {
+            for host in ["n1", "x1"] {
                 servers.remove(0);
-                sleep(Duration::from_millis(downtime));
+                sleep(Duration::from_millis(2500));
                 servers.push(Server::on_port(lab.host(host), BACKEND_PORT)?);
             }
             Ok(())
