@@ -85,7 +85,7 @@ fn longest_status(cluster: &mut Kubernetes, start: Instant) -> Result<Duration> 
 }
 
 /// Permanent entries do not count against the machine's neighbour table.
-fn add_neighbours(host: &Host) -> Result<()> {
+pub(crate) fn add_neighbours(host: &Host) -> Result<()> {
     let entries = (AGENTS + 1..=NODES).map(|number| {
         let ([.., high, low], address) = (number.to_be_bytes(), address(number));
         format!("neigh add {address} lladdr 02:79:0:0:{high:x}:{low:x} dev eth0 nud permanent\n")
@@ -114,7 +114,7 @@ fn cpu_with_heartbeats(cluster: &mut Kubernetes, nodes: [&str; 2]) -> Result<[f6
     Ok([0, 1].map(|index| (after[index] - before[index]).div_duration_f64(start.elapsed()) * 100.0))
 }
 
-fn node(number: usize) -> (String, Value) {
+pub(crate) fn node(number: usize) -> (String, Value) {
     let (name, created) = (format!("n{number}"), "2026-01-01T00:00:00Z");
     let object = json!({
         "apiVersion": "v1", "kind": "Node",

@@ -34,6 +34,7 @@ mod setup;
 mod streams;
 mod swaps;
 mod tcp;
+mod turnover;
 mod updates;
 mod verifier;
 mod vrrp;

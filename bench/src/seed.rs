@@ -40,10 +40,23 @@ pub(crate) fn store(host: &Host, objects: impl Iterator<Item = (String, Value)>)
         let [key, value] = [key, object.to_string()].map(|it| BASE64_STANDARD.encode(it));
         json!({"requestPut": {"key": key, "value": value}})
     };
-    let puts: Vec<Value> = objects.map(put).collect();
+    commit(host, &Vec::from_iter(objects.map(put)))
+}
+
+pub(crate) fn delete(host: &Host, keys: impl Iterator<Item = String>) -> Result<()> {
+    let deletions =
+        keys.map(|key| json!({"requestDeleteRange": {"key": BASE64_STANDARD.encode(key)}}));
+    commit(host, &Vec::from_iter(deletions))
+}
+
+pub(crate) fn delete_services(host: &Host, numbers: Range<usize>) -> Result<()> {
+    delete(host, numbers.flat_map(|number| objects(number, &[])).map(|(key, _)| key))
+}
+
+fn commit(host: &Host, operations: &[Value]) -> Result<()> {
     let file = host.directory().join("transaction");
-    for puts in puts.chunks(BATCH) {
-        fs::write(&file, json!({"success": puts}).to_string()).context("writing a transaction")?;
+    for batch in operations.chunks(BATCH) {
+        fs::write(&file, json!({"success": batch}).to_string()).context("writing a transaction")?;
         let data = format!("@{}", file.display());
         host.run(&[
             "curl",

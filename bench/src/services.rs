@@ -14,7 +14,7 @@ use lab::{
 use crate::container::Container;
 use crate::failover::milliseconds;
 use crate::report::Row;
-use crate::{background, churn, large_cluster, overflow, plan, progress, seed};
+use crate::{background, churn, large_cluster, overflow, plan, progress, seed, turnover};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -152,6 +152,9 @@ pub(crate) fn measure(only: Option<&str>, peer: Option<&Path>) -> Result<Vec<Row
     }
     if only == Some(large_cluster::NAME) {
         rows.extend(large_cluster::measure()?);
+    }
+    if only == Some(turnover::NAME) {
+        rows.extend(turnover::measure()?);
     }
     if only == Some(background::NAME) {
         rows.extend(background::measure()?);
