@@ -30,14 +30,15 @@ impl Fingerprint {
         Ok(())
     }
 
-    /// Adds every file below a directory, except hidden ones and `target`.
+    /// Adds every file below a directory, except hidden ones, Markdown and `target`.
     pub(crate) fn tree(&mut self, name: &str, dir: &Path) -> Result<()> {
         let entries =
             dir.read_dir().with_context(|| format!("failed to read {}", dir.display()))?;
         for entry in entries {
             let entry = entry?;
             let file_name = entry.file_name().to_string_lossy().into_owned();
-            if file_name.starts_with('.') || file_name == "target" {
+            let is_markdown = entry.path().extension().is_some_and(|extension| extension == "md");
+            if is_markdown || file_name.starts_with('.') || file_name == "target" {
                 continue;
             }
             let name = format!("{name}/{file_name}");
