@@ -359,3 +359,28 @@ fn flows_of_a_backend_that_is_gone_for_too_long_are_reset() {
         }
     }
 }
+
+#[test]
+fn a_removed_pod_stays_in_the_maps_only_while_it_has_connections() {
+    let connected = At::Pod(1);
+    let mut kernel = Kernel::owning(&held(everywhere(&[connected])));
+    for v6 in FAMILIES {
+        establish(&mut kernel, v6, connected);
+    }
+
+    for generation in 1..=40 {
+        let pods: Vec<_> = (0..10).map(|pod| At::Pod(10 * generation + pod)).collect();
+        kernel.apply(&held(everywhere(&pods)));
+    }
+
+    let addresses = kernel.object.maps.vips.keys().count();
+    assert!(addresses < 200, "{addresses} of 800 addresses remain");
+    for v6 in FAMILIES {
+        let more = ack(v6, 5);
+        let received = delivered(&more, connected);
+        kernel.xdp(&more.frame()).passed(&received.frame(), &[]);
+
+        let (_, reply) = kernel.run_egress(&answer(&received, ACK).frame());
+        assert_eq!(reply, answer(&more, ACK).frame());
+    }
+}

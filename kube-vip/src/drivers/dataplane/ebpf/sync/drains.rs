@@ -53,6 +53,10 @@ impl Drains {
         }
     }
 
+    pub(super) fn forget(&mut self, backend: &TransportAddr) {
+        self.started.remove(backend);
+    }
+
     /// Deletes the flows of backends whose drain has timed out, so that their next segment is reset.
     pub(super) fn expire(&mut self, maps: &Maps, desired: &DataPlane) -> Result<(), SysError> {
         let Some(limit) = desired.drain_timeout else {
@@ -93,6 +97,6 @@ fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), S
     Ok(())
 }
 
-fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
+pub(super) fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
     (address, port, protocol_of(protocol as u16))
 }

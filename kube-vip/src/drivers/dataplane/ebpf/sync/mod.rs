@@ -14,6 +14,7 @@ mod delta;
 mod drains;
 mod egress;
 mod far_nodes;
+mod former_backends;
 mod frontends;
 mod inherited_flows;
 mod inherited_hops;
@@ -150,6 +151,8 @@ pub struct MapSync {
     /// Current and former local backends. Connections to a removed backend continue, so its replies must still be
     /// rewritten.
     served: BTreeSet<TransportAddr>,
+    /// The size of `served` at which its unused entries are removed.
+    sweep_at: usize,
     adoption: Adoption,
     drains: Drains,
     replaced: Replaced,
@@ -249,6 +252,7 @@ impl MapSync {
             leases: Ids::new(0, LEASES as u32),
             leftover_leases: BTreeMap::new(),
             served: BTreeSet::new(),
+            sweep_at: former_backends::SWEEP_AFTER,
             adoption: Adoption::default(),
             drains: Drains::default(),
             replaced: Replaced::default(),
@@ -396,6 +400,7 @@ impl MapSync {
         let new_ports = changed.filter(|port| !self.ports.contains_key(port));
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.removed_ports)?;
 
+        self.sweep_former_backends(maps, desired);
         let mut local = local_backends(&delta.changed);
         local.extend(&self.adoption.ports);
         self.assign_lease_indices(addresses, desired)?;

@@ -1,0 +1,88 @@
+//! Forgets the removed local backends that have no connection left.
+//!
+//! Each has an entry in `VIPS`. Where Pods get ever new addresses, as with IPv6, they would fill that map.
+
+use std::collections::BTreeSet;
+
+use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6, is_forgotten};
+use tracing::warn;
+
+use super::MapSync;
+use super::drains::server;
+use crate::config::TransportAddr;
+use crate::drivers::dataplane::ebpf::clock;
+use crate::drivers::dataplane::ebpf::maps::Maps;
+use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6};
+use crate::drivers::dataplane::ebpf::sys::SysError;
+use crate::plan::DataPlane;
+
+/// A sweep reads all flows, so it waits for this many new local backends.
+pub(super) const SWEEP_AFTER: usize = 256;
+
+impl MapSync {
+    /// Takes effect with the next update of `VIPS`.
+    pub(super) fn sweep_former_backends(&mut self, maps: &Maps, desired: &DataPlane) {
+        if self.served.len() < self.sweep_at {
+            return;
+        }
+
+        let mut former = BTreeSet::new();
+        for backend @ (address, ..) in &self.served {
+            // A VIP stands for the service proxy, whose connections may have no records.
+            if self.backends.get(backend).is_none() && !desired.vips.contains_key(address) {
+                former.insert(*backend);
+            }
+        }
+
+        match without_flows(maps, former) {
+            Ok(unused) => self.forget_backends(&unused),
+            Err(error) => warn!(%error, "failed to read the flow maps; keeping removed backends"),
+        }
+        self.sweep_at = self.served.len() + SWEEP_AFTER;
+    }
+
+    fn forget_backends(&mut self, backends: &BTreeSet<TransportAddr>) {
+        for backend in backends {
+            self.served.remove(backend);
+            self.drains.forget(backend);
+        }
+
+        if !backends.is_empty() {
+            self.applied_vips = None;
+        }
+    }
+}
+
+fn without_flows(
+    maps: &Maps,
+    mut backends: BTreeSet<TransportAddr>,
+) -> Result<BTreeSet<TransportAddr>, SysError> {
+    if backends.is_empty() {
+        return Ok(backends);
+    }
+
+    let tables = &maps.flow_tables;
+    let now = clock::seconds();
+
+    // In this order, a flow whose handshake completes meanwhile is not missed.
+    for table in [tables.half_open::<V4>(), tables.established::<V4>()] {
+        table.read_batches(|keys: &[Tuple4], values: &[Endpoint4]| {
+            for (tuple, flow) in keys.iter().zip(values) {
+                if !is_forgotten(flow.flags, flow.stamp, now) {
+                    backends.remove(&server(tuple.protocol, flow.address.into(), flow.port));
+                }
+            }
+        })?;
+    }
+
+    for table in [tables.half_open::<V6>(), tables.established::<V6>()] {
+        table.read_batches(|keys: &[Tuple6], values: &[Endpoint6]| {
+            for (tuple, flow) in keys.iter().zip(values) {
+                if !is_forgotten(flow.flags, flow.stamp, now) {
+                    backends.remove(&server(tuple.protocol, flow.address.into(), flow.port));
+                }
+            }
+        })?;
+    }
+    Ok(backends)
+}
