@@ -67,8 +67,9 @@ fn released_program() -> Result<PathBuf> {
 }
 
 fn wait_for_hook(agent: &mut Agent, hook: &str, reason: &str) -> Result<()> {
-    let status =
-        agent.wait_until(hook, |it| it["uplinks"][0]["xdp"] == hook && it["ready"] == true)?;
+    let status = agent.wait_until(hook, |status| {
+        status["uplinks"][0]["xdp"] == hook && super::has_applied_its_plan(status)
+    })?;
     let uplink = &status["uplinks"][0];
     ensure!(uplink["reason"].as_str().unwrap_or_default().contains(reason), "{uplink}");
     Ok(())

@@ -124,7 +124,7 @@ fn no_uplink_keeps_native_xdp_if_one_lacks_it() -> Result<()> {
     config.interface = "tap0,vx0";
     agent.rewrite(&config)?;
     let both = |status: &Value| {
-        (0..2).all(|at| status["uplinks"][at]["xdp"] == "tc") && status["ready"] == true
+        (0..2).all(|at| status["uplinks"][at]["xdp"] == "tc") && super::has_applied_its_plan(status)
     };
     let status = agent.wait_until("TC", both)?;
     let reason = text(&status["uplinks"][0]["reason"], "reason")?;
