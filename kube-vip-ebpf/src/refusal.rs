@@ -86,6 +86,7 @@ fn notify(event: &mut Event) {
         event.time = now;
         event.kind = REFUSAL_WITHHELD;
         // The agent also reads the counts periodically.
+        #[expect(clippy::needless_borrows_for_generic_args, reason = "a copy would need stack")]
         let _ = EVENTS.output(&*event, 0);
     }
 }

@@ -191,7 +191,5 @@ fn flooded() -> Action {
 /// Swaps the source and destination MAC addresses.
 #[inline(always)]
 fn turn(ethernet: &mut EthHdr) {
-    let source = ethernet.src_addr;
-    ethernet.src_addr = ethernet.dst_addr;
-    ethernet.dst_addr = source;
+    (ethernet.src_addr, ethernet.dst_addr) = (ethernet.dst_addr, ethernet.src_addr);
 }
