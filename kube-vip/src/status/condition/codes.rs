@@ -211,9 +211,9 @@ codes! {
         /// A peer's programs or agent do not answer.
         PeerUnreachable(Peer, Warning, Degraded):
             "start its agent, and allow its peer port for UDP and TCP",
-        /// A connection to a peer's port times out.
+        /// A peer's port cannot be reached.
         PeerPortBlocked(PeerPort, Error, Degraded):
-            "open that port in the firewall",
+            "start that host, or open the port in its firewall",
         /// Connections are not copied to the peers, so a failover can end them.
         ReplicationFailed(Peer, Warning, Degraded):
             "kube-vip status -o wide",
@@ -276,7 +276,7 @@ codes! {
             "start the server, and open the port that is checked; if it answers and is no standby, compare its answer with `healthCheck`",
         /// There is no path to a backend.
         BackendUnreachable(Backend, Error, Fail):
-            "check that its host runs and is connected, and that an agent runs there",
+            "check that its host runs and is connected, and that its agent runs if it is a peer",
         /// A Pod is not ready.
         BackendNotServing(Backend, Error, Fail):
             "check its readiness probe",

@@ -141,3 +141,20 @@ fn with_a_running_agent() -> Result<()> {
         doctor.expect("configuration", "rejected").map(drop)
     })
 }
+
+#[test]
+fn a_leader_without_a_majority_is_not_ready() -> Result<()> {
+    electing(3)?.explain(|cluster| {
+        let status = cluster
+            .agents
+            .on("n1")
+            .wait_until("a leader", |status| status["quorum"]["leader"].is_string())?;
+        let leader = status["quorum"]["leader"].as_str().unwrap_or_default();
+        let agent = cluster.agents.on(leader);
+
+        with_rule(cluster.lab.host(leader), "meta l4proto tcp drop", || {
+            Ok(agent.wait_until("unreadiness", |status| status["ready"] == false)?.to_string())
+        })?;
+        agent.wait_ready().map(drop)
+    })
+}
