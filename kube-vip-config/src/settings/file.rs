@@ -173,7 +173,8 @@ fn router(entries: &[Entry]) -> Result<String, String> {
             (key, Value::Map(_)) => {
                 return Err(format!("{key}: expected a single value, found a map"));
             }
-            ("multiHop" | "bfd", Value::Text(text)) => {
+            ("bfd", _) => router_bfd(value)?,
+            ("multiHop", Value::Text(text)) => {
                 words::yes_or_no(text).map_or_else(|| text.clone(), |is_on| is_on.to_string())
             }
             _ => word(value)?,
@@ -198,4 +199,19 @@ fn router_options(entries: &[Entry]) -> Result<String, String> {
         options.push(format!("{key}={text}"));
     }
     Ok(options.join(";"))
+}
+
+/// Anything but a switch or timers would be read as the end of the last option, which may contain colons.
+fn router_bfd(node: &Node) -> Result<String, String> {
+    let text = word(node)?;
+    if text.is_empty() || text.contains(';') {
+        return Ok(text);
+    }
+
+    match words::yes_or_no(&text).or_else(|| words::boolean(&text)) {
+        Some(is_on) => Ok(is_on.to_string()),
+        None => {
+            Err(format!("bfd: {} is invalid: expected true, false or true;300;300;3", quote(&text)))
+        }
+    }
 }

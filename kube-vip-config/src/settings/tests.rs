@@ -222,6 +222,19 @@ fn misspelt_names_get_a_suggestion() {
 }
 
 #[test]
+fn a_routers_bfd_value_never_extends_a_community() {
+    let [on, invalid] = [1, 300].map(|bfd| {
+        let router =
+            format!("address: 10.0.0.2, as: 1, options: {{communities: '1:2'}}, bfd: {bfd}");
+        let file = File::parse("f", &format!("bgpConfig: {{peers: [{{{router}}}]}}"));
+        resolve(&Words::new(), &Words::new(), Some(&file))
+    });
+
+    assert_eq!(on.text("bgp_peers"), "10.0.0.2:1::::communities=1:2:true");
+    assert!(said(&invalid.problems).concat().contains("bfd: \"300\" is invalid"));
+}
+
+#[test]
 fn a_file_is_yaml_or_json_with_keys_in_any_case() {
     let yaml = "\
 EnableArp: yes
