@@ -106,11 +106,12 @@ impl Agent {
         }
 
         // Stop probes and release locks first, because the last API writes may take a second.
-        drop((self.sources, self.http, self.configs, self.heartbeat));
+        let checks = self.sources.into_checks();
+        drop((self.http, self.configs, self.heartbeat));
 
         let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
-        tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)));
+        tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)), checks.finish());
     }
 }
 

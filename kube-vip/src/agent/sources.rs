@@ -227,6 +227,11 @@ impl Sources {
         self.checks.set(&plan::checks(config), &Verdicts::new());
     }
 
+    /// Stops all observers but the health checks.
+    pub(super) fn into_checks(self) -> Checks {
+        self.checks
+    }
+
     pub(super) fn save_verdicts(&mut self) {
         self.saved_verdicts.update(&self.health.borrow());
     }

@@ -22,10 +22,11 @@ mod threshold;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub(crate) use self::connect::half_open;
 #[cfg(feature = "testing")]
@@ -39,6 +40,9 @@ use crate::view::{Check, Health};
 /// once, probes are delayed.
 const MAX_CONCURRENT_PROBES: usize = 512;
 
+/// How long a shutdown waits for the probes in progress.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The current result of each health check.
 pub type Healths = BTreeMap<Check, Health>;
 
@@ -51,13 +55,20 @@ pub fn follow(wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healt
 pub(crate) struct Checks {
     healths: watch::Sender<Healths>,
     slots: Arc<Semaphore>,
+    /// Each probe holds a read lock.
+    in_progress: Arc<RwLock<()>>,
     tasks: BTreeMap<Check, AbortHandle>,
 }
 
 impl Default for Checks {
     fn default() -> Self {
         let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
-        Self { healths: watch::Sender::default(), slots, tasks: BTreeMap::new() }
+        Self {
+            healths: watch::Sender::default(),
+            slots,
+            in_progress: Arc::default(),
+            tasks: BTreeMap::new(),
+        }
     }
 }
 
@@ -78,6 +89,13 @@ impl Checks {
             }
         });
         receiver
+    }
+
+    /// Stops after the probes in progress, because servers log a connection that breaks off.
+    pub(crate) async fn finish(self) {
+        let in_progress = Arc::clone(&self.in_progress);
+        let _blocks_new_probes = timeout(FINISH_TIMEOUT, in_progress.write()).await;
+        drop(self);
     }
 
     /// Starts and stops tasks to match `wanted`. On return, each check has a state.
@@ -115,6 +133,7 @@ impl Checks {
                     position,
                     self.healths.clone(),
                     Arc::clone(&self.slots),
+                    Arc::clone(&self.in_progress),
                 );
                 self.tasks.insert(check.clone(), tokio::spawn(task).abort_handle());
                 healths.insert(check.clone(), health);

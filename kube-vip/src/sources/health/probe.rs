@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kube_vip_kubernetes::client::Readiness;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::databases::{self, TlsChoice};
@@ -44,6 +45,7 @@ pub(crate) struct Prober {
     tls_choice: Option<TlsChoice>,
     mysql_user: databases::mysql::UnknownUser,
     held: Option<Stream>,
+    closing: Option<JoinHandle<()>>,
     api_server: Option<Readiness>,
 }
 
@@ -63,6 +65,7 @@ impl Prober {
             tls_choice: has_choice.then(TlsChoice::default),
             mysql_user: databases::mysql::UnknownUser::default(),
             held: None,
+            closing: None,
             api_server: api_server::readiness(check),
         }
     }
@@ -80,6 +83,16 @@ impl Prober {
         let mut rest = [0; 1024];
         while held.read(&mut rest).await.is_ok_and(|length| length > 0) {}
         self.held = None;
+    }
+
+    /// Drops `guard` once the last probe's connection is closed.
+    pub(super) fn hold_until_closed(&mut self, guard: impl Send + 'static) {
+        let Some(closing) = self.closing.take() else { return };
+
+        tokio::spawn(async move {
+            let _ = closing.await;
+            drop(guard);
+        });
     }
 
     pub(crate) async fn probe(&mut self) -> Outcome {
@@ -209,7 +222,7 @@ impl Prober {
 
         // A web server closes first, and may take a half-close for an abort.
         let says_goodbye = how.probe == Probe::Tcp && self.tls.is_some();
-        tokio::spawn(stream::close(stream, says_goodbye));
+        self.closing = Some(tokio::spawn(stream::close(stream, says_goodbye)));
     }
 
     fn failure(&self, stage: &str, error: &io::Error) -> Outcome {

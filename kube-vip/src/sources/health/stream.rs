@@ -13,7 +13,11 @@ use tokio_rustls::rustls::{self, ClientConfig};
 use super::dialogue::read_until;
 use crate::view::Check;
 
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
+/// For a server that may be waiting for another request.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// For a server that has seen the end of the stream, and so closes once it has finished.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) type Stream = Box<dyn Connection>;
 
@@ -60,5 +64,7 @@ pub(super) async fn close(mut stream: Stream, says_goodbye: bool) {
         }
         read_until(&mut stream, &mut Vec::new(), |_| false).await
     };
-    let _ = timeout(CLOSE_TIMEOUT, closed).await;
+
+    let limit = if says_goodbye { CLOSE_TIMEOUT } else { IDLE_TIMEOUT };
+    let _ = timeout(limit, closed).await;
 }

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -27,6 +27,7 @@ pub(super) async fn run(
     position: u32,
     healths: watch::Sender<Healths>,
     slots: Arc<Semaphore>,
+    in_progress: Arc<RwLock<()>>,
 ) {
     let (how, mut prober) = (&check.how, Prober::new(&check));
     let first = Instant::now() + if how.held { phase(how.period) } else { STAGGER * position };
@@ -45,8 +46,16 @@ pub(super) async fn run(
             pace.reset_backoff();
         }
         let Ok(_permit) = slots.acquire().await else { return };
-        let (started, was_held) = (Instant::now(), prober.has_open_connection());
+
+        // A shutdown waits only for the probes that are expected to end soon.
+        let is_awaited = health.sure && health.error.is_none() && !how.held;
+        let guard = is_awaited.then_some(Arc::clone(&in_progress).read_owned().await);
+
+        let started = Instant::now();
+        let was_held = prober.has_open_connection();
         let outcome = prober.probe().await;
+        prober.hold_until_closed(guard);
+
         let is_refused = how.held && matches!(outcome, Outcome::Failed { is_refused: true, .. });
         // A server that is shutting down may accept one more connection and close it without responding. A periodic
         // probe can run into that before the loss of the held connection is noticed.

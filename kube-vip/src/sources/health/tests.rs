@@ -263,3 +263,24 @@ async fn editing_a_check_does_not_admit_a_backend_that_failed_it() {
     checks.set(&[edited.clone()].into(), &Verdicts::new());
     assert!(checks.subscribe().borrow()[&edited].is_pending());
 }
+
+#[tokio::test]
+async fn a_shutdown_waits_for_the_probe_in_progress() {
+    const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+    let (listener, address) = listener().await;
+    let mut check = check(address, get());
+    check.how.timeout = Duration::from_secs(20);
+    let mut checks = Checks::default();
+    checks.set(&[check].into(), &Verdicts::new());
+
+    let (mut first, _) = listener.accept().await.unwrap();
+    assert!(first.read(&mut [0; 1024]).await.unwrap() > 0);
+    first.write_all(ANSWER).await.unwrap();
+    let (mut second, _) = listener.accept().await.unwrap();
+    assert!(second.read(&mut [0; 1024]).await.unwrap() > 0);
+
+    let mut finished = std::pin::pin!(checks.finish());
+    assert!(futures_util::FutureExt::now_or_never(&mut finished).is_none());
+    second.write_all(ANSWER).await.unwrap();
+    finished.await;
+}
