@@ -118,7 +118,8 @@ pub struct DataPlane {
     pub hops: BTreeMap<String, NextHop>,
     /// Source ports for NAT from this host's own address.
     pub nat_ports: PortRange,
-    /// By NAT next hop, this host's addresses towards it, where they replace those of `localPeer`.
+    /// By NAT next hop, this host's addresses towards it, where they replace those of `localPeer`. One more entry has
+    /// those at which replies may still arrive.
     pub hop_sources: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Load-balanced ports. Unchanged frontends keep the same `Arc` across plans.
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,

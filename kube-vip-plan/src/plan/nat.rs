@@ -10,7 +10,10 @@ use super::nodes::{mtu, primary_address, unresolved_error};
 use super::peers::unusable;
 use super::{ForwardingPath, HopKind, NextHop, nodes, uplinks};
 use crate::config::{Config, Forwarding, LoadBalancer, NatSource, Peer, is_link_local};
-use crate::view::{Hop, IpForwarding, View};
+use crate::view::{Hop, IpForwarding, Link, View};
+
+/// The key of the source addresses that open flows may use, whichever next hops are known.
+const ANY_HOP: &str = " any";
 
 /// Whether NAT uses the host's address and `natPorts`. Frontends on host addresses must, because the kernel may use
 /// any other port.
@@ -73,22 +76,32 @@ pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
         {
             sources.entry(name(&hop)).or_default().insert(source);
         }
+
+        // After an outage, replies arrive before the next hop is resolved again. The kernel would reset them.
+        for link in view.uplinks() {
+            if let Some(source) = source_on(view, link, address) {
+                sources.entry(ANY_HOP.to_owned()).or_default().insert(source);
+            }
+        }
     }
     sources
 }
 
-/// The outgoing interface's address, unless `localPeer`'s is as close to the next hop.
 fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
+    source_on(view, view.link_by_index(hop.interface)?, backend)
+}
+
+/// The link's address, unless `localPeer`'s is as close to the next hop.
+fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
     let config = &view.config;
     if config.routing.is_some() {
         return None;
     }
 
-    let next = match view.hops.get(&backend)? {
-        Hop::Routed { gateway, .. } => *gateway,
+    let next = match view.hops.get(&backend) {
+        Some(Hop::Routed { gateway, .. }) => *gateway,
         _ => backend,
     };
-    let link = view.link_by_index(hop.interface)?;
     let candidates = link.addresses.iter().filter(|net| {
         let own = net.addr();
         own.is_ipv4() == backend.is_ipv4() && !is_link_local(own) && !config.vips.contains(&own)

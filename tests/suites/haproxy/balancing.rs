@@ -73,6 +73,37 @@ fn backends_on_a_second_network_need_no_route_to_the_clients() -> Result<()> {
 }
 
 #[test]
+fn connections_outlast_an_outage_of_the_second_network() -> Result<()> {
+    let lab = lab()?;
+    lab.side_network(&["n1", "x1"])?;
+    let [c1, n1, x1] = ["c1", "n1", "x1"].map(|name| lab.host(name));
+    let [backend, _] = x1.side_addresses();
+    let _server = Server::start(x1, &[(backend, 80).into()])?;
+
+    let balancer = format!("{{port: 80, bindToVip: true, backends: [{{address: {backend}}}]}}");
+    let mut agent = Agent::start_with(n1, &file(&balancer))?;
+
+    for (host, link) in [(lab.wire(), "n1side"), (n1, "eth1")] {
+        expect_served(c1, (VIPS[0], 80), &["x1"])?;
+        let mut connection = Connection::open(c1, (VIPS[0], 80).into())?;
+        connection.who()?;
+
+        host.shell(&format!("ip link set {link} down"))?;
+        agent.wait_until("the loss of the path", |status| {
+            status["frontends"][0]["backends"][0]["way"] == "none"
+        })?;
+
+        // The reply arrives before the agent has noticed the link's return.
+        agent.process().freeze()?;
+        host.shell(&format!("ip link set {link} up"))?;
+        let reply = connection.who();
+        agent.process().thaw()?;
+        reply.with_context(|| format!("after {link} was down:\n{}", agent.log()))?;
+    }
+    Ok(())
+}
+
+#[test]
 fn names_slow_start_and_addresses_change_at_run_time() -> Result<()> {
     let lab = lab()?;
     let _servers = servers(&lab)?;

@@ -34,11 +34,9 @@ pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
     }));
     let mut needs_ports = config.features.host.has_auto_nat_ports;
     for (index, backend) in distant.iter().filter(|_| !others.is_empty()) {
-        let source = source_for(*backend).filter(|source| source != backend);
-        let has_source = |link: &Link| link.addresses.iter().any(|net| Some(net.addr()) == source);
-        let Some((name, _)) = others.iter().find(|(_, link)| has_source(link)) else { continue };
+        let Some(name) = link_to(*backend, &others) else { continue };
         if !config.uplinks.contains(name) {
-            config.uplinks.push((*name).clone());
+            config.uplinks.push(name.clone());
         }
         (config.load_balancers[*index].nat_source, needs_ports) = (NatSource::Node, true);
     }
@@ -47,6 +45,28 @@ pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
         std::sync::Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
     }
     !distant.is_empty()
+}
+
+/// The name of the link that leads to a backend, or will when it is up again.
+fn link_to<'a>(backend: IpAddr, links: &[(&'a String, &Link)]) -> Option<&'a String> {
+    let source = source_for(backend);
+    if source == Some(backend) {
+        return None;
+    }
+
+    for (name, link) in links {
+        if link.addresses.iter().any(|net| Some(net.addr()) == source) {
+            return Some(name);
+        }
+    }
+
+    // A link that is down has lost its routes, but its open connections still need the programs.
+    for (name, link) in links {
+        if !link.carrier && link.addresses.iter().any(|net| net.contains(&backend)) {
+            return Some(name);
+        }
+    }
+    None
 }
 
 /// Whether a link leads to other hosts, and not only to local containers or virtual machines.
