@@ -51,15 +51,15 @@ pub(super) async fn probe(
         inputs.may_exclude(port) && inputs.backends(port).len() + inputs.reserves(port).len() > 1;
     let result = match port {
         Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
-            match tcp(backend.address, Some(vip.ip()), is_urgent).await {
-                Err(error)
-                    if is_unreachable_error(&error)
-                        && accepts_connection(backend.address).await =>
-                {
+            let mut result = tcp(backend.address, Some(vip.ip()), is_urgent).await;
+            if is_silent(&result) && accepts_connection(backend.address).await {
+                // In its first second, an owner drops replies to the VIP, whose NAT flows may be in replication.
+                result = tcp(backend.address, Some(vip.ip()), is_urgent).await;
+                if is_silent(&result) {
                     return Err(Fault::IgnoresVip);
                 }
-                result => result,
             }
+            result
         }
         Port::Tcp(_) => tcp(backend.address, None, is_urgent).await,
         Port::Udp(_) => udp(backend.address, is_suspect).await,
@@ -77,6 +77,10 @@ pub(super) async fn probe(
         // A shortage on this host says nothing about the backend.
         _ => Ok(()),
     }
+}
+
+fn is_silent(result: &io::Result<()>) -> bool {
+    result.as_ref().is_err_and(is_unreachable_error)
 }
 
 fn is_unreachable_error(error: &io::Error) -> bool {
@@ -127,7 +131,7 @@ pub(super) async fn behind_proxy(
     }
     let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None, false)).collect();
     let results = by_node.into_values().zip(join_all(probes).await);
-    let silent = results.filter(|(_, result)| result.as_ref().is_err_and(is_unreachable_error));
+    let silent = results.filter(|(_, result)| is_silent(result));
     Evidence { unreachable: silent.map(|(pod, _)| pod).collect(), ..verdict.into() }
 }
 

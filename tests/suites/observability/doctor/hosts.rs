@@ -1,10 +1,12 @@
 //! Faults of plain hosts and their network.
 
+use std::fmt::Write as _;
 use std::fs;
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Config, Foreign, Host, Lab, SECRET, Server, by_quorum, electing, web,
+    Agent, BACKEND_PORT, Balancer, Config, Foreign, Host, Lab, SECRET, Server, Topology, Transport,
+    backends, by_quorum, electing, web,
 };
 
 use super::Doctor;
@@ -157,4 +159,32 @@ fn a_leader_without_a_majority_is_not_ready() -> Result<()> {
         })?;
         agent.wait_ready().map(drop)
     })
+}
+
+/// Starts a VRRP group on n1 and n2, with a backend on x1. n1 becomes the master.
+fn vrrp_pair(lab: &Lab) -> Result<[Agent; 2]> {
+    let backends = backends([lab.host("x1")], BACKEND_PORT);
+    let balancers = [Balancer::new("web", Transport::Tcp, 80, backends)];
+
+    let [master, backup] = [("n1", 200), ("n2", 100)].map(|(name, priority)| {
+        let mut config = Config::of(lab, lab.host(name), &balancers);
+        config.extra = format!("election: vrrp\nsecret: {SECRET}\nvrrp:\n");
+        for vip in lab::VIPS {
+            let _ = writeln!(config.extra, "- {{id: 1, vip: '{vip}', priority: {priority}}}");
+        }
+        Agent::start(lab.host(name), &config)
+    });
+    Ok([master?, backup?])
+}
+
+#[test]
+fn a_new_owner_does_not_blame_its_backends() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(2, 0)?.and("x1")?)?;
+    let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
+    let [mut master, _backup] = vrrp_pair(&lab)?;
+
+    master.wait_until("ownership", |status| status["vips"][0]["held"] == true)?;
+    let codes = Doctor::on(master.host()).codes()?;
+    ensure!(codes.iter().all(|code| code != "BackendIgnoresClients"), "{codes:?}");
+    Ok(())
 }

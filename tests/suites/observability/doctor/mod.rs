@@ -46,6 +46,17 @@ impl<'a> Doctor<'a> {
         Ok(findings)
     }
 
+    /// The codes of the warnings and errors.
+    fn codes(self) -> Result<Vec<String>> {
+        let mut codes = Vec::new();
+        for finding in self.findings()? {
+            if finding["severity"] != "note" {
+                codes.push(finding["code"].as_str().unwrap_or_default().to_owned());
+            }
+        }
+        Ok(codes)
+    }
+
     fn expect_healthy(self) -> Result<()> {
         self.expect_only(&[])
     }
