@@ -307,6 +307,14 @@ pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
         {
             // A frontend that fails open keeps its unhealthy backends ready.
             failures.push((address, Code::BackendUnhealthy, error));
+        } else if backend.agreed == Some(false)
+            && backend.health.as_ref().is_some_and(|health| health.up && health.error.is_none())
+        {
+            failures.push((
+                address,
+                Code::BackendDownElsewhere,
+                "up here, but down on other hosts",
+            ));
         }
     }
     backends(&frontend.name, &failures, frontend.backends.len())

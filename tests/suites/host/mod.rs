@@ -14,9 +14,11 @@ pub(crate) mod uplinks;
 
 /// Whether the agent is ready, or would be if its tap had a reader and so a carrier.
 fn has_applied_its_plan(status: &serde_json::Value) -> bool {
-    let mut notices = status["notices"].as_array().into_iter().flatten();
-    let lacks_only_a_carrier = status["warnings"] == serde_json::json!(["tap0 has no carrier"])
-        && notices.all(|notice| notice.to_string().contains("all backends are unhealthy"));
+    let lists = [&status["warnings"], &status["notices"]];
+    let messages = lists.into_iter().filter_map(serde_json::Value::as_array).flatten();
+    let lacks_only_a_carrier = messages
+        .filter(|message| !message.to_string().contains("all backends are unhealthy"))
+        .eq(["tap0 has no carrier"]);
 
     status["ready"] == true || lacks_only_a_carrier
 }

@@ -8,6 +8,7 @@ use tracing::{error, info, warn};
 
 use crate::agent::conflict_detection::ConflictDetector;
 use crate::agent::state::{Agent, Phase, State};
+use crate::agent::status::all_down_cause;
 use crate::drivers::Outcome;
 use crate::plan::{self, Desired, HeldAddress};
 use crate::view::{View, VipRole};
@@ -135,7 +136,7 @@ fn log_all_down(before: &Desired, now: &Desired) {
         let address = SocketAddr::new(*vip, *port);
 
         if frontend.all_down && !was_down {
-            warn!(frontend = %frontend.name, %address, "all backends are unhealthy; failing open");
+            warn!(frontend = %frontend.name, %address, "{}; failing open", all_down_cause(frontend));
         } else if !frontend.all_down && was_down {
             info!(frontend = %frontend.name, %address, "backends are healthy again");
         }

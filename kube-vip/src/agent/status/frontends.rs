@@ -39,18 +39,42 @@ pub(super) fn frontends<'a>(
     all
 }
 
-/// A note on a frontend whose backends all fail their checks.
+/// Describes a frontend whose backends all fail their checks.
 pub(super) fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
-    if !frontend.all_down {
+    let backends = &frontend.backends;
+    let effect = if frontend.all_down {
+        "failing open"
+    } else if !backends.is_empty() && backends.values().all(has_failed) {
+        "new connections fail"
+    } else {
         return None;
-    }
+    };
 
     let (vip, number, _) = *port;
     let address = SocketAddr::new(vip, number);
-    Some(format!("{} at {address}: all backends are unhealthy; failing open", frontend.name))
+    Some(format!("{} at {address}: {}; {effect}", frontend.name, all_down_cause(frontend)))
 }
 
-/// A note on a proxy whose backends all fail their checks.
+pub(in crate::agent) fn all_down_cause(frontend: &Frontend) -> &'static str {
+    if frontend.backends.values().any(is_down_only_elsewhere) {
+        "all backends are reported down, but this host reaches some"
+    } else {
+        "all backends are unhealthy"
+    }
+}
+
+fn has_failed(backend: &plan::Backend) -> bool {
+    let is_checked = backend.health.as_deref().is_some_and(|health| !health.is_pending());
+    is_checked && backend.excluded
+}
+
+fn is_down_only_elsewhere(backend: &plan::Backend) -> bool {
+    let health = backend.health.as_deref();
+    backend.agreed == Some(false)
+        && health.is_some_and(|health| health.up && health.error.is_none())
+}
+
+/// Describes a proxy whose backends all fail their checks.
 pub(super) fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
     let name = &proxy.name;
     if proxy.all_down {
@@ -243,6 +267,10 @@ fn backend_fault(
     } else {
         "reported down by the owner".to_owned()
     };
+
+    if is_down_only_elsewhere(backend) {
+        return Some((Code::BackendDownElsewhere, reason));
+    }
     Some((Code::BackendUnhealthy, reason))
 }
 

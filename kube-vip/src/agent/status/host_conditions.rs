@@ -66,7 +66,7 @@ impl HostConditions {
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
-        self.0.iter().filter(|condition| WARNINGS.contains(&condition.code)).map(text).collect()
+        self.0.iter().filter(|condition| is_warning(condition)).map(text).collect()
     }
 
     pub(super) fn notices(&self) -> Vec<String> {
@@ -176,7 +176,9 @@ impl HostConditions {
                      `port` is the API servers' port",
                     balancer.port
                 );
-                self.0.push(Code::AllBackendsDown.about(name, message));
+                // A local listener may serve the port.
+                let condition = Code::AllBackendsDown.about(name, message);
+                self.0.push(Condition { severity: Severity::Note, ..condition });
             }
         }
 
@@ -187,6 +189,13 @@ impl HostConditions {
         );
         self.add(Code::AllBackendsDown, desired.proxies.iter().filter_map(frontends::proxy_down));
     }
+}
+
+/// An outage of all backends is also a notice, where scripts look for it.
+fn is_warning(condition: &Condition) -> bool {
+    let is_outage =
+        condition.code == Code::AllBackendsDown && condition.severity == Severity::Error;
+    is_outage || WARNINGS.contains(&condition.code)
 }
 
 /// The message, with the remedy where a code always has its own.

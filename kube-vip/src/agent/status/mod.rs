@@ -15,6 +15,7 @@ mod vips;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) use self::conditions::add_conditions;
+pub(super) use self::frontends::all_down_cause;
 use self::frontends::{frontends, proxies};
 pub(super) use self::host_conditions::HostConditions;
 pub(super) use self::overview::overview;

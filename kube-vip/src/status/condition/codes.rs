@@ -274,6 +274,9 @@ codes! {
         /// A backend fails its health check, or a connection from `doctor`.
         BackendUnhealthy(Backend, Error, Fail):
             "start the server, and open the port that is checked; if it answers and is no standby, compare its answer with `healthCheck`",
+        /// A backend passes its check here, but fails it on the owner or on most hosts of a quorum.
+        BackendDownElsewhere(Backend, Error, Fail):
+            "run `kube-vip doctor` on the other hosts, the owner first, and check their links to the backend",
         /// There is no path to a backend.
         BackendUnreachable(Backend, Error, Fail):
             "check that its host runs and is connected, and that its agent runs if it is a peer",
@@ -293,8 +296,8 @@ codes! {
         HandshakesFail(Backend, Warning, MayFail):
             "`kube-vip capture` shows their packets",
         /// All backends of a port are down, so `allDown` applies.
-        AllBackendsDown(Other, Note, Fail):
-            "repair a backend",
+        AllBackendsDown(Other, Error, Fail):
+            "repair a backend, or the path to it",
         /// A backend's DNS name does not resolve.
         BackendNameNotFound(Backend, Warning, MayFail):
             "check the name with `getent hosts`",

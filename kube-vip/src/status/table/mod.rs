@@ -37,13 +37,16 @@ pub(crate) fn render_brief(status: &Status, omitted: Omitted, style: Style) -> S
     for warning in &status.warnings {
         let _ = writeln!(out, "{}: {}", not_ready("warning").paint(style), printable(warning));
     }
+
+    let mut notices = Vec::from_iter(&status.notices);
+    notices.retain(|notice| !status.warnings.contains(notice));
     if style.wide {
         counters(&mut out, status, style);
-        for notice in &status.notices {
+        for notice in notices {
             let _ = writeln!(out, "note: {}", printable(notice));
         }
-    } else if !status.notices.is_empty() {
-        let count = status.notices.len();
+    } else if !notices.is_empty() {
+        let count = notices.len();
         let s = if count == 1 { "" } else { "s" };
         let _ = writeln!(out, "{count} note{s}: kube-vip status -o wide");
     }
@@ -246,8 +249,10 @@ fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) ->
         ]);
     }
     let problem = backend.connections.problem.as_ref().map(|finding| &*finding.evidence);
+    let failed_check = backend.health.as_ref().filter(|health| !health.up);
+    let error = failed_check.and_then(|health| health.error.as_deref());
     let shared = backend.connections.shared.then_some("counts shared with other frontends");
-    row.push(Cell::plain(backend.reason.as_deref().or(problem).or(shared).unwrap_or("")));
+    row.push(Cell::plain(backend.reason.as_deref().or(problem).or(error).or(shared).unwrap_or("")));
     row
 }
 

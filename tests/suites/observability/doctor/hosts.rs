@@ -188,3 +188,22 @@ fn a_new_owner_does_not_blame_its_backends() -> Result<()> {
     ensure!(codes.iter().all(|code| code != "BackendIgnoresClients"), "{codes:?}");
     Ok(())
 }
+
+#[test]
+fn a_backup_names_the_owner_that_cannot_reach_the_backends() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(2, 0)?.and("x1")?)?;
+    let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
+    lab.cut("n1", "x1")?;
+    let [mut master, mut backup] = vrrp_pair(&lab)?;
+
+    backup.wait_until("a warning", |status| {
+        status["warnings"].to_string().contains("this host reaches some")
+    })?;
+    let fix = Doctor::on(backup.host()).expect("backend", "up here")?;
+    ensure!(fix.contains("the owner"), "{fix}");
+
+    master.wait_until("a warning", |status| {
+        status["warnings"].to_string().contains("new connections fail")
+    })?;
+    Ok(())
+}
