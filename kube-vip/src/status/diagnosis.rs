@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::condition::Effect;
 use super::{
     BackendState, Code, Condition, DataPlaneKind, EgressMode, FenceStrength, FrontendStatus, HOST,
-    ProxyStatus, ServiceStatus, SessionState, Severity, Status, VipStatus, XdpMode,
+    ProxyStatus, QuorumStatus, ServiceStatus, SessionState, Severity, Status, VipStatus, XdpMode,
 };
 use crate::features;
 
@@ -172,16 +172,18 @@ fn quorum(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     let Some(quorum) = &status.quorum else { return found };
 
-    if let Some(error) = &quorum.trouble {
-        found.push(Code::NoQuorum.about(HOST, error));
-    } else if quorum.leader.is_none() {
-        found.push(Code::NoLeader.about(HOST, "the quorum has no leader"));
-    }
-
+    found.extend(no_quorum(quorum));
     for vip in &quorum.differing {
         found.push(Code::VipsDiffer.about(vip, format!("{vip} is not configured on all hosts")));
     }
     found
+}
+
+fn no_quorum(quorum: &QuorumStatus) -> Option<Condition> {
+    if let Some(error) = &quorum.trouble {
+        return Some(Code::NoQuorum.about(HOST, error));
+    }
+    quorum.leader.is_none().then(|| Code::NoLeader.about(HOST, "this host reaches no leader"))
 }
 
 pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> Vec<Condition> {
@@ -216,6 +218,11 @@ pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
         status.vrrp.iter().any(|group| group.fault.is_some() && group.vips.contains(&vip.address));
     if !is_elected || is_shared || is_deaf || vip.owner.is_some() || vip.owned {
         return None;
+    }
+
+    // The majority may have an owner that this host cannot learn of.
+    if let Some(cause) = status.quorum.as_ref().and_then(no_quorum) {
+        return Some(cause);
     }
 
     let remedy = if status.quorum.is_some() || status.routing.is_some() {

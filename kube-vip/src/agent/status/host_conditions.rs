@@ -1,8 +1,6 @@
 //! The conditions of the host as a whole. They decide its readiness, and are the status's warnings and notices.
 
-use kube_vip_quorum::node::{NodeStatus, Role};
-
-use super::{frontends, peers};
+use super::{frontends, peers, quorum};
 use crate::agent::kubernetes::api;
 use crate::agent::state::State;
 use crate::config::NoticeKind;
@@ -93,9 +91,8 @@ impl HostConditions {
     }
 
     fn add_election(&mut self, state: &State) {
-        if let Some(quorum) = &state.quorum {
-            self.add(Code::NoQuorum, &quorum.trouble);
-            self.add(Code::NoQuorum, lost_majority(state, quorum));
+        if let Some(node) = &state.quorum {
+            self.add(Code::NoQuorum, quorum::error(node));
             self.add(Code::WeakFence, unfenced(state));
         }
 
@@ -232,13 +229,4 @@ fn unfenced(state: &State) -> Option<String> {
          agent hangs; fencing requires eBPF (capabilities BPF and PERFMON) or nftables{}",
         reason.unwrap_or_default()
     ))
-}
-
-/// A Raft leader that is cut off keeps its role until it hears of a later term.
-fn lost_majority(state: &State, quorum: &NodeStatus) -> Option<&'static str> {
-    let owns_a_vip = state.desired.dataplane.vips.values().any(|vip| vip.grant.is_some());
-    if quorum.role != Role::Leader || quorum.agreeing || owns_a_vip {
-        return None;
-    }
-    Some("this host was the leader, but reaches no majority; the others may have a new one")
 }

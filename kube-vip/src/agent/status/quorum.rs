@@ -40,8 +40,24 @@ pub(in crate::agent) fn of_witness(
     }
 }
 
+/// Whether this member has lost touch with the majority, so that the leader and owners it knows may be outdated.
+pub(super) fn is_cut_off(status: &node::NodeStatus) -> bool {
+    status.role != node::Role::Outside && !status.agreeing && status.holding.is_empty()
+}
+
+/// Why this host is in no working quorum.
+pub(super) fn error(status: &node::NodeStatus) -> Option<&str> {
+    // A Raft leader keeps its role until it hears of a later term.
+    if status.trouble.is_none() && status.role == node::Role::Leader && is_cut_off(status) {
+        return Some(
+            "this host was the leader, but reaches no majority; the others may have a new one",
+        );
+    }
+    status.trouble.as_deref()
+}
+
 pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
-    QuorumStatus {
+    let mut quorum = QuorumStatus {
         role: role(status.role),
         term: status.term,
         leader: status.leader.clone(),
@@ -49,7 +65,23 @@ pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
         changing: status.changing,
         differing: status.differing.clone(),
         strangers: status.strangers.clone(),
-        trouble: status.trouble.clone(),
+        trouble: error(status).map(str::to_owned),
+    };
+
+    if is_cut_off(status) {
+        forget_leader(&mut quorum);
+    }
+    quorum
+}
+
+fn forget_leader(quorum: &mut QuorumStatus) {
+    quorum.leader = None;
+
+    let roles = quorum.hosts.iter_mut().map(|host| &mut host.role);
+    for role in roles.chain([&mut quorum.role]) {
+        if *role == QuorumRole::Leader {
+            *role = QuorumRole::Voter;
+        }
     }
 }
 

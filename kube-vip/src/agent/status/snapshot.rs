@@ -9,7 +9,7 @@ use kube_vip_kubernetes::pools::Obstacles;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{HostConditions, conflicts, parts, summary};
+use super::{HostConditions, conflicts, parts, quorum, summary};
 use crate::agent::state::State;
 use crate::config::Config;
 use crate::connections::Monitor;
@@ -46,6 +46,8 @@ pub(in crate::agent) struct Snapshot {
     pub(super) announce_error: Option<String>,
     pub(super) fence: Fence,
     pub(super) is_fenced: bool,
+    /// The quorum may have chosen other owners than the plan has.
+    pub(super) is_cut_off: bool,
     pub(super) has_programs: bool,
     pub(super) balancer: Balancer,
     pub(super) traffic: TrafficReader,
@@ -84,6 +86,7 @@ impl Snapshot {
             announce_error: state.drivers.announce_error(),
             fence: dataplane.fence(),
             is_fenced: state.is_fenced(),
+            is_cut_off: state.quorum.as_ref().is_some_and(quorum::is_cut_off),
             has_programs: dataplane.unavailable.is_none(),
             balancer: dataplane.balancer(),
             traffic: dataplane.traffic(),

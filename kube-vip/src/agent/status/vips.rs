@@ -28,13 +28,14 @@ fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStat
 
     let tunnel = snapshot.config.tunnel(address).map(|tunnel| &tunnel.name);
     let interface = tunnel.or(snapshot.config.interface_of(address));
+    let owner = if snapshot.is_cut_off { None } else { vip.owner };
     let Changes { transitions, takeovers } = snapshot.owners.changes(address);
 
     VipStatus {
         address: *address,
         // Without a fence, the kernel holds no lease.
         owned: vip.grant.is_some() && (lease.is_some() || !snapshot.is_fenced),
-        owner: vip.owner.map(|owner| owner.to_string()),
+        owner: owner.map(|owner| owner.to_string()),
         held: vip.held,
         unassigned: plan::is_unassigned(&snapshot.view, address),
         interface: interface.map_or("none", String::as_str).to_owned(),

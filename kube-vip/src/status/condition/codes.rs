@@ -228,10 +228,10 @@ codes! {
             "give all hosts the network's MTU",
         /// This host is in no working quorum.
         NoQuorum(Quorum, Error, Fail):
-            "start a majority of the hosts, with the same secret; `kube-vip peers list` shows them",
-        /// The quorum is electing a leader.
+            "start and connect a majority of the hosts, with the same secret; `kube-vip peers list` shows them",
+        /// The quorum is electing a leader, or this host does not reach it.
         NoLeader(Quorum, Error, MayFail):
-            "start a majority of the hosts, with the same secret",
+            "start and connect a majority of the hosts, with the same secret",
         /// A VIP is not configured on all hosts.
         VipsDiffer(Configuration, Warning, Degraded):
             "list the same VIPs in every host's file",

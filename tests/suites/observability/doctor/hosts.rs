@@ -153,9 +153,19 @@ fn a_leader_without_a_majority_is_not_ready() -> Result<()> {
             .wait_until("a leader", |status| status["quorum"]["leader"].is_string())?;
         let leader = status["quorum"]["leader"].as_str().unwrap_or_default();
         let agent = cluster.agents.on(leader);
+        agent.wait_ready()?;
 
         with_rule(cluster.lab.host(leader), "meta l4proto tcp drop", || {
-            Ok(agent.wait_until("unreadiness", |status| status["ready"] == false)?.to_string())
+            let status = agent.wait_until("unreadiness", |status| status["ready"] == false)?;
+            ensure!(status["quorum"]["role"] == "voter", "{status}");
+            ensure!(status["quorum"]["leader"].is_null(), "{status}");
+            for vip in status["vips"].as_array().into_iter().flatten() {
+                ensure!(vip["owner"].is_null(), "{status}");
+            }
+
+            let codes = Doctor::on(agent.host()).codes()?.join(" ");
+            ensure!(codes.contains("NoQuorum") && !codes.contains("NoOwner"), "{codes}");
+            Ok(codes)
         })?;
         agent.wait_ready().map(drop)
     })
