@@ -14,7 +14,15 @@ const SAMPLE_SIZE: usize = 50;
 
 /// Adds the known conditions to those that probes have found, if any.
 pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Snapshot) {
-    found.extend(diagnose(&suspects(snapshot)));
+    // A probe knows better why a peer is unreachable.
+    let mut known = diagnose(&suspects(snapshot));
+    for probed in found.iter().filter(|condition| condition.code == Code::PeerUnreachable) {
+        known.retain(|condition| {
+            condition.code != probed.code || condition.subject != probed.subject
+        });
+    }
+
+    found.extend(known);
     found.extend(snapshot.connections.problems());
     found.extend(blocked_replies(snapshot).take(SAMPLE_SIZE).map(|(_, condition)| condition));
     found.extend(snapshot.outdated());

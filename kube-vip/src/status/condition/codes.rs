@@ -208,11 +208,11 @@ codes! {
     }
 
     "Peers and ownership" {
-        /// A peer's programs or agent do not answer.
+        /// A peer's host, programs or agent do not answer.
         PeerUnreachable(Peer, Warning, Degraded):
             "start its agent, and allow its peer port for UDP and TCP",
-        /// A peer's port cannot be reached.
-        PeerPortBlocked(PeerPort, Error, Degraded):
+        /// A peer's port cannot be reached. Before installation, this is an error.
+        PeerPortBlocked(PeerPort, Warning, Degraded):
             "start that host, or open the port in its firewall",
         /// Connections are not copied to the peers, so a failover can end them.
         ReplicationFailed(Peer, Warning, Degraded):

@@ -1,7 +1,7 @@
 //! Probes for duplicate addresses and blocked ports.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,7 +12,8 @@ use super::Subject;
 use crate::config::{Election, Peer, Protocol};
 use crate::sources::duplicates::{self, Segment};
 use crate::sources::health::half_open;
-use crate::status::{Code, Condition, HOST, Topic, diagnosis};
+use crate::sources::neighbours;
+use crate::status::{Code, Condition, HOST, Severity, Topic, diagnosis};
 
 /// Allows for one retransmitted SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,20 +85,73 @@ pub(super) async fn peer_ports(subject: &Subject) -> Vec<Condition> {
     if !matches!(subject.config.election, Election::Quorum(_)) {
         return Vec::new();
     }
+
     let peers = &subject.config.remote_peers;
-    let found = join_all(peers.iter().take(MAX_TARGETS).map(peer_port)).await;
-    found.into_iter().flatten().chain(truncation(Topic::PeerPort, peers.len())).collect()
+    let probes: Vec<_> =
+        peers.iter().take(MAX_TARGETS).map(|peer| peer_port(subject, peer)).collect();
+    let mut found = Vec::from_iter(join_all(probes).await.into_iter().flatten());
+
+    // A running agent has an error of its own if it lacks a majority.
+    if subject.running.is_none() {
+        for condition in &mut found {
+            condition.severity = Severity::Error;
+        }
+    }
+
+    found.extend(truncation(Topic::PeerPort, peers.len()));
+    found
 }
 
-async fn peer_port(peer: &Peer) -> Option<Condition> {
-    let (id, port, address) = (&peer.id, peer.port, *peer.socket_addresses().first()?);
-    let error =
-        connect(address).await.err().filter(|it| it.kind() != ErrorKind::ConnectionRefused)?;
+async fn peer_port(subject: &Subject, peer: &Peer) -> Option<Condition> {
+    let Peer { id, port, .. } = peer;
+    let address = *peer.socket_addresses().first()?;
+    let error = connect(address).await.err()?;
+    if error.kind() == ErrorKind::ConnectionRefused {
+        return None;
+    }
+
+    let failure = format!("failed to connect to {id} at {address}");
+    if let Some(interface) = unplugged_interface(subject) {
+        let message = format!("{failure}: {interface} has no carrier");
+        return Some(Code::PeerUnreachable.condition(
+            id,
+            message,
+            format!("reconnect {interface}"),
+        ));
+    }
+    if error.kind() == ErrorKind::NetworkUnreachable {
+        let remedy = format!("add a route to {}", address.ip());
+        return Some(Code::PeerUnreachable.condition(id, format!("{failure}: {error}"), remedy));
+    }
+    if is_absent(address.ip()).await {
+        let message = format!("{failure}: no ARP/NDP reply");
+        let remedy = format!("start {id}, or check the cables and switch ports of both hosts");
+        return Some(Code::PeerUnreachable.condition(id, message, remedy));
+    }
+
     Some(Code::PeerPortBlocked.condition(
         id,
-        format!("failed to connect to {id} at {address}: {error}"),
+        format!("{failure}: {error}"),
         format!("start {id}, or open the port there: nft insert rule inet filter input meta l4proto '{{ tcp, udp }}' th dport {port} accept"),
     ))
+}
+
+/// The interface with this host's peer address, if it has no carrier.
+fn unplugged_interface(subject: &Subject) -> Option<&str> {
+    let address = subject.config.local_peer.addresses.first()?;
+    for (name, link) in &subject.links {
+        if !link.carrier && link.addresses.iter().any(|net| net.addr() == *address) {
+            return Some(name);
+        }
+    }
+    None
+}
+
+/// Whether a host on the link ignores ARP or NDP. A connection's error cannot tell, since firewalls cause the same.
+async fn is_absent(address: IpAddr) -> bool {
+    let mut entries = neighbours::list().await.unwrap_or_default();
+    entries.retain(|entry| entry.address == address);
+    !entries.is_empty() && entries.iter().all(|entry| !entry.is_resolved)
 }
 
 /// Connects to the TCP backends that no agent is checking.

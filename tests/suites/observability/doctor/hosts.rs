@@ -120,6 +120,8 @@ fn with_a_running_agent() -> Result<()> {
         })?;
         lab.unplug("n1")?;
         doctor.expect("link", "no carrier")?;
+        let codes = doctor.codes()?;
+        ensure!(codes.iter().all(|code| code != "PeerPortBlocked"), "{codes:?}");
         lab.plug_in("n1")?;
         agents.on("n1").process().freeze()?;
         doctor.expect("agent", "failed")?;
@@ -216,4 +218,17 @@ fn a_backup_names_the_owner_that_cannot_reach_the_backends() -> Result<()> {
         status["warnings"].to_string().contains("new connections fail")
     })?;
     Ok(())
+}
+
+#[test]
+fn an_unplugged_peer_is_one_warning_without_firewall_advice() -> Result<()> {
+    lab::electing_in(Lab::bridge(3, 1)?, |_| Vec::new())?.explain(|cluster| {
+        let doctor = Doctor::on(cluster.lab.host("n1"));
+        doctor.expect_healthy()?;
+
+        cluster.lab.unplug("n3")?;
+        let fix = doctor.expect("peer", ":10000: no ARP/NDP reply")?;
+        ensure!(fix.contains("cables"), "{fix}");
+        doctor.expect_only(&["peer"])
+    })
 }
