@@ -124,9 +124,8 @@ impl Driver {
                 Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
             }
             Err(error) => {
-                let error = chain(&error);
-                debug!("{error}");
-                Self::without_ebpf(instance, remedy::explain(error))
+                debug!("{}", chain(&error));
+                Self::without_ebpf(instance, remedy::explain(&error))
             }
         }
     }

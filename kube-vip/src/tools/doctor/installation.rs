@@ -24,9 +24,9 @@ pub(super) fn programs(subject: &Subject) -> Option<Condition> {
 
     let limits =
         Limits { flows: 1024, half_open: 1024, nat: 1024, ipv6: false, ..subject.config.limits };
-    let error = anyhow::Error::from(Object::load_for(Hook::Tc, &limits, None).err()?);
+    let error = Object::load_for(Hook::Tc, &limits, None).err()?;
 
-    let cause = dataplane::explain_load_error(format!("{error:#}"));
+    let cause = dataplane::explain_load_error(&error);
     let evidence = format!("nftables would balance instead of eBPF: {cause}");
     Some(diagnosis::no_ebpf(evidence, dataplane::remedy().as_deref()))
 }

@@ -6,11 +6,11 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
+use std::{io, thread};
 
 use aya::maps::MapError;
 use aya::programs::{CgroupSockAddr, Program, ProgramError, ProgramType, SchedClassifier, Xdp};
-use aya::sys::{BpfHelper, is_helper_supported};
+use aya::sys::{BpfHelper, SyscallError, is_helper_supported};
 use aya::{Ebpf, EbpfLoader};
 use kube_vip_common::event::Event;
 use tracing::debug;
@@ -380,6 +380,16 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
             if log.contains(NO_BTF) && !context_tags::are_needed() {
                 return LoadError::NoBtf(name);
             }
+
+            // The verifier returns `EACCES` too, but with a log.
+            if log.is_empty()
+                && let Some(errno @ (libc::EPERM | libc::EACCES)) = io_error.raw_os_error()
+            {
+                let io_error = io::Error::from_raw_os_error(errno);
+                let error = SyscallError { call: "bpf_prog_load", io_error };
+                return LoadError::Aya(ProgramError::from(error).into());
+            }
+
             let statistics = ["verification time", "stack depth", "subprog ", "processed "];
             let conclusion = log
                 .lines()

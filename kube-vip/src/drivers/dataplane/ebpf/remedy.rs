@@ -1,13 +1,18 @@
 //! Finds out what keeps this process from loading eBPF programs, and what would allow it.
 
+use std::error::Error;
+use std::{io, iter};
+
+use super::attach::chain;
 use super::cgroup::root;
+use super::object::LoadError;
 use super::pins::Pins;
 use crate::linux::capabilities::{FORBIDDEN, is_in_user_namespace, missing_for_ebpf};
 use crate::linux::locked_memory;
 use crate::manifest::capabilities::FOR_PROGRAMS;
 
 /// Adds the likely cause to the error of a failed load.
-pub(crate) fn explain(error: String) -> String {
+pub(crate) fn explain(error: &LoadError) -> String {
     if is_in_user_namespace() {
         return "the kernel allows no eBPF in a user namespace, such as an unprivileged container"
             .into();
@@ -16,15 +21,22 @@ pub(crate) fn explain(error: String) -> String {
         return missing.into();
     }
 
-    // aya passes some errors on only as text.
-    let is_denied = error.contains("(os error 1)") || error.contains("(os error 13)");
-    match locked_memory::binding_limit() {
-        _ if !is_denied => error,
-        Some(bytes) => {
-            format!("locked memory is limited to {} KiB (RLIMIT_MEMLOCK): {error}", bytes >> 10)
-        }
-        None => format!("{FORBIDDEN}: {error}"),
+    let message = chain(error);
+    if !is_denied(error) {
+        return message;
     }
+    match locked_memory::binding_limit() {
+        Some(bytes) => {
+            format!("locked memory is limited to {} KiB (RLIMIT_MEMLOCK): {message}", bytes >> 10)
+        }
+        None => format!("{FORBIDDEN}: {message}"),
+    }
+}
+
+fn is_denied(error: &LoadError) -> bool {
+    iter::successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// Returns the advice; `None` if no privilege is missing.
@@ -60,7 +72,32 @@ fn advice(bpffs: bool, cgroup: bool) -> String {
 
 #[cfg(test)]
 mod tests {
+    use aya::maps::MapError;
+    use aya::programs::ProgramError;
+    use aya_obj::VerifierLog;
+
     use super::*;
+    use crate::drivers::dataplane::ebpf::object::load_error;
+
+    fn failed_load(errno: i32, log: &str) -> LoadError {
+        let io_error = io::Error::from_raw_os_error(errno);
+        let verifier_log = VerifierLog::new(log.to_owned());
+        load_error("test", &ProgramError::LoadError { io_error, verifier_log })
+    }
+
+    #[test]
+    fn a_rejection_by_the_verifier_is_no_missing_permission() {
+        assert!(!is_denied(&failed_load(libc::EACCES, "R1 invalid mem access 'scalar'")));
+        assert!(!is_denied(&failed_load(libc::ENOMEM, "")));
+
+        for errno in [libc::EACCES, libc::EPERM] {
+            assert!(is_denied(&failed_load(errno, "")));
+
+            let io_error = io::Error::from_raw_os_error(errno);
+            let error = MapError::CreateError { name: "VIPS".to_owned(), io_error };
+            assert!(is_denied(&LoadError::Aya(error.into())));
+        }
+    }
 
     #[test]
     fn the_remedy_lists_only_missing_capabilities() {
