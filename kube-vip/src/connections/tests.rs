@@ -176,3 +176,19 @@ fn a_flood_of_withheld_refusals_causes_five_probes_a_second() {
     }
     assert_eq!(probes, 5);
 }
+
+#[test]
+fn a_refusing_frontend_is_released_when_outlier_detection_is_turned_off() {
+    let reports = [0, 1, 2, 3].map(|host| Report {
+        verdicts: vec![((port(), address(host)), REFUSED.into())],
+        alarms: vec![port()],
+        ..Report::default()
+    });
+    let mut inputs = inputs();
+    let refusing = Verdicts::merge(&inputs, HOSTS.into_iter().zip(&reports));
+
+    Arc::make_mut(&mut inputs.config).outlier_detection = false;
+    let released = Verdicts::merge(&inputs, HOSTS.into_iter().zip(&reports));
+    assert_ne!(released, refusing);
+    assert_eq!(released.clone().following(&inputs, &refusing), released);
+}

@@ -63,11 +63,11 @@ impl Verdicts {
     }
 
     /// A backend that joins a refusing frontend has no verdict yet. The others must not return meanwhile.
-    pub(super) fn following(mut self, previous: &Self) -> Self {
+    pub(super) fn following(mut self, inputs: &Inputs, previous: &Self) -> Self {
         for port in &previous.refusing {
             let all_refuse =
                 self.of(*port).all(|(_, verdict)| *verdict == Verdict::Fails(Fault::Refused));
-            if all_refuse && self.alarms.contains_key(port) {
+            if all_refuse && self.alarms.contains_key(port) && inputs.may_exclude(*port) {
                 self.refusing.insert(*port);
             }
         }

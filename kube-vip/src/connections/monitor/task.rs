@@ -313,7 +313,7 @@ impl Task {
         };
         let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
         let verdicts = Verdicts::merge(&inputs, peers.chain([(inputs.host(), &report)]));
-        let verdicts = Arc::new(verdicts.following(&self.shared.verdicts.borrow()));
+        let verdicts = Arc::new(verdicts.following(&inputs, &self.shared.verdicts.borrow()));
         if self.shared.verdicts.send_replace(Arc::clone(&verdicts)).effects() != verdicts.effects()
         {
             self.shared.changed.notify_one();
