@@ -195,10 +195,14 @@ fn a_new_owner_does_not_blame_its_backends() -> Result<()> {
     let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
     let [mut master, _backup] = vrrp_pair(&lab)?;
 
-    master.wait_until("ownership", |status| status["vips"][0]["held"] == true)?;
-    let codes = Doctor::on(master.host()).codes()?;
-    ensure!(codes.iter().all(|code| code != "BackendIgnoresClients"), "{codes:?}");
-    Ok(())
+    // A busy machine misses the owner's first second, so the backend loses a probe's three SYNs too.
+    let rule = format!("ip saddr {} tcp flags syn quota until 190 bytes drop", lab::VIPS[0]);
+    with_rule(lab.host("x1"), &rule, || {
+        master.wait_until("ownership", |status| status["vips"][0]["held"] == true)?;
+        let codes = Doctor::on(master.host()).codes()?.join(" ");
+        ensure!(!codes.contains("BackendIgnoresClients"), "{codes}");
+        Ok(codes)
+    })
 }
 
 #[test]
