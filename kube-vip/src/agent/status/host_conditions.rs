@@ -1,8 +1,6 @@
 //! The conditions of the host as a whole. They decide its readiness, and are the status's warnings and notices.
 
-use kube_vip_quorum::node::{NodeStatus, Role};
-
-use super::{frontends, peers};
+use super::{frontends, peers, quorum};
 use crate::agent::kubernetes::api;
 use crate::agent::state::State;
 use crate::config::NoticeKind;
@@ -66,7 +64,7 @@ impl HostConditions {
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
-        self.0.iter().filter(|condition| WARNINGS.contains(&condition.code)).map(text).collect()
+        self.0.iter().filter(|condition| is_warning(condition)).map(text).collect()
     }
 
     pub(super) fn notices(&self) -> Vec<String> {
@@ -93,9 +91,8 @@ impl HostConditions {
     }
 
     fn add_election(&mut self, state: &State) {
-        if let Some(quorum) = &state.quorum {
-            self.add(Code::NoQuorum, &quorum.trouble);
-            self.add(Code::NoQuorum, lost_majority(state, quorum));
+        if let Some(node) = &state.quorum {
+            self.add(Code::NoQuorum, quorum::error(node));
             self.add(Code::WeakFence, unfenced(state));
         }
 
@@ -176,7 +173,9 @@ impl HostConditions {
                      `port` is the API servers' port",
                     balancer.port
                 );
-                self.0.push(Code::AllBackendsDown.about(name, message));
+                // A local listener may serve the port.
+                let condition = Code::AllBackendsDown.about(name, message);
+                self.0.push(Condition { severity: Severity::Note, ..condition });
             }
         }
 
@@ -187,6 +186,13 @@ impl HostConditions {
         );
         self.add(Code::AllBackendsDown, desired.proxies.iter().filter_map(frontends::proxy_down));
     }
+}
+
+/// An outage of all backends is also a notice, where scripts look for it.
+fn is_warning(condition: &Condition) -> bool {
+    let is_outage =
+        condition.code == Code::AllBackendsDown && condition.severity == Severity::Error;
+    is_outage || WARNINGS.contains(&condition.code)
 }
 
 /// The message, with the remedy where a code always has its own.
@@ -223,13 +229,4 @@ fn unfenced(state: &State) -> Option<String> {
          agent hangs; fencing requires eBPF (capabilities BPF and PERFMON) or nftables{}",
         reason.unwrap_or_default()
     ))
-}
-
-/// A Raft leader that is cut off keeps its role until it hears of a later term.
-fn lost_majority(state: &State, quorum: &NodeStatus) -> Option<&'static str> {
-    let owns_a_vip = state.desired.dataplane.vips.values().any(|vip| vip.grant.is_some());
-    if quorum.role != Role::Leader || quorum.agreeing || owns_a_vip {
-        return None;
-    }
-    Some("this host was the leader, but reaches no majority; the others may have a new one")
 }

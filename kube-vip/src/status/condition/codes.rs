@@ -208,11 +208,11 @@ codes! {
     }
 
     "Peers and ownership" {
-        /// A peer's programs or agent do not answer.
+        /// A peer's host, programs or agent do not answer.
         PeerUnreachable(Peer, Warning, Degraded):
             "start its agent, and allow its peer port for UDP and TCP",
-        /// A peer's port cannot be reached.
-        PeerPortBlocked(PeerPort, Error, Degraded):
+        /// A peer's port cannot be reached. Before installation, this is an error.
+        PeerPortBlocked(PeerPort, Warning, Degraded):
             "start that host, or open the port in its firewall",
         /// Connections are not copied to the peers, so a failover can end them.
         ReplicationFailed(Peer, Warning, Degraded):
@@ -228,10 +228,10 @@ codes! {
             "give all hosts the network's MTU",
         /// This host is in no working quorum.
         NoQuorum(Quorum, Error, Fail):
-            "start a majority of the hosts, with the same secret; `kube-vip peers list` shows them",
-        /// The quorum is electing a leader.
+            "start and connect a majority of the hosts, with the same secret; `kube-vip peers list` shows them",
+        /// The quorum is electing a leader, or this host does not reach it.
         NoLeader(Quorum, Error, MayFail):
-            "start a majority of the hosts, with the same secret",
+            "start and connect a majority of the hosts, with the same secret",
         /// A VIP is not configured on all hosts.
         VipsDiffer(Configuration, Warning, Degraded):
             "list the same VIPs in every host's file",
@@ -274,6 +274,9 @@ codes! {
         /// A backend fails its health check, or a connection from `doctor`.
         BackendUnhealthy(Backend, Error, Fail):
             "start the server, and open the port that is checked; if it answers and is no standby, compare its answer with `healthCheck`",
+        /// A backend passes its check here, but fails it on the owner or on most hosts of a quorum.
+        BackendDownElsewhere(Backend, Error, Fail):
+            "run `kube-vip doctor` on the other hosts, the owner first, and check their links to the backend",
         /// There is no path to a backend.
         BackendUnreachable(Backend, Error, Fail):
             "check that its host runs and is connected, and that its agent runs if it is a peer",
@@ -293,8 +296,8 @@ codes! {
         HandshakesFail(Backend, Warning, MayFail):
             "`kube-vip capture` shows their packets",
         /// All backends of a port are down, so `allDown` applies.
-        AllBackendsDown(Other, Note, Fail):
-            "repair a backend",
+        AllBackendsDown(Other, Error, Fail):
+            "repair a backend, or the path to it",
         /// A backend's DNS name does not resolve.
         BackendNameNotFound(Backend, Warning, MayFail):
             "check the name with `getent hosts`",

@@ -1,10 +1,12 @@
 //! Faults of plain hosts and their network.
 
+use std::fmt::Write as _;
 use std::fs;
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Config, Foreign, Host, Lab, SECRET, Server, by_quorum, electing, web,
+    Agent, BACKEND_PORT, Balancer, Config, Foreign, Host, Lab, SECRET, Server, Topology, Transport,
+    backends, by_quorum, electing, web,
 };
 
 use super::Doctor;
@@ -118,6 +120,8 @@ fn with_a_running_agent() -> Result<()> {
         })?;
         lab.unplug("n1")?;
         doctor.expect("link", "no carrier")?;
+        let codes = doctor.codes()?;
+        ensure!(codes.iter().all(|code| code != "PeerPortBlocked"), "{codes:?}");
         lab.plug_in("n1")?;
         agents.on("n1").process().freeze()?;
         doctor.expect("agent", "failed")?;
@@ -151,10 +155,84 @@ fn a_leader_without_a_majority_is_not_ready() -> Result<()> {
             .wait_until("a leader", |status| status["quorum"]["leader"].is_string())?;
         let leader = status["quorum"]["leader"].as_str().unwrap_or_default();
         let agent = cluster.agents.on(leader);
+        agent.wait_ready()?;
 
         with_rule(cluster.lab.host(leader), "meta l4proto tcp drop", || {
-            Ok(agent.wait_until("unreadiness", |status| status["ready"] == false)?.to_string())
+            let status = agent.wait_until("unreadiness", |status| status["ready"] == false)?;
+            ensure!(status["quorum"]["role"] == "voter", "{status}");
+            ensure!(status["quorum"]["leader"].is_null(), "{status}");
+            for vip in status["vips"].as_array().into_iter().flatten() {
+                ensure!(vip["owner"].is_null(), "{status}");
+            }
+
+            let codes = Doctor::on(agent.host()).codes()?.join(" ");
+            ensure!(codes.contains("NoQuorum") && !codes.contains("NoOwner"), "{codes}");
+            Ok(codes)
         })?;
         agent.wait_ready().map(drop)
+    })
+}
+
+/// Starts a VRRP group on n1 and n2, with a backend on x1. n1 becomes the master.
+fn vrrp_pair(lab: &Lab) -> Result<[Agent; 2]> {
+    let backends = backends([lab.host("x1")], BACKEND_PORT);
+    let balancers = [Balancer::new("web", Transport::Tcp, 80, backends)];
+
+    let [master, backup] = [("n1", 200), ("n2", 100)].map(|(name, priority)| {
+        let mut config = Config::of(lab, lab.host(name), &balancers);
+        config.extra = format!("election: vrrp\nsecret: {SECRET}\nvrrp:\n");
+        for vip in lab::VIPS {
+            let _ = writeln!(config.extra, "- {{id: 1, vip: '{vip}', priority: {priority}}}");
+        }
+        Agent::start(lab.host(name), &config)
+    });
+    Ok([master?, backup?])
+}
+
+#[test]
+fn a_new_owner_does_not_blame_its_backends() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(2, 0)?.and("x1")?)?;
+    let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
+    let [mut master, _backup] = vrrp_pair(&lab)?;
+
+    // A busy machine misses the owner's first second, so the backend loses a probe's three SYNs too.
+    let rule = format!("ip saddr {} tcp flags syn quota until 190 bytes drop", lab::VIPS[0]);
+    with_rule(lab.host("x1"), &rule, || {
+        master.wait_until("ownership", |status| status["vips"][0]["held"] == true)?;
+        let codes = Doctor::on(master.host()).codes()?.join(" ");
+        ensure!(!codes.contains("BackendIgnoresClients"), "{codes}");
+        Ok(codes)
+    })
+}
+
+#[test]
+fn a_backup_names_the_owner_that_cannot_reach_the_backends() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(2, 0)?.and("x1")?)?;
+    let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
+    lab.cut("n1", "x1")?;
+    let [mut master, mut backup] = vrrp_pair(&lab)?;
+
+    backup.wait_until("a warning", |status| {
+        status["warnings"].to_string().contains("this host reaches some")
+    })?;
+    let fix = Doctor::on(backup.host()).expect("backend", "up here")?;
+    ensure!(fix.contains("the owner"), "{fix}");
+
+    master.wait_until("a warning", |status| {
+        status["warnings"].to_string().contains("new connections fail")
+    })?;
+    Ok(())
+}
+
+#[test]
+fn an_unplugged_peer_is_one_warning_without_firewall_advice() -> Result<()> {
+    lab::electing_in(Lab::bridge(3, 1)?, |_| Vec::new())?.explain(|cluster| {
+        let doctor = Doctor::on(cluster.lab.host("n1"));
+        doctor.expect_healthy()?;
+
+        cluster.lab.unplug("n3")?;
+        let fix = doctor.expect("peer", ":10000: no ARP/NDP reply")?;
+        ensure!(fix.contains("cables"), "{fix}");
+        doctor.expect_only(&["peer"])
     })
 }
