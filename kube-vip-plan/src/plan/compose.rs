@@ -81,7 +81,7 @@ fn plan_dataplane(
         uplinks: uplinks::plan(view),
         reply_devices: reply_devices::plan(view),
         senders: nodes::senders(&with_last_hops),
-        service_proxy_ports: frontends::service_proxy_ports(view, &vips),
+        service_proxy_ports: frontends::service_proxy_ports(view, &vips, last),
         vips,
         unlisted_owners: config.election.is_by_lease() || config.election.vrrp().is_some(),
         hops,

@@ -33,8 +33,10 @@ impl BackendNetworks {
 
         if let Some(new) = new {
             for (network, added) in subnet_counts(new) {
-                let count = counts.get(&network).copied().unwrap_or(0);
-                counts.insert(network, count + added);
+                match counts.get_mut(&network) {
+                    Some(count) => *count += added,
+                    None => counts.insert(network, added),
+                }
             }
         }
 

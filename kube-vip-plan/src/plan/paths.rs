@@ -33,26 +33,41 @@ pub(super) fn needs_tunnel(probes: &Probes, peer: &Peer) -> bool {
 }
 
 /// Why the network rules out both direct forwarding and a tunnel.
-pub(super) fn blocked_reason(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
-    let paths = of(probes, peer, v4);
-    let id = &peer.id;
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Blockage {
+    Replies,
+    Tunnel,
+    NoTunnelAddress,
+}
 
-    if paths.report.is_some_and(|report| report.replies_blocked) {
-        Some(format!(
-            "the network drops packets that {id} sends from a VIP; allow the VIPs as source \
-             addresses on its port"
-        ))
-    } else if paths.tunnel == PathState::Blocked {
+impl Blockage {
+    pub(super) fn describe(self, id: &str, v4: bool) -> String {
         let protocol = if v4 { 4 } else { 41 };
-        Some(format!(
-            "neither direct nor tunnelled packets reach {id}; allow IP protocol {protocol} between \
-             the hosts"
-        ))
+        match self {
+            Self::Replies => format!(
+                "the network drops packets that {id} sends from a VIP; allow the VIPs as source \
+                 addresses on its port"
+            ),
+            Self::Tunnel => format!(
+                "neither direct nor tunnelled packets reach {id}; allow IP protocol {protocol} \
+                 between the hosts"
+            ),
+            Self::NoTunnelAddress => format!(
+                "the network drops packets forwarded to {id}; give both hosts an address of the \
+                 VIP's family for a tunnel"
+            ),
+        }
+    }
+}
+
+pub(super) fn blockage(probes: &Probes, peer: &Peer, v4: bool) -> Option<Blockage> {
+    let paths = of(probes, peer, v4);
+    if paths.report.is_some_and(|report| report.replies_blocked) {
+        Some(Blockage::Replies)
+    } else if paths.tunnel == PathState::Blocked {
+        Some(Blockage::Tunnel)
     } else if paths.direct == PathState::Blocked && probe(probes, peer, v4).is_none() {
-        Some(format!(
-            "the network drops packets forwarded to {id}; give both hosts an address of the VIP's \
-             family for a tunnel"
-        ))
+        Some(Blockage::NoTunnelAddress)
     } else {
         None
     }
@@ -65,7 +80,8 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
 
     let paths = of(probes, peer, v4);
     let id = &peer.id;
-    if let Some(cause) = blocked_reason(probes, peer, v4) {
+    if let Some(blockage) = blockage(probes, peer, v4) {
+        let cause = blockage.describe(id, v4);
         return Some(format!("not forwarding to {id}, using NAT or the service proxy: {cause}"));
     }
 

@@ -11,37 +11,57 @@ use super::{DataPlane, HopKind, Node, nat, paths};
 use crate::config::{Affinity, Config, LoadBalancer, Peer};
 use crate::view::{Probe, Probes, Served, Target, Targets, View};
 
-/// Why a host is not a usable peer for this IP family, if so. A host with probes still pending counts as usable.
-pub(super) fn unusable_reason(
-    digest: u64,
-    probes: &Probes,
-    peer: &Peer,
-    v4: bool,
-) -> Option<String> {
+/// Why a host is not a usable peer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    Silent(IpAddr),
+    Left,
+    HashVersion(u16),
+    OtherDigest,
+    NoAgent,
+    Blocked(paths::Blockage),
+}
+
+/// A host with probes still pending counts as usable.
+pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<Obstacle> {
     // Use the other family's result if this family is not probed.
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
     let (address, probe) = addresses.find_map(|ip| Some((ip, probes.get(&ip)?)))?;
 
-    let id = &peer.id;
     match probe {
         Probe::Pending => None,
-        Probe::Silent => Some(format!(
+        Probe::Silent => Some(Obstacle::Silent(address)),
+        Probe::Left => Some(Obstacle::Left),
+        Probe::Answered(answer) if answer.hash != HASH_VERSION => {
+            Some(Obstacle::HashVersion(answer.hash))
+        }
+        Probe::Answered(answer) if answer.digest != digest => Some(Obstacle::OtherDigest),
+        Probe::Answered(answer) if !answer.has_agent() => Some(Obstacle::NoAgent),
+        Probe::Answered(_) => paths::blockage(probes, peer, v4).map(Obstacle::Blocked),
+    }
+}
+
+/// Describes a peer's [`obstacle`]. Frontends contain the text, so it must not change with time.
+fn unusable_reason(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
+    let id = &peer.id;
+    let reason = match obstacle(digest, probes, peer, v4)? {
+        Obstacle::Silent(address) => format!(
             "no probe reply from {id} at {address}, UDP port {} (not started, without eBPF, or filtered)",
             peer.port
-        )),
-        Probe::Left => Some(format!("the agent of {id} has been stopped")),
-        Probe::Answered(answer) if answer.hash != HASH_VERSION => Some(format!(
-            "{id} uses hash version {}, this host {HASH_VERSION}; run the same version on both",
-            answer.hash
-        )),
-        Probe::Answered(answer) if answer.digest != digest => {
-            Some(format!("{id} has a different peer list or secret; both must match on all hosts"))
+        ),
+        Obstacle::Left => format!("the agent of {id} has been stopped"),
+        Obstacle::HashVersion(version) => format!(
+            "{id} uses hash version {version}, this host {HASH_VERSION}; run the same version on both"
+        ),
+        Obstacle::OtherDigest => {
+            format!("{id} has a different peer list or secret; both must match on all hosts")
         }
-        Probe::Answered(answer) if !answer.has_agent() => {
-            Some(format!("the agent of {id} has not been running for {} s or more", answer.age))
+        Obstacle::NoAgent => {
+            format!("the agent of {id} is not running")
         }
-        Probe::Answered(_) => paths::blocked_reason(probes, peer, v4),
-    }
+        Obstacle::Blocked(blockage) => blockage.describe(id, v4),
+    };
+    Some(reason)
 }
 
 /// Like [`unusable_reason`], for any host.

@@ -111,11 +111,11 @@ fn has_same_observations(old: &View, new: &View) -> bool {
 }
 
 /// For each peer and IP family, the reason if it is unusable.
-fn peer_obstacles(view: &View, seed: u64) -> Vec<Option<String>> {
+fn peer_obstacles(view: &View, seed: u64) -> Vec<Option<peers::Obstacle>> {
     let mut obstacles = Vec::new();
     for peer in view.config.probed_peers() {
         for v4 in [true, false] {
-            obstacles.push(peers::unusable_reason(seed, &view.probes, peer, v4));
+            obstacles.push(peers::obstacle(seed, &view.probes, peer, v4));
         }
     }
     obstacles

@@ -39,7 +39,7 @@ pub(super) fn former_peer<'a>(
     let host = host_of(topology.view, backend)?;
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
 
-    let obstacle = peers::unusable_reason(topology.seed, &host.probes, peer, vip.is_ipv4());
+    let obstacle = peers::obstacle(topology.seed, &host.probes, peer, vip.is_ipv4());
     (host.had_data_plane() && obstacle.is_none()).then_some((peer, host.silence))
 }
 

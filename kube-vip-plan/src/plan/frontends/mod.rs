@@ -268,17 +268,29 @@ pub(super) fn by_nftables(view: &View) -> bool {
 }
 
 /// See [`DataPlane::service_proxy_ports`].
-pub(super) fn service_proxy_ports(view: &View, vips: &Vips) -> BTreeSet<TransportAddr> {
-    let mut ports = BTreeSet::new();
-    for (port, balancer) in view.ports.iter() {
-        let is_listed = if by_nftables(view) {
-            let (address, ..) = port;
-            vips.get(address).is_some_and(|vip| vip.guarded)
+pub(super) fn service_proxy_ports(
+    view: &View,
+    vips: &Vips,
+    last: Option<PreviousPlan<'_>>,
+) -> BTreeSet<TransportAddr> {
+    if by_nftables(view) {
+        let ports = view.ports.keys().copied();
+        return ports
+            .filter(|(address, ..)| vips.get(address).is_some_and(|vip| vip.guarded))
+            .collect();
+    }
+
+    let Some(last) = last.filter(|last| !by_nftables(last.view)) else {
+        let bypassed = view.ports.iter().filter(|(_, balancer)| !is_balanced(balancer));
+        return bypassed.map(|(port, _)| *port).collect();
+    };
+
+    let mut ports = last.desired.dataplane.service_proxy_ports.clone();
+    for change in last.view.ports.changes(&view.ports) {
+        if change.new.is_some_and(|balancer| !is_balanced(balancer)) {
+            ports.insert(*change.key);
         } else {
-            !is_balanced(balancer)
-        };
-        if is_listed {
-            ports.insert(*port);
+            ports.remove(change.key);
         }
     }
     ports

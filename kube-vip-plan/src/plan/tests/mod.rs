@@ -224,7 +224,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
             answered(ProbeReply { digest: good.digest ^ 1, ..good }),
             Some("different peer list or secret"),
         ),
-        (answered(ProbeReply { age: 31, ..good }), Some("has not been running for 31 s")),
+        (answered(ProbeReply { age: 31, ..good }), Some("is not running")),
     ] {
         view.probes = [(address(2), probe)].into();
         let [(_, _, reason)] = &standings(&view.config, good.digest, &view.probes)[..] else {

@@ -56,6 +56,40 @@ fn a_dead_node_without_an_agent_is_reported_as_dead() {
 }
 
 #[test]
+fn the_age_of_an_absent_agent_replans_no_frontend() {
+    let mut before = with_services(&[81]);
+    let port = place(&before, 81);
+    serve(&mut before, port, &[1, 2]);
+    Arc::make_mut(before.ports.get_mut(&port).unwrap()).nat_source = NatSource::Nobody;
+
+    let reply = answer(&before);
+    let mut view = before.clone();
+    before.probes.insert(address(2), Probe::Answered(ProbeReply { age: 31, ..reply }));
+    view.probes.insert(address(2), Probe::Answered(ProbeReply { age: 32, ..reply }));
+
+    let old = plan(&before);
+    let new = replan(&view, Some(PreviousPlan { view: &before, desired: &old }));
+    assert!(old.dataplane.frontends.ptr_eq(&new.dataplane.frontends));
+    assert_eq!(new, plan(&view));
+}
+
+#[test]
+fn service_proxy_ports_follow_changed_ports() {
+    let mut view = with_services(&[81, 82]);
+    let port = place(&view, 81);
+    let mut desired = plan(&view);
+
+    for (forwarding, count) in [(config::Forwarding::Bypass, 1), (config::Forwarding::Auto, 0)] {
+        let before = view.clone();
+        Arc::make_mut(view.ports.get_mut(&port).unwrap()).forwarding = forwarding;
+
+        desired = replan(&view, Some(PreviousPlan { view: &before, desired: &desired }));
+        assert_eq!(desired.dataplane.service_proxy_ports.len(), count);
+        assert_eq!(desired, plan(&view));
+    }
+}
+
+#[test]
 fn incremental_pod_updates_equal_a_full_plan() {
     let mut view = with_services(&[81, 82]);
     // n2 has no agent.
