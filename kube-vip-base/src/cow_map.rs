@@ -121,10 +121,16 @@ impl<K: Ord, V> CowMap<K, V> {
 
     /// The index of the page for `key`, and the result of a binary search in that page.
     fn place(&self, key: &K) -> (usize, Result<usize, usize>) {
+        // Maps are often filled in key order.
+        if let Some(page) = self.pages.last()
+            && page.last().is_some_and(|(last, _)| last < key)
+        {
+            return (self.pages.len() - 1, Err(page.len()));
+        }
+
         let after = self.pages.partition_point(|page| page.first().is_some_and(|it| it.0 <= *key));
-        let page = after.saturating_sub(1);
-        let entries = self.pages.get(page).map_or(&[][..], |page| page);
-        (page, entries.binary_search_by(|it| it.0.cmp(key)))
+        let Some(page) = after.checked_sub(1) else { return (0, Err(0)) };
+        (page, self.pages[page].binary_search_by(|it| it.0.cmp(key)))
     }
 }
 

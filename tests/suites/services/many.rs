@@ -135,3 +135,60 @@ fn more_than_1024_vips_are_served_without_addresses() -> Result<()> {
         expect_assigned(cluster, true).map(drop)
     })
 }
+
+/// The number of Maglev tables that an agent has built.
+fn built_tables(log: &str) -> usize {
+    let counts = log.split_whitespace().filter_map(|word| word.strip_prefix("tables="));
+    counts.filter_map(|count| count.parse::<usize>().ok()).sum()
+}
+
+#[test]
+fn a_handover_rebuilds_only_the_tables_with_a_pod_on_the_stopped_node() -> Result<()> {
+    const SINGLE_STACK: &str = "ipFamilyPolicy: SingleStack";
+    const PORTS_PER_SERVICE: usize = 2;
+
+    Services::start(&[])?.explain(|cluster| {
+        let vip: IpAddr = WEB[0].parse()?;
+        for node in NODES {
+            cluster.run_pod(node, "web")?;
+        }
+        cluster.serve_with("web", "web", &annotated(&[WEB[0]]), SINGLE_STACK)?;
+        cluster.expect_all_pods(vip)?;
+
+        let owner = cluster.lab.owner_of(vip)?;
+        let peers: Vec<_> = NODES.into_iter().filter(|node| *node != owner).collect();
+        for node in &peers {
+            cluster.run_pod(node, "other")?;
+        }
+        let others = ["10.77.0.121", "10.77.0.122", "10.77.0.123"];
+        for (number, address) in others.into_iter().enumerate() {
+            cluster.serve_with(
+                &format!("s{number}"),
+                "other",
+                &annotated(&[address]),
+                SINGLE_STACK,
+            )?;
+        }
+
+        let mut before = Vec::new();
+        for node in &peers {
+            eventually(TIMEOUT, "all frontends", || {
+                let count = cluster.status_of(node)?["frontends"].as_array().map_or(0, Vec::len);
+                ensure!(count == (1 + others.len()) * PORTS_PER_SERVICE, "{count} frontends");
+                Ok(())
+            })?;
+            before.push(built_tables(&cluster.agent(node).log()));
+        }
+
+        cluster.agent(&owner).stop()?;
+        cluster.lab.owner_other_than(&owner, vip)?;
+        for (node, before) in peers.into_iter().zip(before) {
+            eventually(TIMEOUT, "new tables for one Service", || {
+                let built = built_tables(&cluster.agent(node).log()) - before;
+                ensure!(built == PORTS_PER_SERVICE, "{node} has built {built}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
+}

@@ -45,8 +45,12 @@ impl PreviousTable {
     }
 
     pub(crate) fn pooled(table: &PooledTable, slots: u32, node_of: impl Fn(Slot) -> u16) -> Self {
-        let entries = (0..slots as usize).map_while(|index| table.entry(index));
-        Self(entries.map(|&Entry { slot, past }| previous(slot, past, &node_of)).collect())
+        let mut all = Vec::with_capacity(slots as usize);
+        for index in 0..slots as usize {
+            let Some(&Entry { slot, past }) = table.entry(index) else { break };
+            all.push(previous(slot, past, &node_of));
+        }
+        Self(all)
     }
 
     /// The predecessor of a table with another size or hash function. Any of its `slots` may get the connections of

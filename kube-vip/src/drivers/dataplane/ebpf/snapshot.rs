@@ -68,12 +68,12 @@ impl FrontendSnapshot {
 
     /// Like [`Self::slots`], with whole indices.
     pub(crate) fn nodes(&self) -> Vec<u16> {
-        self.recipe.table().nodes
+        self.recipe.nodes()
     }
 
     /// Like [`Self::nodes`], as the peers would compute them if this host fell silent. Empty if it has no backend.
     pub(crate) fn standby_nodes(&self) -> Vec<u16> {
-        self.recipe.without_this_host().map(|others| others.table().nodes).unwrap_or_default()
+        self.recipe.without_this_host().map(|others| others.nodes()).unwrap_or_default()
     }
 
     /// The slot of a connection.

@@ -27,6 +27,12 @@ pub(crate) struct Entry {
     pub node: u16,
 }
 
+impl Entry {
+    fn slot(&self) -> Slot {
+        Slot::on_any_node(self.backend, self.node)
+    }
+}
+
 /// The inputs of a Maglev table. Equal inputs produce equal tables.
 #[derive(Clone, Debug)]
 pub(crate) struct TableSpec {
@@ -105,40 +111,58 @@ impl TableSpec {
 
     /// Computes the table from the first `MAX_MEMBERS` backends.
     pub(crate) fn table(&self) -> Table {
+        let (members, indices) = self.fill();
+        Table {
+            slots: per_slot(&members, &indices, Entry::slot, Slot::NONE),
+            nodes: per_slot(&members, &indices, |entry| entry.node, 0),
+            locals: self.locals(&members),
+        }
+    }
+
+    /// Computes only [`Table::nodes`].
+    pub(crate) fn nodes(&self) -> Vec<u16> {
+        let mut serving = self.entries().take(MAX_MEMBERS).filter(|entry| entry.weight > 0);
+        let first = serving.next().map_or(0, |entry| entry.node);
+        if serving.all(|entry| entry.node == first) {
+            return vec![first; self.size.slots() as usize];
+        }
+
+        let (members, indices) = self.fill();
+        per_slot(&members, &indices, |entry| entry.node, 0)
+    }
+
+    /// Returns the backends in Maglev's order, and each slot's index into them.
+    fn fill(&self) -> (Vec<Entry>, Vec<u16>) {
         let entries: Vec<Entry> = self.entries().take(MAX_MEMBERS).collect();
-        let mut candidates: Vec<_> = (0..)
-            .zip(&entries)
-            .map(|(tag, Entry { address, port, weight, .. })| {
-                Candidate::new((*address).into(), *port, *weight, tag, self.seed, self.size)
-            })
-            .collect();
+        let mut candidates = Vec::with_capacity(entries.len());
+        for (tag, &Entry { address, port, weight, .. }) in (0..).zip(&entries) {
+            candidates.push(Candidate::new(
+                address.into(),
+                port,
+                weight,
+                tag,
+                self.seed,
+                self.size,
+            ));
+        }
+
         let mut indices = vec![0; self.size.slots() as usize];
         maglev::fill(&mut indices, &mut candidates);
 
-        // `indices` refers to the candidates as `fill` has reordered them.
-        let slot_of = |candidate: &Candidate| {
-            let Entry { backend, node, .. } = entries[candidate.tag as usize];
-            Slot::on_any_node(backend, node)
-        };
-        let members: Vec<_> = candidates.iter().map(slot_of).collect();
-        let slots = indices
-            .iter()
-            .map(|index| members.get(usize::from(*index)).copied().unwrap_or(Slot::NONE))
-            .collect();
-        let of = |candidate: &Candidate| &entries[candidate.tag as usize];
-        let node_of = |index: &u16| candidates.get(usize::from(*index)).map_or(0, |it| of(it).node);
-        let nodes = indices.iter().map(node_of).collect();
-        let is_here = |candidate: &&Candidate| of(candidate).node == THIS_NODE;
-        let any_serves = candidates.iter().any(|it| is_here(&it) && it.weight > 0);
+        let members = candidates.iter().map(|candidate| entries[candidate.tag as usize]).collect();
+        (members, indices)
+    }
+
+    fn locals(&self, members: &[Entry]) -> Vec<Slot> {
+        let local = members.iter().filter(|entry| entry.node == THIS_NODE);
+
         // If all local backends are draining, keep them: they still answer, and peers may not have seen the change.
-        let serves = |it: &&Candidate| match any_serves {
-            true => it.weight > 0,
-            false => !of(it).is_down,
-        };
+        let any_serves = local.clone().any(|entry| entry.weight > 0);
+        let usable =
+            local.filter(|entry| if any_serves { entry.weight > 0 } else { !entry.is_down });
+
         let room = if self.size.is_usual() { DEFAULT_TABLE_LOCALS } else { MAX_MEMBERS };
-        let locals = candidates.iter().filter(is_here).filter(serves);
-        let locals = locals.take(room).map(slot_of).collect();
-        Table { slots, nodes, locals }
+        usable.take(room).map(Entry::slot).collect()
     }
 
     /// Whether a connection that this host delivers could have gone to another backend.
@@ -163,6 +187,17 @@ impl TableSpec {
     }
 }
 
+/// The `value` of each slot's backend, or `empty`.
+fn per_slot<T: Copy>(
+    members: &[Entry],
+    indices: &[u16],
+    value: impl Fn(&Entry) -> T,
+    empty: T,
+) -> Vec<T> {
+    let values: Vec<T> = members.iter().map(value).collect();
+    indices.iter().map(|index| values.get(usize::from(*index)).copied().unwrap_or(empty)).collect()
+}
+
 impl Table {
     /// Serialises the table and its slot histories. `changed` is the `CLOCK` second of its installation.
     pub(crate) fn lines(&self, pasts: &[Past], changed: u32) -> Vec<Line> {
@@ -176,5 +211,26 @@ impl Table {
             vec![Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] }; geometry.lines() as usize];
         geometry.write(&mut lines, slots, locals, pasts, changed);
         lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn nodes_match_the_whole_table(backends in prop::collection::vec((0..3_u16, 1..4_u16), 0..5)) {
+            let address = IpAddr::from([192, 0, 2, 1]);
+            let mut entries = Vec::new();
+            for (port, (weight, node)) in (1..).zip(backends) {
+                entries.push(Entry { address, port, weight, is_down: false, backend: port.into(), node });
+            }
+
+            let spec = TableSpec::new(TableSize::S953, 7, &entries, None);
+            prop_assert_eq!(spec.nodes(), spec.table().nodes);
+        }
     }
 }

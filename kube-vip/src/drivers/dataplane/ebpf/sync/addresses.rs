@@ -113,18 +113,19 @@ impl MapSync {
             distinct_addresses(all, &self.served)
         };
 
-        let mut updates = BTreeMap::new();
+        let mut updates = Vec::new();
         let mut unwanted = Vec::new();
         for address in addresses {
             let current = self.vips.get(&address);
             match self.vip_entry(address, &inputs) {
                 Some(entry) if has_yielded || current != Some(&entry) => {
-                    updates.insert(address, entry);
+                    updates.push((address, entry));
                 }
                 None if current.is_some() => unwanted.push(address),
                 _ => {}
             }
         }
+        let updates = BTreeMap::from_iter(updates);
 
         let (planned, removed): (Vec<IpAddr>, Vec<IpAddr>) =
             changed.iter().partition(|address| desired.vips.contains_key(address));
@@ -145,7 +146,7 @@ impl MapSync {
     fn write_vips(
         &mut self,
         maps: &Maps,
-        entries: BTreeMap<IpAddr, Vip>,
+        mut entries: BTreeMap<IpAddr, Vip>,
     ) -> Result<usize, SyncError> {
         let keys: Vec<Address> = entries.keys().copied().map(Address::from).collect();
         let values: Vec<Vip> = entries.values().copied().collect();
@@ -158,7 +159,12 @@ impl MapSync {
             return Err(error.into());
         }
 
-        self.vips.extend(entries);
+        // `append` rebuilds the whole tree, but searches for no key.
+        if entries.len() > self.vips.len() / 8 {
+            self.vips.append(&mut entries);
+        } else {
+            self.vips.extend(entries);
+        }
         Ok(keys.len())
     }
 
@@ -281,7 +287,8 @@ fn distinct_addresses<'a>(
 ) -> Vec<IpAddr> {
     let mut merged: Vec<IpAddr> = addresses.into_iter().copied().collect();
     merged.extend(backends.into_iter().map(|(ip, ..)| *ip));
-    merged.sort_unstable();
+    // This sort merges the runs that are in order already.
+    merged.sort();
     merged.dedup();
     merged
 }

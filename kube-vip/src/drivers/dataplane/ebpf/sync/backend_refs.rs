@@ -60,20 +60,20 @@ pub(super) struct Touched {
 }
 
 impl MapSync {
-    /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `additional`.
+    /// Updates the counts for changed and removed frontends. Returns the affected backends, or all unless `was_synced`.
     pub(super) fn update_ref_counts(
         &mut self,
         changed: &[(TransportAddr, Arc<TableSpec>)],
         gone: &[TransportAddr],
-        additional: Vec<TransportAddr>,
+        was_synced: bool,
     ) -> Vec<Touched> {
-        let mut touched = additional;
+        let mut servers = Vec::new();
         let mut outdated = Vec::new();
         for (port, spec) in changed {
             let (.., protocol) = *port;
             for entry in spec.entries() {
                 self.ref_counts_mut(entry.backend).add(&entry);
-                touched.push((entry.address, entry.port, protocol));
+                servers.push((entry.backend, (entry.address, entry.port, protocol)));
             }
             if let Some(old) = self.counted.insert(*port, Arc::clone(spec)) {
                 outdated.push((*port, old));
@@ -86,14 +86,32 @@ impl MapSync {
         for ((.., protocol), spec) in &outdated {
             for entry in spec.entries() {
                 self.uses[entry.backend as usize].remove(&entry);
-                touched.push((entry.address, entry.port, *protocol));
+                servers.push((entry.backend, (entry.address, entry.port, *protocol)));
             }
         }
 
+        if !was_synced {
+            return self.all_backends();
+        }
+
         // With up to 100,000 backends, sorting once is faster than inserting into a set.
-        touched.sort_unstable();
-        touched.dedup();
-        touched.into_iter().map(|server| self.look_up_backend(server)).collect()
+        servers.sort_by_key(|(id, _)| *id);
+        servers.dedup_by_key(|(id, _)| *id);
+        servers.into_iter().map(|(id, server)| self.touched(server, Some(id))).collect()
+    }
+
+    /// Includes the local backends that have been removed.
+    fn all_backends(&self) -> Vec<Touched> {
+        let mut all = Vec::new();
+        for (server, id) in self.backends.iter() {
+            all.push(self.touched(*server, Some(id)));
+        }
+        for server in &self.served {
+            if self.backends.get(server).is_none() {
+                all.push(self.touched(*server, None));
+            }
+        }
+        all
     }
 
     fn ref_counts_mut(&mut self, backend: u32) -> &mut RefCounts {
@@ -104,8 +122,7 @@ impl MapSync {
         &mut self.uses[index]
     }
 
-    fn look_up_backend(&self, server: TransportAddr) -> Touched {
-        let id = self.backends.get(&server);
+    fn touched(&self, server: TransportAddr, id: Option<u32>) -> Touched {
         let uses = id.and_then(|id| self.uses.get(id as usize));
         Touched { server, id, uses: uses.copied().unwrap_or_default() }
     }

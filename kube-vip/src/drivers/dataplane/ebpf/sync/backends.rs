@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use kube_vip_base::reuse;
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
+use kube_vip_common::node::THIS_NODE;
 
 use super::backend_refs::Touched;
 use super::{MapSync, SyncError, server};
@@ -193,13 +194,11 @@ fn path_name(backend: &plan::Backend) -> Option<Cow<'_, str>> {
 }
 
 /// The backends whose packets are passed to this host's network stack.
-pub(super) fn local_backends(frontends: &[(TransportAddr, Arc<Frontend>)]) -> Vec<TransportAddr> {
+pub(super) fn local_backends(tables: &[(TransportAddr, Arc<TableSpec>)]) -> Vec<TransportAddr> {
     let mut local = Vec::new();
-    for ((.., protocol), frontend) in frontends {
-        for (address, backend) in frontend.served_by().iter() {
-            if matches!(backend.way, ForwardingPath::Here | ForwardingPath::Kernel(_)) {
-                local.push(server(*protocol, *address));
-            }
+    for ((.., protocol), table) in tables {
+        for entry in table.entries().filter(|entry| entry.node == THIS_NODE) {
+            local.push((entry.address, entry.port, *protocol));
         }
     }
     local

@@ -53,6 +53,11 @@ impl Drains {
         }
     }
 
+    /// The local backends that get no new flows, including removed ones.
+    pub(super) fn backends(&self) -> impl Iterator<Item = &TransportAddr> {
+        self.started.keys()
+    }
+
     pub(super) fn forget(&mut self, backend: &TransportAddr) {
         self.started.remove(backend);
     }

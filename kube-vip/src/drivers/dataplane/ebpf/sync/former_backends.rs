@@ -8,6 +8,7 @@ use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6, is_forgotten};
 use tracing::warn;
 
 use super::MapSync;
+use super::addresses::closed_ports;
 use super::drains::server;
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::clock;
@@ -21,17 +22,20 @@ pub(super) const SWEEP_AFTER: usize = 256;
 
 impl MapSync {
     /// Takes effect with the next update of `VIPS`.
-    pub(super) fn sweep_former_backends(&mut self, maps: &Maps, desired: &DataPlane) {
+    pub(super) fn sweep_former_backends(&mut self, maps: &Maps, desired: &DataPlane, closed: u16) {
         if self.served.len() < self.sweep_at {
             return;
         }
 
         let mut former = BTreeSet::new();
-        for backend @ (address, ..) in &self.served {
+        for backend @ (address, ..) in self.drains.backends() {
             // A VIP stands for the service proxy, whose connections may have no records.
             if self.backends.get(backend).is_none() && !desired.vips.contains_key(address) {
                 former.insert(*backend);
             }
+        }
+        for port in closed_ports(desired, closed) {
+            former.remove(&port);
         }
 
         match without_flows(maps, former) {

@@ -333,7 +333,7 @@ impl MapSync {
     ) -> PreviousTable {
         let TableRequest { port, id, spec } = *request;
         let has_returned = previous.is_none() && self.removed_ports.was_deleted(&port);
-        let standbys = spec.without_this_host().map(|others| others.table().nodes);
+        let standbys = spec.without_this_host().map(|others| others.nodes());
         let mut history =
             previous.unwrap_or_else(|| PreviousTable::of(standbys.as_deref().unwrap_or(nodes)));
 
@@ -422,7 +422,7 @@ impl MapSync {
         let Some(table) = pinned.or_else(|| sys::map_by_id(map_id).ok()) else {
             // An unpinned table needs `CAP_SYS_ADMIN` to open. Recompute its slots, without their histories.
             let spec = self.specs.get(&id);
-            return Ok(spec.map(|spec| PreviousTable::of(&spec.table().nodes)));
+            return Ok(spec.map(|spec| PreviousTable::of(&spec.nodes())));
         };
 
         let mut lines = Vec::new();

@@ -400,8 +400,8 @@ impl MapSync {
         let new_ports = changed.filter(|port| !self.ports.contains_key(port));
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.removed_ports)?;
 
-        self.sweep_former_backends(maps, desired);
-        let mut local = local_backends(&delta.changed);
+        self.sweep_former_backends(maps, desired, closed);
+        let mut local = local_backends(&specs);
         local.extend(&self.adoption.ports);
         self.assign_lease_indices(addresses, desired)?;
         let served = local.into_iter().chain(closed_ports(desired, closed));
@@ -440,12 +440,7 @@ impl MapSync {
         let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &kept)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
-        let mut additional = Vec::new();
-        if !was_synced {
-            additional.extend(self.backends.iter().map(|(server, _)| *server));
-            additional.extend(&self.served);
-        }
-        let touched = self.update_ref_counts(specs, &delta.gone, additional);
+        let touched = self.update_ref_counts(specs, &delta.gone, was_synced);
         self.mark_down(maps, &touched)?;
 
         let ranges_change = !was_synced || delta.restricted;
