@@ -34,6 +34,8 @@ const SERIES_WINDOW: SignedDuration = SignedDuration::from_mins(10);
 /// A series is updated on every repeat up to this count, then once per [`SERIES_INTERVAL`].
 const SERIES_BURST: i32 = 10;
 const SERIES_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
+/// Beyond this many series, the least recently seen one ends early.
+const MAX_SERIES: usize = 512;
 
 /// The namespace for events about cluster-scoped objects.
 const NAMESPACE: &str = "default";
@@ -207,8 +209,16 @@ impl Writer {
         if self.denied.remove(event.namespace()).is_some() {
             info!("resumed writing events");
         }
-        self.series.insert(event.clone(), Series { name, count: 1, written: now, seen: now });
+        self.start_series(event, name, now);
         Ok(())
+    }
+
+    fn start_series(&mut self, event: &Event, name: String, now: Timestamp) {
+        if self.series.len() >= MAX_SERIES {
+            let oldest = self.series.values().map(|series| series.seen).min();
+            self.series.retain(|_, series| Some(series.seen) != oldest);
+        }
+        self.series.insert(event.clone(), Series { name, count: 1, written: now, seen: now });
     }
 
     /// Whether the error is permanent. Records RBAC denials.
@@ -324,5 +334,22 @@ mod tests {
                 "the name is truncated"
             );
         }
+    }
+
+    #[test]
+    fn only_the_latest_series_are_kept() {
+        let server = LazyClient::new(Access::new(crate::client::ClientOptions::default()));
+        let mut writer =
+            Writer { server, node: String::new(), series: HashMap::new(), denied: HashMap::new() };
+
+        for second in 0..1000 {
+            let note = second.to_string();
+            let event =
+                Event { about: Subject::Node, warning: false, reason: "", action: "", note };
+            writer.start_series(&event, String::new(), Timestamp::constant(second, 0));
+        }
+
+        assert_eq!(writer.series.len(), MAX_SERIES);
+        assert!(writer.series.values().all(|series| series.seen.as_second() > 400));
     }
 }

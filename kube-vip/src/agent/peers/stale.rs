@@ -53,6 +53,11 @@ struct PortChange {
 impl StalePeers {
     /// Returns whether the outdated ports have changed.
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
+        let config = &view.config;
+        self.digests.retain(|node, digest| {
+            *digest != 0 || **node == config.local_peer.id || config.remote_peer(node).is_some()
+        });
+
         let mut outdated = self.missed_changes(view, probes);
         self.add_missed_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
@@ -233,4 +238,27 @@ fn ready_endpoints(port: &TransportAddr, balancer: &LoadBalancer) -> BTreeSet<(S
         }
     }
     endpoints
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn a_deleted_node_without_endpoints_is_forgotten() {
+        let text = "{localPeer: {id: a, address: 10.0.0.1}, election: file, interface: eth0, vip: 10.0.0.9}";
+        let config = Arc::new(Config::parse(text, "test", "a").unwrap());
+        let view = View::beginning(config, ServicePorts::new(), BTreeMap::new());
+        let digests = [("a".into(), 0), ("empty".into(), 0), ("serving".into(), 7)].into();
+        let mut peers = StalePeers { digests, ..StalePeers::default() };
+
+        peers.update(&view, &Probes::new(), Instant::now());
+        assert_eq!(
+            ["a", "empty", "serving"].map(|node| peers.digest(node)),
+            [Some(0), None, Some(7)]
+        );
+    }
 }

@@ -32,7 +32,7 @@ pub struct Fence {
 
 struct Inner {
     leases: Leases,
-    /// The lease state of each VIP.
+    /// The VIPs with an offer or an active grant.
     known: BTreeMap<IpAddr, LeaseState>,
     /// The map's content, once it is written in batches. Reading it would cost more than a renewal.
     copy: Vec<Lease>,
@@ -181,13 +181,14 @@ impl Fence {
         let mut inner = self.lock();
         let Some(known) = inner.known.get_mut(vip) else { return Ok(()) };
         known.offered = None;
-        let Some((index, _)) = known.taken_up else { return Ok(()) };
+        let Some((index, _)) = known.taken_up else {
+            inner.known.remove(vip);
+            return Ok(());
+        };
         inner.end(index)?;
         inner.write_tunnel(vip).map_err(|error| failed(index, error))?;
         // Clear this only after the writes succeed, or a retry would falsely report success.
-        if let Some(known) = inner.known.get_mut(vip) {
-            known.taken_up = None;
-        }
+        inner.known.remove(vip);
         if matches!(inner.leases, Leases::Map(..)) {
             inner.lapsed.insert(*vip);
         }
@@ -240,6 +241,9 @@ impl Fence {
         let mut inner = self.lock();
         if let Some(known) = inner.known.get_mut(vip) {
             known.taken_up = None;
+            if known.offered.is_none() {
+                inner.known.remove(vip);
+            }
         }
         // End the lease even if it is unknown here, since a previous agent may have written it.
         inner.end(index)?;
@@ -463,4 +467,32 @@ fn read_all(map: BorrowedFd<'_>) -> io::Result<Vec<Lease>> {
 
 fn failed(index: u32, source: impl Into<LeaseError>) -> FenceError {
     FenceError { index, source: source.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vip_without_offer_and_grant_is_forgotten() -> Result<(), FenceError> {
+        let fence = Fence::none();
+        let vip = IpAddr::from([192, 0, 2, 1]);
+        let term = Term { epoch: 1, until: u64::MAX };
+
+        fence.offer(&vip, term)?;
+        fence.take_up(&vip, 0, 1)?;
+        fence.give_up(&vip, 0)?;
+        assert_eq!(fence.lock().known[&vip].offered, Some(term));
+        fence.withdraw(&vip)?;
+        assert!(fence.lock().known.is_empty());
+
+        fence.take_up(&vip, 0, 1)?;
+        fence.withdraw(&vip)?;
+        assert!(fence.lock().known.is_empty());
+
+        fence.take_up(&vip, 0, 1)?;
+        fence.give_up(&vip, 0)?;
+        assert!(fence.lock().known.is_empty());
+        Ok(())
+    }
 }

@@ -27,6 +27,9 @@ const SKEW: Duration = Duration::from_secs(3);
 /// A frontend remembers as many removed backends as it had backends, and at least this many.
 const MIN_REMOVED_HISTORY: usize = 16;
 
+/// A frontend remembers this many hosts that have left the cluster, in case they return.
+const MAX_DEPARTED_HOSTS: usize = 64;
+
 /// The role that the sender of a record needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Role {
@@ -57,8 +60,8 @@ struct History {
     present: Arc<Frontend>,
     /// Removed backends, newest first.
     removed: VecDeque<SocketAddr>,
-    /// Hosts of removed backends. They never expire, because TCP connections can outlive a backend's removal
-    /// indefinitely.
+    /// Hosts of removed backends. They stay while in the cluster, because TCP connections can outlive a backend's
+    /// removal indefinitely.
     former_hosts: BTreeSet<Symbol>,
 }
 
@@ -96,7 +99,7 @@ impl Authority {
     /// Records the current backends of one frontend.
     fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
         let history = self.frontends.entry(port);
-        history.and_modify(|it| it.advance(frontend)).or_insert_with(|| History {
+        history.and_modify(|it| it.advance(frontend, &self.snapshot)).or_insert_with(|| History {
             since: Instant::now(),
             present: Arc::clone(frontend),
             removed: VecDeque::new(),
@@ -147,11 +150,16 @@ impl Authority {
 }
 
 impl History {
-    fn advance(&mut self, next: &Arc<Frontend>) {
-        if Arc::ptr_eq(&self.present, next) {
+    fn advance(&mut self, next: &Arc<Frontend>, snapshot: &MapSnapshot) {
+        let before = std::mem::replace(&mut self.present, Arc::clone(next));
+        if backends(&before).eq(backends(next)) {
             return;
         }
-        let before = std::mem::replace(&mut self.present, Arc::clone(next));
+
+        if self.former_hosts.len() > snapshot.nodes.len() + MAX_DEPARTED_HOSTS {
+            self.former_hosts.retain(|host| snapshot.nodes.contains_key(host.as_str()));
+        }
+
         let staying: HashSet<_> = backends(next).collect();
         let room = backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
         for (server, host) in backends(&before).filter(|it| !staying.contains(it)) {
@@ -180,4 +188,29 @@ fn backends(frontend: &Frontend) -> impl Iterator<Item = (SocketAddr, Option<Sym
     });
     let pods = pods.map(|it| (SocketAddr::new(it.address, it.port), it.node));
     frontend.backends.iter().map(|(address, it)| (*address, it.node)).chain(pods)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Protocol;
+    use crate::plan::{Backend, ForwardingPath};
+
+    #[test]
+    fn only_former_hosts_outside_the_cluster_are_forgotten() {
+        let snapshot =
+            MapSnapshot { nodes: [("n0".to_owned(), 2)].into(), ..MapSnapshot::default() };
+        let mut authority = Authority { snapshot: Arc::new(snapshot), ..Authority::default() };
+        let port = (IpAddr::from([192, 0, 2, 1]), 80, Protocol::Tcp);
+
+        for number in 0..200 {
+            let backend = Backend::new(Some(format!("n{number}").into()), 1, ForwardingPath::Peer);
+            let backends = [(SocketAddr::from(([10, 0, 0, number], 80)), backend)].into();
+            authority
+                .observe_frontend(port, &Arc::new(Frontend { backends, ..Frontend::default() }));
+        }
+
+        assert!(authority.grants("n0".into(), Role::FrontendHost(port)));
+        assert!(!authority.grants("n1".into(), Role::FrontendHost(port)));
+    }
 }

@@ -47,7 +47,6 @@ struct State {
     running: BTreeMap<Announcement, Running>,
     /// Announcements ordered by due time.
     queue: BTreeSet<(Instant, Announcement)>,
-    sent: BTreeMap<IpAddr, u64>,
     /// Send errors by interface index, so that each failure is logged only once.
     send_errors: BTreeMap<u32, io::Error>,
 }
@@ -55,6 +54,7 @@ struct State {
 struct Running {
     pace: Schedule,
     due: Instant,
+    sent_frames: u64,
 }
 
 impl LinkAnnouncer {
@@ -72,7 +72,6 @@ impl LinkAnnouncer {
                 desired: CowSet::new(),
                 running: BTreeMap::new(),
                 queue: BTreeSet::new(),
-                sent: BTreeMap::new(),
                 send_errors: BTreeMap::new(),
             }),
             changed: Notify::new(),
@@ -88,9 +87,15 @@ impl LinkAnnouncer {
         self.shared.changed.notify_one();
     }
 
-    /// Frames sent for each VIP since the start.
+    /// Frames sent for each VIP that is being announced.
     pub fn sent(&self) -> BTreeMap<IpAddr, u64> {
-        self.shared.lock().sent.clone()
+        let mut sent = BTreeMap::new();
+        for (announcement, entry) in &self.shared.lock().running {
+            if entry.sent_frames > 0 {
+                *sent.entry(announcement.address).or_default() += entry.sent_frames;
+            }
+        }
+        sent
     }
 }
 
@@ -147,7 +152,7 @@ async fn run(shared: Arc<Shared>) {
 impl State {
     fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut self.desired, desired.clone());
-        let Self { running, queue, send_errors, sent, .. } = self;
+        let Self { running, queue, send_errors, .. } = self;
         for announcement in before.difference(desired) {
             if let Some(entry) = running.remove(announcement) {
                 queue.remove(&(entry.due, announcement.clone()));
@@ -158,12 +163,11 @@ impl State {
         for announcement in desired.difference(&before) {
             queue.insert((now, announcement.clone()));
             let pace = Schedule::new(now, running.len() as u32);
-            running.insert(announcement.clone(), Running { pace, due: now });
+            running.insert(announcement.clone(), Running { pace, due: now, sent_frames: 0 });
         }
 
         if desired.len() > before.len() + BATCH {
             pack(running);
-            pack(sent);
         }
         let cadence = Cadence::new(interval.min(MAX_INTERVAL), desired.len());
         if std::mem::replace(&mut self.cadence, cadence).period() > cadence.period() {
@@ -208,7 +212,7 @@ impl State {
     }
 
     fn send(&mut self, announcement: Announcement, now: Instant) {
-        let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
+        let Self { wire, allowed, cadence, running, queue, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
         let mut result = Ok(());
@@ -218,7 +222,7 @@ impl State {
                 break;
             }
             match wire.send(interface, frame) {
-                Ok(()) => *sent.entry(address).or_default() += 1,
+                Ok(()) => entry.sent_frames += 1,
                 Err(error) => result = Err(error),
             }
         }
