@@ -70,6 +70,8 @@ pub(super) struct Snapshot<'a> {
     pub(super) names: &'a Names,
     /// Whether a Node watch is still waiting for its initial list.
     pub(super) awaits_nodes: bool,
+    /// Whether a Node has changed since the last snapshot.
+    pub(super) has_changed_nodes: bool,
     /// This node's object; watched only in routed modes.
     pub(super) own_node: Option<&'a OwnNode>,
     /// The Secret with BGP routers: `None` until listed, `Some(None)` if it does not exist.
@@ -81,7 +83,7 @@ pub(super) struct Snapshot<'a> {
     pub(super) draining: BTreeSet<Name>,
 }
 
-/// The changes since the last snapshot, if only Services and endpoint slices changed.
+/// The changes since the last snapshot, if only Nodes, Services and endpoint slices changed.
 pub(super) struct Delta<'a> {
     /// The Services in the last snapshot.
     pub(super) services: Services,
@@ -110,6 +112,7 @@ impl<'a> Snapshot<'a> {
             services,
             names,
             awaits_nodes: false,
+            has_changed_nodes: false,
             own_node: None,
             secret: None,
             policy: &NO_POLICY,
@@ -339,7 +342,6 @@ impl ClusterWatches {
         let previous = std::mem::replace(&mut self.seen, seen);
         let affects_all = names.has_changed()
             || policy.has_changed()
-            || has_changed(&nodes)
             || has_changed(&own_node)
             || has_changed(&secret);
         let delta = if affects_all { None } else { Delta::since(previous, value(&slices)) };
@@ -347,6 +349,7 @@ impl ClusterWatches {
         let snapshot = Snapshot {
             // Without its own Node, a drained node would announce for a moment after each start.
             awaits_nodes: awaits_list(&nodes) || awaits_list(&own_node),
+            has_changed_nodes: has_changed(&nodes),
             own_node: value(&own_node).and_then(Option::as_ref),
             secret: value(&secret).map(Option::as_ref),
             policy: policy.as_ref().unwrap_or(&NO_POLICY),

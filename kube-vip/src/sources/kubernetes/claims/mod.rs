@@ -154,6 +154,11 @@ impl Claims {
         self.state().leased = addresses;
     }
 
+    /// Keeps later subscriptions from reporting the present cluster state as a change.
+    pub(super) fn mark_seen(&mut self) {
+        self.cluster.mark_unchanged();
+    }
+
     pub(super) fn subscribe(&self) -> Subscription {
         Subscription { cluster: self.cluster.clone(), probe_results: self.probe_results.clone() }
     }

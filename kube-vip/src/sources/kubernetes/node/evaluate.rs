@@ -2,13 +2,14 @@
 
 use std::env;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use kube_vip_kubernetes::nodes::{self, Nodes};
 use kube_vip_kubernetes::pools::policy::Kind;
 use kube_vip_kubernetes::services::Services;
 
-use super::{Node, Scope, bindings};
+use super::{Node, Scope, bindings, digest};
 use crate::config::{
     Config, ConfigError, DhcpClient, Mirror, NoticeKind, ServicePorts, VipInterface,
 };
@@ -73,17 +74,27 @@ impl Node {
         }
         let (services, slices) = snapshot.services?;
 
+        let (current_config, current_ports) = current;
+        if snapshot.has_changed_nodes {
+            let published =
+                link_addresses::published(snapshot.nodes, &current_config.link_addresses);
+            let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
+            if digest != self.nodes_digest.load(Ordering::Relaxed) {
+                return None;
+            }
+        }
+
         let mut catalog = self.catalog();
         let dirty_addresses = self.claims.take_dirty_addresses();
         if dirty_addresses.is_empty()
             && scope == Scope::Reported
+            && !snapshot.has_changed_nodes
             && delta.services == *services
             && let Some(ports) = catalog.apply_endpoint_changes(slices, &delta.slices)
         {
             return Some(Change::Ports(ports));
         }
 
-        let (current_config, current_ports) = current;
         let links = self.links.borrow().clone();
         let vips = self.control_plane_vips(snapshot.names);
         let published = link_addresses::published(snapshot.nodes, &current_config.link_addresses);
@@ -246,6 +257,9 @@ impl Node {
         let published = link_addresses::published(snapshot.nodes, published);
         let agentless = agentless::nodes(&self.manager.node, snapshot.nodes, &published);
         Arc::make_mut(&mut config.features).agentless_nodes = Arc::new(agentless);
+
+        let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
+        self.nodes_digest.store(digest, Ordering::Relaxed);
 
         let mut ports = ServicePorts::default();
         if let Some(inputs) = self.evaluation_inputs(snapshot, (&links, &published), &vips) {

@@ -1,10 +1,12 @@
 //! Builds this node's configuration from the settings and the cluster state, and keeps it up to date.
 
+mod digest;
 mod evaluate;
 mod interfaces;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, OnceLock};
 
 use kube_vip_kubernetes::client::Access;
@@ -106,9 +108,12 @@ pub(crate) async fn follow_with_features(
         wireguard: wireguard::Input::default(),
         map_limits: OnceLock::new(),
         catalog: Mutex::default(),
+        nodes_digest: AtomicU64::default(),
     };
     let tunnels = node.wait_for_inputs(&mut cluster).await;
 
+    node.links.mark_unchanged();
+    node.claims.mark_seen();
     let mut current = node.evaluate(&mut cluster, &BTreeMap::new())?;
     if node.claims.wait_for_lookups().await {
         current = node.evaluate(&mut cluster, &BTreeMap::new())?;
@@ -173,6 +178,8 @@ struct Node {
     map_limits: OnceLock<Limits>,
     /// The state of the last Service evaluation.
     catalog: Mutex<Catalog>,
+    /// The [`digest`] at the last full evaluation.
+    nodes_digest: AtomicU64,
     feature_steps: Mutex<FeatureSteps>,
     claims: Claims,
     server: Access,
