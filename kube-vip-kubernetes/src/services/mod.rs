@@ -2,6 +2,7 @@
 
 mod cluster_ip;
 mod endpoints;
+mod estimate;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 pub mod keepalived_vip;
@@ -25,6 +26,7 @@ use tokio::sync::watch;
 
 pub use self::cluster_ip::api_cluster_ip;
 pub use self::endpoints::{Backend, Omission, Slice};
+pub use self::estimate::estimate_ports;
 pub use self::service::{Annotations, Families, Ingress, IngressPort, Port, Service, boolean};
 pub use self::slice_watch::follow_slices;
 pub use self::slices::Slices;

@@ -1,6 +1,7 @@
 //! Agent entry points for plain hosts and for Kubernetes.
 
 use std::net::IpAddr;
+use std::pin::pin;
 
 use super::preload::Preload;
 use super::signals::Signals;
@@ -11,7 +12,7 @@ use crate::instance;
 use crate::linux::run_dir;
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::file::{self, Origin};
-use crate::sources::kubernetes::{keepalived_vip, least_limits};
+use crate::sources::kubernetes::{exceeds_least_limits, keepalived_vip, least_limits};
 use crate::status::AgentSocket;
 
 /// Runs on a plain host until SIGTERM or SIGINT, and leaves the host as it was found. With `keepOnExit` in the file, or
@@ -66,17 +67,15 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     let mut signals = Signals::listen()?;
     let instance = instance::file_name(&manager.instance);
 
-    let ipv6 = manager.control_plane.iter().flat_map(|plane| &plane.vips).any(IpAddr::is_ipv6);
-    let limits = Limits { ipv6, ..least_limits(&manager) };
     let mut preload = tokio::select! {
-        preload = Preload::begin(&instance, &limits) => preload,
+        preload = Preload::new(&instance) => preload,
         _ = signals.end() => return Ok(()),
     };
 
     // A bind error is reported later, by `start::run`.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
     let setup = tokio::select! {
-        setup = kubernetes::join(manager.clone(), options) => setup.map(Some),
+        setup = join_and_preload(&manager, options, &mut preload) => setup.map(Some),
         _ = signals.end() => Ok(None),
         () = waiting::serve(socket.as_ref(), &manager) => Ok(None),
     };
@@ -88,4 +87,26 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     };
     preload.discard().await;
     result
+}
+
+async fn join_and_preload(
+    manager: &Manager,
+    options: ManagerOptions,
+    preload: &mut Preload,
+) -> anyhow::Result<Setup> {
+    let server = kubernetes::saved::enable(kubernetes::api::access(manager), manager).await;
+    let mut joined = pin!(kubernetes::join(manager.clone(), options, server.clone()));
+
+    // Programs with maps that are too small would have to be verified again.
+    let needs_larger_maps = tokio::select! {
+        biased;
+        needs_larger_maps = exceeds_least_limits(manager, &server) => needs_larger_maps,
+        setup = &mut joined => return setup,
+    };
+    if !needs_larger_maps {
+        let ipv6 = manager.control_plane.iter().flat_map(|plane| &plane.vips).any(IpAddr::is_ipv6);
+        preload.start(&Limits { ipv6, ..least_limits(manager) });
+    }
+
+    joined.await
 }

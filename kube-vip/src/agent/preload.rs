@@ -19,13 +19,15 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Preload {
     lock: Option<InstanceLock>,
+    /// The instance and its likely hook, until loading starts.
+    pending: Option<(String, Hook)>,
     programs: Option<PreloadTask>,
 }
 
 impl Preload {
-    /// Waits for the instance lock, then starts loading. A replacement Pod may start before the old one exits, and
+    /// Waits for the instance lock. A replacement Pod may start before the old one exits, and
     /// failing would put it into the kubelet's restart backoff for minutes.
-    pub(super) async fn begin(instance: &str, limits: &Limits) -> Self {
+    pub(super) async fn new(instance: &str) -> Self {
         let lock = wait_for_lock(&run_dir(), instance).await;
 
         // The uplink is not known yet.
@@ -33,9 +35,8 @@ impl Preload {
         let mut hooks = links.keys().map(|name| likely_hook(XdpMode::Auto, [name], &links));
         let hook = hooks.find(|hook| *hook == Hook::Xdp).unwrap_or(Hook::Tc);
 
-        let programs =
-            if lock.is_some() { PreloadTask::begin_for(hook, instance, limits) } else { None };
-        Self { lock, programs }
+        let pending = lock.is_some().then(|| (instance.to_owned(), hook));
+        Self { lock, pending, programs: None }
     }
 
     /// Returns the instance lock, acquiring it if necessary.
@@ -46,9 +47,12 @@ impl Preload {
         }
     }
 
-    /// Sets the map sizes.
-    pub(super) fn resize(&mut self, limits: &Limits) {
-        self.programs = self.programs.take().map(|programs| programs.resize(limits));
+    /// Starts loading, or starts over if the map sizes have changed.
+    pub(super) fn start(&mut self, limits: &Limits) {
+        self.programs = match self.pending.take() {
+            Some((instance, hook)) => PreloadTask::begin_for(hook, &instance, limits),
+            None => self.programs.take().map(|programs| programs.resize(limits)),
+        };
     }
 
     /// Waits for the verifier and returns the loaded programs.

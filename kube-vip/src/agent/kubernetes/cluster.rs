@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 use super::candidacy::{candidacy, services_leases};
-use super::{api, pools, saved};
+use super::pools;
 use crate::agent::sources::Sources;
 use crate::agent::start::Setup;
 use crate::config::Config;
@@ -48,8 +48,11 @@ pub(crate) struct Cluster {
 ///
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
-pub(crate) async fn join(manager: Manager, options: ManagerOptions) -> anyhow::Result<Setup> {
-    let server = saved::enable(api::access(&manager), &manager).await;
+pub(crate) async fn join(
+    manager: Manager,
+    options: ManagerOptions,
+    server: Access,
+) -> anyhow::Result<Setup> {
     api_server::use_credentials(&server);
     let mut candidacy = candidacy(&manager, &server).await?;
     warn_of_unused_check(&manager);

@@ -15,7 +15,7 @@ use crate::linux::{StateFile, run_dir, state_file};
 use crate::settings::Manager;
 
 /// Lets `server`'s watches save and restore their objects.
-pub(super) async fn enable(server: Access, manager: &Manager) -> Access {
+pub(in crate::agent) async fn enable(server: Access, manager: &Manager) -> Access {
     let dir = run_dir();
     if run_dir::lacks_volume() {
         info!(

@@ -82,7 +82,7 @@ pub(super) async fn run(
 
     // Check the host.
     capabilities::check()?;
-    preload.resize(&config.limits);
+    preload.start(&config.limits);
     descriptors::raise_limit();
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let dir = RunDir::new(run_dir());

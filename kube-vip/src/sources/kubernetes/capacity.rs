@@ -3,11 +3,15 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use kube_vip_kubernetes::services::{Services, Slices};
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::services::{Services, Slices, estimate_ports};
+use tokio::time::timeout;
 
 use super::ports::TABLE_SIZE;
 use crate::config::{Backend, Limits, LoadBalancer, Protocol, TableSize, TransportAddr};
+use crate::settings::Manager;
 
 /// Default map capacities, used unless the settings need more or Services fill three quarters at startup. Other sizes
 /// require loading and verifying the programs again, and a counter map takes 2 µs per backend to create.
@@ -81,6 +85,18 @@ pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>)
     let frontends = map_size(limits.frontends, demand.frontends);
     let pod_backends = map_size(for_pods(&limits) as u32, demand.backends);
     Limits { frontends, backends: pod_backends.saturating_add(frontends), ..limits }
+}
+
+/// Predicts whether [`for_services`] will raise the limits, long before all Services are listed.
+pub(crate) async fn exceeds_least_limits(manager: &Manager, server: &Access) -> bool {
+    const TIMEOUT: Duration = Duration::from_millis(300);
+
+    // With a control-plane VIP, the agent may start without the Services.
+    let (Some(rules), None) = (&manager.services, &manager.control_plane) else { return false };
+
+    let estimate = timeout(TIMEOUT, estimate_ports(server, rules.namespace.as_deref())).await;
+    let Ok(Some(ports)) = estimate else { return false };
+    map_size(DEFAULT_FRONTENDS, 2 * ports) > DEFAULT_FRONTENDS
 }
 
 #[derive(Default)]

@@ -37,6 +37,7 @@ mod uplink;
 mod watches;
 mod wireguard;
 
+pub(crate) use capacity::exceeds_least_limits;
 pub(crate) use feature_steps::Publisher;
 pub(crate) use lease_name::lease_name;
 pub(crate) use node::follow_with_features;
