@@ -20,8 +20,9 @@ const SERVICES: usize = 200;
 const NODES: usize = 15;
 const PODS_PER_SERVICE: usize = 20;
 
-/// The whole run must outlast the timers with which the agent forgets removed ports and backends.
-const LIFETIME: Duration = Duration::from_secs(6);
+/// The owner starts to write statuses after 2 s. The whole run lasts five times the minute for which it remembers
+/// removed VIPs.
+const LIFETIME: Duration = Duration::from_secs(3);
 
 pub(crate) fn measure() -> Result<Vec<Row>> {
     let cluster = Kubernetes::without_agents(Lab::bridge(AGENTS, 1)?)?;
@@ -36,7 +37,7 @@ pub(crate) fn measure() -> Result<Vec<Row>> {
 
         if generation % GENERATIONS_PER_ROW == 0 {
             let what = format!(
-                "{NAME}: the owner's resident memory after {} Services",
+                "{NAME}: the owner's anonymous memory after {} Services",
                 generation * SERVICES
             );
             progress(&format!("{what}: {mebibytes:.1} MiB"));
@@ -46,7 +47,7 @@ pub(crate) fn measure() -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns the owner's resident memory, in MiB, while it serves this generation.
+/// Returns the owner's heap and stacks, in MiB, while it serves this generation. Its resident code comes and goes.
 fn run_generation(cluster: &mut Kubernetes, generation: usize) -> Result<f64> {
     let start = Instant::now();
     let host = cluster.lab.host("n1").clone();
@@ -71,10 +72,10 @@ fn run_generation(cluster: &mut Kubernetes, generation: usize) -> Result<f64> {
         .host()
         .shell(&format!("ip link add pod{generation} up type veth peer end{generation}"))?;
     std::thread::sleep(LIFETIME.saturating_sub(start.elapsed()));
-    let resident = agent.process().resident()?;
+    let anonymous = agent.process().anonymous()?;
 
     agent.host().shell(&format!("ip link delete pod{generation}"))?;
     seed::delete_services(&host, services)?;
     seed::delete(&host, nodes.map(large_cluster::node).map(|(key, _)| key))?;
-    Ok(resident as f64 / f64::from(1 << 20))
+    Ok(anonymous as f64 / f64::from(1 << 20))
 }
