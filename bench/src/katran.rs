@@ -144,6 +144,9 @@ fn compare(object: &Path, quick: bool) -> Result<Vec<Row>> {
     let samples = if quick { 21 } else { 101 };
     let (one, many) = (Flows::Established(1), Flows::Established(MANY));
     let forward = programs.time([Katran, Xdp, Tc], &[FORWARD], one, samples)?;
+    // All flows are active: each has sent a packet since its handshake.
+    programs.time([Katran], &[FORWARD], many, MANY / BATCH)?;
+    programs.time([Xdp], &[DELIVER], many, MANY / BATCH)?;
     let forward_many = programs.time([Katran, Xdp, Tc], &[FORWARD], many, samples)?;
     let deliver = programs.time([Xdp, Tc], &[DELIVER], one, samples)?;
     let offloaded = programs.time([Xdp, Tc], &[Packet::Offloaded], one, samples)?;

@@ -1,4 +1,4 @@
-//! Flow tables that grow without losing entries.
+//! Flow tables that grow and shrink without losing entries.
 //!
 //! The programs reach each table through an array of two maps, such as `FLOWS4_REF`. They write to [`CURRENT`], and
 //! also read [`PREVIOUS`] while the agent copies its entries. `BUDGETS` keeps a table from filling up unnoticed.

@@ -21,6 +21,8 @@ pub mod egress;
 pub mod event;
 pub mod filter;
 pub mod flow;
+#[doc(hidden)]
+pub mod flow_cache;
 pub mod fragment;
 pub mod frontend;
 pub mod growth;

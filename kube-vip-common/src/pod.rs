@@ -13,6 +13,7 @@ use crate::egress::Tunnels;
 use crate::event::{Event, EventTime};
 use crate::filter::Filter;
 use crate::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
+use crate::flow_cache::{Bucket, Seeds};
 use crate::fragment::{Fate, FragmentKey};
 use crate::frontend::{Frontend, FrontendKey, Listed};
 use crate::growth::{Budget, NewFlows};
@@ -45,6 +46,7 @@ pod!(
     Allowance,
     Backend,
     BackendTraffic,
+    Bucket,
     Budget,
     NewFlows,
     Client,
@@ -77,6 +79,7 @@ pod!(
     PeerKey,
     PooledTable,
     PortRange,
+    Seeds,
     Settings,
     Source,
     Stray,

@@ -2,6 +2,7 @@
 
 use kube_vip_common::growth::{COUNTS_CONFIRMED, COUNTS_NEW, GROWTH_TIMEOUT, Group};
 
+use crate::flow_cache;
 use crate::helpers::boot_time;
 use crate::maps::{BUDGETS, LOW_BUDGETS, NEW_FLOWS};
 
@@ -27,6 +28,10 @@ extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
     if flows.beyond(budget.threshold).is_some() {
         if flows.notified_threshold != budget.threshold {
             (flows.notified, flows.notified_threshold) = (boot_time(), budget.threshold);
+            if group == Group::Flows4 as u32 {
+                // If no agent makes room, the LRU table must learn which connections are active.
+                flow_cache::pause();
+            }
             // The agent also checks periodically.
             let _ = LOW_BUDGETS.output(group, 0);
         }

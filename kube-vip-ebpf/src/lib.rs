@@ -19,6 +19,7 @@ pub mod egress;
 mod ethertype;
 pub mod event;
 pub mod family;
+mod flow_cache;
 pub mod frame;
 mod handshake;
 pub mod helpers;

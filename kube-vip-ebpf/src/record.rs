@@ -8,7 +8,7 @@ use kube_vip_common::stats::Reason;
 
 use crate::family::{Family, Ports, Record};
 use crate::maps::{self, BACKENDS, Entries as _};
-use crate::{count, handshake};
+use crate::{count, flow_cache, handshake};
 
 /// The backend of a connection that is known here, by the tuple client → VIP.
 #[inline(always)]
@@ -26,6 +26,26 @@ pub fn reply<F: Family>(reply: &F::Tuple) -> Option<F::Endpoint> {
 #[inline(always)]
 pub fn half<F: Family>(tuple: &F::Tuple) -> Option<F::Endpoint> {
     maps::record(F::half(), tuple)
+}
+
+/// The backend of a half-open connection, by the tuple client → VIP.
+#[inline(always)]
+pub fn half_open_flow<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+    flow_cache::handshake::<F>(flow).or_else(|| half::<F>(flow))
+}
+
+/// The reply record of a half-open connection, if it has this backend and its own client port.
+#[inline(always)]
+pub fn half_open_reply<F: Family>(
+    flow: &F::Tuple,
+    backend: &F::Endpoint,
+) -> Option<&'static F::Endpoint> {
+    let (client, vip, ports) = F::tuple_parts(flow);
+    let origin = maps::inlined(F::half(), &reply_tuple::<F>(client, ports, backend))?;
+
+    let (address, port, _) = F::parts(origin);
+    let is_ours = address == vip && port == ports.destination && origin.substitute_port() == 0;
+    is_ours.then_some(origin)
 }
 
 /// The tuple of a backend's replies; `ports` are those of the client's packet.
@@ -76,7 +96,9 @@ pub fn confirm<F: Family>(
     if vip.is_some_and(|vip| vip.marks() & ANSWERED != 0) {
         handshake::count(F::parts(backend).2, handshake::COMPLETED);
     }
-    let _ = F::half().remove(flow);
+    if !flow_cache::remove_handshake::<F>(flow) {
+        let _ = F::half().remove(flow);
+    }
     let _ = F::half().remove(reply);
     replicate_affinity::<F>(flow);
     true
@@ -137,6 +159,7 @@ pub const CLOSE_BITS: u32 = FIN_BIT | RST_BIT;
 pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
     let now = maps::clock();
     maps::change(F::flows(), flow, |record| apply_close(record, flag_bits, done, now));
+    flow_cache::remove_connection::<F>(flow);
 }
 
 /// Like [`track_close`], given the record.
@@ -212,6 +235,13 @@ pub fn is_direct<F: Family>(mut vip: F::Endpoint) -> bool {
     *vip.flags() & DIRECT != 0
 }
 
+/// Deletes the record of a connection that may be open, by the tuple client → VIP.
+#[inline(always)]
+pub fn remove_flow<F: Family>(flow: &F::Tuple) {
+    let _ = F::flows().remove(flow);
+    flow_cache::remove_connection::<F>(flow);
+}
+
 /// Deletes both directions of a connection from all flow tables.
 #[inline(always)]
 pub fn forget<F: Family>(flow: &F::Tuple, reply: &F::Tuple) {
@@ -219,6 +249,7 @@ pub fn forget<F: Family>(flow: &F::Tuple, reply: &F::Tuple) {
     for map in [F::flows(), F::half()] {
         let _ = map.remove(flow);
     }
+    flow_cache::remove_connection::<F>(flow);
     for map in [F::replies(), F::half()] {
         let _ = map.remove(reply);
     }

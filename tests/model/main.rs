@@ -77,18 +77,23 @@ fn say(text: &str) {
 
 #[test]
 fn programs_match_the_model() {
-    compare(Hook::Xdp);
+    compare(Rig::new(&kernel::object(), Hook::Xdp));
 }
 
 #[test]
 fn the_tc_hook_matches_the_model() {
-    compare(Hook::Tc);
+    compare(Rig::new(&kernel::object(), Hook::Tc));
 }
 
-fn compare(hook: Hook) {
+#[test]
+fn the_flow_cache_changes_no_result() {
+    compare(Rig::new(&kernel::object(), Hook::Tc).with_flow_cache());
+}
+
+fn compare(mut rig: Rig) {
     let packets = variable("KUBE_VIP_MODEL_PACKETS").map_or(PACKETS, |packets| packets as usize);
     let first = variable("KUBE_VIP_MODEL_SEED").unwrap_or(1);
-    let mut rig = Rig::new(&kernel::object(), hook);
+    let hook = rig.hook;
     let (start, mut reported) = (Instant::now(), Instant::now());
     let (mut done, mut sequences) = (0, 0);
     let mut reasons: BTreeMap<Reason, u64> = BTreeMap::new();

@@ -9,7 +9,7 @@ use super::frames::*;
 use super::kernel::*;
 
 /// Returns the old value.
-fn change<V: aya::Pod>(
+pub(crate) fn change<V: aya::Pod>(
     kernel: &mut Kernel,
     name: &str,
     group: Group,

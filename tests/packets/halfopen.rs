@@ -16,7 +16,7 @@ const SOURCE: u16 = 40000;
 /// The backend's initial sequence number.
 const BACKEND_ISN: u32 = 0xffff_ffff;
 
-fn delivered(packet: &Packet, at: At) -> Packet {
+pub(crate) fn delivered(packet: &Packet, at: At) -> Packet {
     let target = at.address(packet.source.is_ipv6());
     let (source, _) = packet.ports;
     packet.clone().between(packet.source, target.ip()).ports(source, target.port())

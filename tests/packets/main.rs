@@ -22,6 +22,7 @@ mod echo;
 mod extensions;
 mod far_nodes;
 mod fence;
+mod flow_cache;
 mod forward;
 mod fragments;
 mod guarded;

@@ -451,3 +451,22 @@ fn a_nat_flow_stays_nat_when_tables_change() {
         }
     }
 }
+
+#[test]
+fn a_flow_keeps_its_next_hop_when_another_server_gets_its_backends_id() {
+    for v6 in FAMILIES {
+        let mut kernel = kernel();
+        let port = open(&mut kernel, v6, SOURCE);
+        establish(&mut kernel, v6, SOURCE, port);
+
+        kernel.apply(&owner(&[]));
+        let mut desired = owner(&[At::Plain(10)]);
+        desired.hops.insert(PLAIN_HOP.to_owned(), plain_hop(STRANGER, IFINDEX));
+        kernel.apply(&desired);
+
+        for second in [1001, 1002] {
+            kernel.set_clock(second);
+            assert!(is_still_translated(&mut kernel, v6, SOURCE, port));
+        }
+    }
+}

@@ -28,6 +28,11 @@ const FAST_PATH_STAGES: &[&str] = &[
     "count_handshake",
     "spend_budget",
     "table_slot",
+    "cached_flow",
+    "cached_handshake",
+    "cache_flow",
+    "uncache_flow",
+    "has_direct_flow",
 ];
 
 /// Bytes of an instruction (RFC 9669 §3).

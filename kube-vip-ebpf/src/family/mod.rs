@@ -335,6 +335,11 @@ pub trait Family {
     /// Address, port and backend of a value of the flow maps.
     fn parts(endpoint: &Self::Endpoint) -> (Self::Bytes, u16, u32);
 
+    /// The tuple itself, if this is IPv4.
+    #[inline(always)]
+    fn as_ipv4(_: &Self::Tuple) -> Option<&kube_vip_common::flow::Tuple4> {
+        None
+    }
     /// `FLOWS4` or `FLOWS6`.
     fn flows() -> &'static Records<Self>;
     /// `REVERSE4` or `REVERSE6`.

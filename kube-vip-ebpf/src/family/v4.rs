@@ -303,6 +303,11 @@ impl Family for V4 {
     }
 
     #[inline(always)]
+    fn as_ipv4(tuple: &Tuple4) -> Option<&Tuple4> {
+        Some(tuple)
+    }
+
+    #[inline(always)]
     fn flows() -> &'static Records<Self> {
         &FLOWS4_REF
     }

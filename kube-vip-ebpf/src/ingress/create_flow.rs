@@ -15,7 +15,7 @@ use crate::family::{Family, Record as _, protocol};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, Entries as _};
 use crate::packet::{Packet, length};
-use crate::{count, direct_flows, handshake, record};
+use crate::{count, direct_flows, flow_cache, handshake, record};
 
 stage!(run[begin4, begin6, tc_begin4, tc_begin6] = raw(stage));
 
@@ -67,6 +67,7 @@ const NO_RECORD: u32 = 2 << 16;
 fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
 
+    let is_first_attempt = flow_cache::is_new_handshake::<F>(flow);
     let established = maps::inlined(F::flows(), flow);
     let known_port = recorded_port::<F>(established.as_deref(), endpoint);
     let can_reuse = known_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
@@ -76,7 +77,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
         *endpoint.client_port() = if is_substituted { port } else { 0 };
     } else if can_reuse {
         *endpoint.client_port() = known_port as u16;
-    } else {
+    } else if !is_first_attempt {
         let half_port = recorded_port::<F>(maps::inlined(F::half(), flow).as_deref(), endpoint);
         if half_port < OTHER_BACKEND {
             *endpoint.client_port() = half_port as u16;
@@ -100,7 +101,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
     }
 
     if known_port != NO_RECORD {
-        let _ = F::flows().remove(flow);
+        record::remove_flow::<F>(flow);
     }
     match owns_reply {
         Some(false) => return None,
@@ -126,6 +127,11 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
         // This earlier connection from the same port would get the handshake's last ACK.
         F::nat_remove(flow);
     }
+
+    if is_first_attempt && flow_cache::add_handshake::<F>(flow, endpoint) {
+        return Some(());
+    }
+    flow_cache::refer_to_table::<F>(flow);
     F::half().insert(flow, endpoint, 0).ok()
 }
 

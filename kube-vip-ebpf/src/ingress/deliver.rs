@@ -10,7 +10,7 @@ use super::transport::Transport;
 use super::{Action, Chosen, Verdict};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
-use crate::maps::{self, BACKENDS, Entries as _, SETTINGS};
+use crate::maps::{self, BACKENDS, SETTINGS};
 use crate::{count, record};
 
 /// Delivers a packet of an established flow; `None` if it has no live record.
@@ -28,7 +28,7 @@ pub(super) fn known<F: Family>(
     if transport.opens {
         if !chosen.is_ours() {
             // Later segments must not match the old record, whose connection may have died without a FIN or RST.
-            let _ = F::flows().remove(&flow);
+            record::remove_flow::<F>(&flow);
         } else if chosen.may_be_elsewhere() {
             record::remove_if_closed::<F>(&flow);
         }

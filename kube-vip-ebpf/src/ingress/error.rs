@@ -115,7 +115,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     if is_ours || slot.was_here() {
         let flow = F::tuple(client, vip, ports);
-        if let Some(endpoint) = record::flow::<F>(&flow).or_else(|| record::half::<F>(&flow)) {
+        if let Some(endpoint) =
+            record::flow::<F>(&flow).or_else(|| record::half_open_flow::<F>(&flow))
+        {
             let (address, port, backend) = F::parts(&endpoint);
             let port = port.to_be_bytes();
             let client_port = match endpoint.substitute_port() {

@@ -27,7 +27,7 @@ use crate::hook::Hook;
 use crate::maps::{self, FILTER};
 use crate::packet::{Packet, length};
 use crate::plain::{self, ACK, FIN, FLAGS, Headers, RST, SYN, decline, expected, is_udp, ports};
-use crate::{abandoned, count, ethertype, record, relay_cache};
+use crate::{abandoned, count, ethertype, flow_cache, record, relay_cache};
 
 #[inline(always)]
 pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
@@ -91,10 +91,16 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     };
 
     let flow = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
+    if transport[FLAGS] & (SYN | FIN | RST) == 0
+        && let Some(endpoint) = flow_cache::connection::<F>(&flow)
+    {
+        let backend = rewrite::<F>(ctx, ip, transport, protocol::TCP, &endpoint);
+        return Some(delivered::<F>(ctx, ip, frontend, backend));
+    }
     if !opens::<F>(ip, transport)
         && let Some(endpoint) = maps::inlined(F::flows(), &flow)
     {
-        return deliver::<F>(ctx, ip, transport, frontend, endpoint);
+        return deliver::<F>(ctx, ip, transport, frontend, &flow, endpoint);
     }
 
     cold_path();
@@ -196,6 +202,7 @@ fn deliver<F: Family>(
     ip: &mut F::Header,
     transport: &mut plain::Transport,
     frontend: &Frontend,
+    flow: &F::Tuple,
     endpoint: &mut F::Endpoint,
 ) -> Option<Verdict> {
     let backend = if is_udp::<F>(ip) {
@@ -208,14 +215,26 @@ fn deliver<F: Family>(
         if transport[FLAGS] & (FIN | RST) != 0 || endpoint.marks() & ENDS != 0 {
             cold_path();
             track_close(endpoint, transport[FLAGS])?;
+            flow_cache::remove_connection::<F>(flow);
+        } else {
+            flow_cache::add_connection::<F>(flow, endpoint);
         }
         rewrite::<F>(ctx, ip, transport, protocol::TCP, endpoint)
     };
+    Some(delivered::<F>(ctx, ip, frontend, backend))
+}
 
+#[inline(always)]
+fn delivered<F: Family>(
+    ctx: impl Hook,
+    ip: &F::Header,
+    frontend: &Frontend,
+    backend: u32,
+) -> Verdict {
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
     count::sent(ctx, backend, bytes);
-    Some(Verdict::done(Action::Pass))
+    Verdict::done(Action::Pass)
 }
 
 /// `None` if the connection ended so long ago that the segment may belong to another one.

@@ -150,7 +150,7 @@ fn renew<F: Family>(
     let mut to_client = Link::UNKNOWN;
     if word != NOT_BALANCED {
         let chosen = Chosen::unpack(word);
-        to_backend = hop::<F>(chosen, entry.backend());
+        to_backend = hop::<F>(chosen, entry);
         to_client = client_link(ctx, ethernet, chosen);
         // Never overwrite a known next hop, or one spoofed packet could hijack the replies.
         if F::translation(&reverse).is_some_and(|reverse| reverse.link().ifindex != 0) {
@@ -276,13 +276,15 @@ pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
     F::nat_remove(flow);
 }
 
-/// The slot's next hop, or unknown if the slot no longer maps to `backend`.
+/// The slot's next hop, or unknown if the slot has another backend than the flow. Their ids would not tell, because
+/// ids are reused.
 #[inline(always)]
-fn hop<F: Family>(chosen: Chosen, backend: u32) -> Link {
-    match maps::node(chosen.slot) {
-        Some(node) if chosen.slot.backend() == backend => link(F::hop(node)),
-        _ => Link::UNKNOWN,
+fn hop<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
+    let backend = maps::BACKENDS.get(chosen.slot.backend());
+    if backend.is_none_or(|backend| F::bytes(&backend.address) != entry.destination()) {
+        return Link::UNKNOWN;
     }
+    maps::node(chosen.slot).map_or(Link::UNKNOWN, |node| link(F::hop(node)))
 }
 
 #[inline(always)]

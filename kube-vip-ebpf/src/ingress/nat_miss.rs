@@ -34,10 +34,10 @@ fn completes_local_handshake<F: Family>(ip: &F::Header, transport: &Transport<'_
         return false;
     }
 
-    let Some(backend) = maps::in_place(F::half(), &F::tuple(client, vip, ports)) else {
+    let Some(backend) = record::half_open_flow::<F>(&F::tuple(client, vip, ports)) else {
         return false;
     };
-    let reply = record::reply_tuple::<F>(F::source(ip), ports, backend);
+    let reply = record::reply_tuple::<F>(F::source(ip), ports, &backend);
     maps::in_place(F::half(), &reply)
         .is_some_and(|origin| origin.answer() == transport.acknowledges)
 }

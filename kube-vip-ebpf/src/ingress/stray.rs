@@ -22,7 +22,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
 
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let Some(mut endpoint) = record::half::<F>(&flow) else {
+    let recorded = record::half_open_flow::<F>(&flow);
+    let Some(mut endpoint) = recorded.or_else(|| answered_by_slot::<F>(&flow, &transport, chosen))
+    else {
         return Some(Verdict::unknown(chosen));
     };
     if let Err(verdict) = admit::<F>(&flow, &mut endpoint, &transport, chosen) {
@@ -31,6 +33,25 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     let bytes = length(ctx, F::length(ip));
     Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
+}
+
+/// The slot's backend, if the segment acknowledges its SYN-ACK. The flow cache may lose a handshake to a race or a flood.
+#[inline(always)]
+fn answered_by_slot<F: Family>(
+    flow: &F::Tuple,
+    transport: &Transport<'_>,
+    chosen: Chosen,
+) -> Option<F::Endpoint> {
+    if !F::IS_V4 || transport.acknowledges == 0 {
+        return None;
+    }
+
+    let id = chosen.slot.backend();
+    let backend = maps::BACKENDS.get(id)?;
+    let endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
+
+    let origin = record::half_open_reply::<F>(flow, &endpoint)?;
+    (origin.answer() == transport.acknowledges).then_some(endpoint)
 }
 
 /// Promotes a half-open flow if the packet acknowledges the backend's sequence number, which a spoofing client cannot

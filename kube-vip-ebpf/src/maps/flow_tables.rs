@@ -4,11 +4,12 @@ use core::borrow::Borrow;
 use core::ffi::c_void;
 use core::ptr::{from_ref, null_mut};
 
-use aya_ebpf::btf_maps::{ArrayOfMaps, LruHashMap};
+use aya_ebpf::btf_maps::{Array, ArrayOfMaps, LruHashMap};
 use aya_ebpf::helpers::generated::{bpf_map_delete_elem, bpf_map_lookup_elem, bpf_map_update_elem};
 use aya_ebpf::macros::btf_map;
 use kube_vip_common::client::{ClientEnd, ClientKey};
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
+use kube_vip_common::flow_cache::{Bucket, MAP_FLAGS, Seeds};
 use kube_vip_common::fragment::{Fate, FragmentKey};
 use kube_vip_common::growth::{CURRENT, PREVIOUS};
 use kube_vip_common::nat::{Nat4, Nat6};
@@ -68,6 +69,23 @@ tables! {
     RATES, RATES_REF: Client => Allowance;
     /// Fragment key → verdict and rewritten headers of the first fragment.
     FRAGS, FRAGS_REF: FragmentKey => Fate;
+}
+
+/// The [flow cache](kube_vip_common::flow_cache), while `FLOWS4` is large.
+#[btf_map]
+static FLOW_CACHE: ArrayOfMaps<Array<Bucket, 1, { MAP_FLAGS as usize }>, 1> = ArrayOfMaps::new();
+
+/// The seeds of the flow cache, which also switch it on.
+#[btf_map]
+pub static CACHE_SEEDS: Array<Seeds, 1> = Array::new();
+
+#[inline(always)]
+pub fn cache_bucket(index: u32) -> Option<&'static mut Bucket> {
+    // SAFETY: the types are the maps', and the array stays allocated while the program runs. Buckets tolerate races.
+    unsafe {
+        let array = inner(raw(&FLOW_CACHE), 0)?;
+        bpf_map_lookup_elem(array, raw(&index)).cast::<Bucket>().as_mut()
+    }
 }
 
 /// Writes to a [`FlowTable`]. Errors are negative errno values.

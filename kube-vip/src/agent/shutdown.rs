@@ -63,6 +63,7 @@ impl Agent {
     }
 
     pub(super) async fn shut_down(mut self, mode: ShutdownMode) {
+        self.state.lock().await.drivers.dataplane.stop_caching();
         for announcer in &mut self.state.lock().await.drivers.announcers {
             announcer.leave(matches!(mode, ShutdownMode::Keep));
         }

@@ -2,7 +2,9 @@
 
 use aya::Ebpf;
 use aya::maps::{Array, ArrayOfMaps, Map, MapData, MapError};
+use kube_vip_common::flow_cache::{BUCKETS, Bucket, MAP_FLAGS, Seeds};
 use kube_vip_common::growth::CURRENT;
+use kube_vip_common::hash::FlowHash;
 use kube_vip_common::pool::{CHUNK_CELLS, PooledTable};
 
 pub(super) const FLOW_TABLES: [&str; 12] = [
@@ -20,6 +22,26 @@ pub(super) fn install_flow_tables(programs: &mut Ebpf) {
         let mut outer: ArrayOfMaps<MapData, MapData> = take(programs, &format!("{name}_REF"));
         let Some(Map::LruHashMap(table)) = programs.map(name) else { panic!("no table {name}") };
         outer.set(CURRENT, table, 0).expect(name);
+    }
+}
+
+pub(super) struct FlowCache {
+    seeds: Array<MapData, Seeds>,
+    seed: FlowHash,
+}
+
+impl FlowCache {
+    pub(super) fn install(programs: &mut Ebpf) -> Self {
+        let array = Array::create(2 * BUCKETS, MAP_FLAGS).expect("a cache");
+        let mut outer: ArrayOfMaps<MapData, Array<MapData, Bucket>> = take(programs, "FLOW_CACHE");
+        outer.set(0, &array, 0).expect("FLOW_CACHE");
+        Self { seeds: take(programs, "CACHE_SEEDS"), seed: FlowHash::new(0) }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.seed = self.seed.mix(1);
+        let seed = self.seed.value();
+        self.seeds.set(0, Seeds { handshakes: seed, connections: seed }, 0).expect("CACHE_SEEDS");
     }
 }
 

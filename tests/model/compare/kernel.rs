@@ -31,7 +31,7 @@ use kube_vip_common::table::{
 };
 use kube_vip_common::vip::Vip;
 
-use super::inner_maps::{FLOW_TABLES, Pool, install_flow_tables, take};
+use super::inner_maps::{FLOW_TABLES, FlowCache, Pool, install_flow_tables, take};
 use super::values::{
     Tuples, backend_of, frontend_of, key, lease_of, node_of, slot_of, source_of, tuple_of, v4_of,
     v6_of, vip_of,
@@ -97,6 +97,7 @@ pub(crate) struct Kernel {
     events: RingBuf<MapData>,
     event_times: Array<MapData, EventTime>,
     pool: Pool,
+    cache: Option<FlowCache>,
     flows4: HashMap<MapData, Tuple4, Endpoint4>,
     fragments: HashMap<MapData, FragmentKey, Fate>,
     flows6: HashMap<MapData, Tuple6, Endpoint6>,
@@ -194,6 +195,7 @@ impl Kernel {
             source_ranges: take(p, "SOURCE_RANGES"),
             tables,
             pool,
+            cache: None,
             backends: take(p, "BACKENDS"),
             nodes: take(p, "NODES"),
             peers: take(p, "PEERS"),
@@ -227,6 +229,14 @@ impl Kernel {
         drop((usual, sized));
         kernel.write_table(0, &host::Table { slots: vec![], locals: vec![], settling: false });
         kernel
+    }
+
+    pub(crate) fn add_flow_cache(&mut self) {
+        self.cache = Some(FlowCache::install(&mut self.programs));
+    }
+
+    pub(crate) fn has_flow_cache(&self) -> bool {
+        self.cache.is_some()
     }
 
     /// Runs the ingress program.
@@ -408,6 +418,9 @@ impl Kernel {
     /// Forgets all flows and events.
     pub(crate) fn forget(&mut self) {
         self.served.clear();
+        if let Some(cache) = &mut self.cache {
+            cache.clear();
+        }
         clear(&mut self.flows4);
         clear(&mut self.fragments);
         clear(&mut self.flows6);

@@ -20,7 +20,7 @@ const HOPS: usize = 8;
 
 /// The hosts' programs.
 pub(crate) struct Rig {
-    hook: Hook,
+    pub(crate) hook: Hook,
     kernels: Vec<Kernel>,
     /// Counters at the end of the last run.
     counted: Vec<Counts>,
@@ -66,6 +66,11 @@ impl Rig {
         let kernels: Vec<_> = (0..HOSTS).map(|_| Kernel::load(object, hook)).collect();
         let counted = kernels.iter().map(Kernel::counts).collect();
         Self { hook, kernels, counted, packets: 0 }
+    }
+
+    pub(crate) fn with_flow_cache(mut self) -> Self {
+        self.kernels.iter_mut().for_each(Kernel::add_flow_cache);
+        self
     }
 
     /// Runs the sequence. If only the totals differ, reruns it to find the step.
@@ -264,7 +269,18 @@ impl Run<'_> {
         show::compare(&mut text, "replies of backend", &expected.replied, &counts.replied);
         show::compare(&mut text, "flow", &has.flows, &memory.flows);
         show::compare(&mut text, "reply", &has.replies, &memory.replies);
-        show::compare(&mut text, "half-open", &has.half, &memory.half);
+
+        let mut half = has.half.clone();
+        if kernel.has_flow_cache() {
+            // The cache cannot be listed. Its handshakes show in what becomes of their packets.
+            half.retain(|tuple, record| {
+                let may_be_cached =
+                    tuple.source.is_ipv4() && tuple.protocol == TCP && record.answer.is_none();
+                !may_be_cached || memory.half.contains_key(tuple)
+            });
+        }
+        show::compare(&mut text, "half-open", &half, &memory.half);
+
         if text.is_empty() {
             return Ok(());
         }

@@ -121,6 +121,7 @@ pub(super) fn handle(
         return end;
     }
     let refusal = if goes_on {
+        restore_handshake(host, ip, &transport, slot.backend);
         if let Some(endpoint) = half_open(host, ip, &transport, elsewhere) {
             return deliver(host, frame, ip, endpoint, from_agent);
         }
@@ -439,6 +440,21 @@ fn half_open(host: &mut Host, ip: &Ip, transport: &Transport, elsewhere: bool) -
     // The client rejects the local backend's response to a SYN.
     let declines = transport.has(RST) && !transport.has(ACK);
     Some(endpoint).filter(|_| !elsewhere || declines || host.has.flows.contains_key(&flow))
+}
+
+/// An IPv4 handshake with the slot's backend can be completed from the record of its replies alone.
+fn restore_handshake(host: &mut Host, ip: &Ip, transport: &Transport, id: u32) {
+    let flow = flow(ip, transport);
+    let Some(backend) = host.is.backends.get(&id) else { return };
+    let endpoint = Endpoint::new(backend.address, backend.port, id);
+    let Some(vip) = host.has.half.get(&Tuple::reply_to(&flow, &endpoint)) else { return };
+
+    let is_ours =
+        (vip.address, vip.port, vip.client_port) == (flow.destination, flow.destination_port, 0);
+    let is_acknowledged = vip.answer.is_some() && vip.answer == transport.acknowledged();
+    if flow.source.is_ipv4() && is_ours && is_acknowledged {
+        host.has.half.entry(flow).or_insert(endpoint);
+    }
 }
 
 fn completes_handshake(host: &Host, ip: &Ip, transport: &Transport) -> bool {

@@ -107,7 +107,12 @@ fn translate(
             return None;
         }
         let link = way
-            .filter(|way| way.slot.backend == to.backend)
+            .filter(|way| {
+                host.is
+                    .backends
+                    .get(&way.slot.backend)
+                    .is_some_and(|it| it.address == to.destination)
+            })
             .map(|way| link(host, way.slot, ip.is_v4()));
         // Once the client's next hop is known, only the agent may change it.
         let known = host.has.translations.get(&other).is_some_and(|to| to.link.interface != 0);

@@ -1,4 +1,8 @@
-//! Flow tables start small, and grow under load without losing connections.
+//! Flow tables start small, and grow and shrink with their load without losing connections.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
@@ -27,6 +31,23 @@ fn await_capacity(host: &Host, table: &str, entries: u64) -> Result<()> {
         ensure!(found >= entries, "{found} entries instead of {entries}");
         Ok(())
     })
+}
+
+/// The capacity of the largest LRU map that the agent keeps alive.
+fn largest_table(cluster: &mut Cluster) -> Result<u64> {
+    const LRU_HASH: &str = "map_type:\t9\n";
+    let process = cluster.agents.on("n1").process().pid();
+
+    let mut largest = 0;
+    for descriptor in fs::read_dir(format!("/proc/{process}/fdinfo"))? {
+        let info = fs::read_to_string(descriptor?.path()).unwrap_or_default();
+        if info.contains(LRU_HASH) {
+            let entries = info.lines().find_map(|line| line.strip_prefix("max_entries:\t"));
+            largest = largest.max(entries.context("no max_entries")?.parse()?);
+        }
+    }
+    ensure!(largest > 0, "the agent has no flow table");
+    Ok(largest)
 }
 
 /// Runs `test` with the documented capabilities, and checks that idle connections survive it.
@@ -99,6 +120,37 @@ fn tables_grow_under_bursts_and_floods() -> Result<()> {
 }
 
 #[test]
+fn tables_shrink_after_a_flood() -> Result<()> {
+    with_idle_connections(|cluster| {
+        let host = cluster.host("n1").clone();
+        let initial = largest_table(cluster)?;
+        let find_cache = format!("bpftool map lookup pinned {PINS}/FLOW_CACHE key 0 0 0 0");
+
+        let target = (VIPS[0], LOCAL).into();
+        let flood = Flood::start(cluster.host("c2"), host.mac(), target, Transport::Tcp, None)?;
+        eventually(TIMEOUT, "the flow cache", || host.shell(&find_cache))?;
+        flood.finish()?;
+
+        // The next agent inherits the large tables, but not the memory of the flood.
+        cluster.agents.on("n1").restart()?;
+        cluster.agents.on("n1").wait_ready()?;
+        let mut report = cluster.client.connect(Burst::new(target, HELD).hold())?;
+        report.expect_all(HELD)?;
+
+        eventually(Duration::from_mins(6), "tables of the initial size", || {
+            sleep(Duration::from_secs(2));
+            let largest = largest_table(cluster)?;
+            ensure!(largest == initial, "{largest} entries instead of {initial}");
+            ensure!(host.shell(&find_cache).is_err(), "the flow cache remains");
+            Ok(())
+        })?;
+
+        cluster.client.connect(Burst::new(target, HELD))?.expect_all(HELD)?;
+        report.held.iter_mut().try_for_each(|(_, connection)| connection.echo("still open"))
+    })
+}
+
+#[test]
 fn a_restart_completes_an_interrupted_growth() -> Result<()> {
     with_idle_connections(|cluster| {
         cluster.agents.on("n1").process().kill()?;
@@ -125,7 +177,7 @@ fn closed_connections_are_removed_after_time_wait() -> Result<()> {
         }
         let host = cluster.host("n1");
         eventually(5 * TIMEOUT, "only open flows", || {
-            std::thread::sleep(TIMEOUT / 10);
+            sleep(TIMEOUT / 10);
             for (table, expected) in [("FLOWS4", HELD), ("REVERSE4", HELD), ("NAT4", 2 * HELD)] {
                 let entries: Vec<Value> = serde_json::from_str(
                     &host.shell(&format!("bpftool -j map dump pinned {PINS}/{table}"))?,

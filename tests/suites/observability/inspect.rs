@@ -70,8 +70,9 @@ fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
 }
 
 /// Pins without formatted elements: ring buffers, transient records, map and program IDs, text and a program.
-const BARE: [&str; 16] = [
+const BARE: [&str; 17] = [
     "CAPTURE",
+    "FLOW_CACHE",
     "LOW_BUDGETS",
     "POOL",
     "CAPTURED",

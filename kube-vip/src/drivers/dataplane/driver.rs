@@ -178,6 +178,15 @@ impl Driver {
         }
     }
 
+    /// Makes the programs keep all new flows where any release finds them.
+    pub(crate) fn stop_caching(&self) {
+        if let Some(kernel) = &self.kernel
+            && let Err(error) = kernel.object.maps.flow_tables.cache.stop()
+        {
+            warn!(%error, "failed to pause the flow cache");
+        }
+    }
+
     /// Lets a successor on this host take the VIPs at once, unless the fence is still needed. The agent must have
     /// withdrawn its routes, and apply nothing afterwards.
     pub(crate) fn vacate(&mut self, desired: &DataPlane, links: &BTreeMap<String, Link>) {

@@ -94,7 +94,7 @@ impl Kernel {
                 pins = None;
             }
         }
-        let object = match taken {
+        let mut object = match taken {
             Some(object) => object,
             None => {
                 let load = || Object::load_for(hook, &limits, pins.as_ref().map(Pins::maps));
@@ -125,6 +125,11 @@ impl Kernel {
                 |error| warn!(%error, "failed to reserve the closed port used for TCP resets"),
             )
             .ok();
+
+        object
+            .maps
+            .release_flow_tables()
+            .map_err(|source| LoadError::Map { name: "FLOWS4", source })?;
         let tables = &object.maps.flow_tables;
         tables.set_pins(pins.as_ref().map(Pins::maps));
         let monitor = match Monitor::start(tables) {

@@ -20,7 +20,7 @@ use kube_vip_common::vip::Vip;
 
 use super::affinity::Sessions;
 use super::counters::TrafficMaps;
-use super::flow_tables::{FlowTables, sizes};
+use super::flow_tables::{FlowTables, cache, sizes};
 use super::handshakes::{self, HandshakeCounters};
 use super::object::LoadError;
 use super::records::{Records, ReplicationMaps};
@@ -107,6 +107,8 @@ const FIXED_MAPS: &[&str] = &[
     "BUDGETS",
     "NEW_FLOWS",
     "LOW_BUDGETS",
+    cache::NAME,
+    cache::SEEDS,
     "BACKENDS",
     "NODES",
     "FAR_NODES",
@@ -205,6 +207,14 @@ impl Maps {
             backend_stats: typed(programs, "BACKEND_STATS")?,
             events: Some(duplicate(programs, "EVENTS")?),
         })
+    }
+
+    /// Points `flows4` and `flows6` at an empty map. They would keep a large table alive after it has shrunk.
+    pub(super) fn release_flow_tables(&mut self) -> Result<(), MapError> {
+        for table in self.flows4.iter_mut().chain(&mut self.flows6) {
+            *table = MapData::from_fd(self.pool_chunk.try_clone()?)?;
+        }
+        Ok(())
     }
 
     /// Creates a fence over `LEASES`, which can be used while the other maps are being written.

@@ -14,6 +14,7 @@ use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use tracing::warn;
 
 use super::attach::chain;
+use super::flow_tables::cache;
 use super::sys::{self, MapInfo, map_info};
 use super::table_pins::TablePins;
 use super::{capture, handshakes, hidden_pins, maps, xdp_chain};
@@ -281,7 +282,13 @@ impl Pins {
     /// pinned maps without checking.
     pub(crate) fn maps_match(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
         // Loading adds these to the maps of a release that lacks them.
-        let additions = [handshakes::NAME, handshakes::WITHHELD, handshakes::NO_RETRY];
+        let additions = [
+            handshakes::NAME,
+            handshakes::WITHHELD,
+            handshakes::NO_RETRY,
+            cache::NAME,
+            cache::SEEDS,
+        ];
         let is_new = |name| additions.contains(&name) && !self.version.join(name).exists();
         maps::names().filter(|name| !is_new(*name)).all(|name| {
             let pinned = MapData::from_pin(self.version.join(name)).ok();

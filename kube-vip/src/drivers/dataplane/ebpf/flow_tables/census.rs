@@ -1,5 +1,6 @@
 //! Counts the flows in a table, removes finished ones, and [makes room](super::eviction) if it cannot grow.
 
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use aya::Pod;
@@ -112,12 +113,16 @@ impl Census {
             present: Vec::new(),
             connections: Vec::new(),
         };
+        let mut affinities = BTreeMap::new();
 
         subject.table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
             for (&key, &value) in keys.iter().zip(values) {
                 let Assessment { flow, mut class, last_used } = subject.assess(&key, &value);
-                if class == Class::Expired && self.has_affinity(&flow) {
-                    class = Class::Closed;
+                if class == Class::Expired {
+                    let frontend = affinities.entry((flow.vip, flow.protocol));
+                    if *frontend.or_insert_with(|| self.has_affinity(&flow)) {
+                        class = Class::Closed;
+                    }
                 }
                 survey.tally.add(class);
                 if !has_full_size && class != Class::Expired {

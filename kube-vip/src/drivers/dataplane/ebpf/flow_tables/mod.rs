@@ -1,9 +1,11 @@
-//! Grows the flow tables with their load, and then keeps room in them; [`kube_vip_common::growth`] describes the
+//! Resizes the flow tables with their load, and keeps room in them; [`kube_vip_common::growth`] describes the
 //! programs' side.
 
+pub(crate) mod cache;
 mod census;
 mod eviction;
 mod monitor;
+mod shrinking;
 pub(crate) mod sizes;
 mod subjects;
 mod table;
@@ -19,11 +21,13 @@ use std::time::{Duration, Instant};
 use aya::Ebpf;
 use kube_vip_common::growth::{Budget, COUNTS_CONFIRMED, COUNTS_NEW, Group, NewFlows};
 use kube_vip_common::stray::Stray;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
+use self::cache::FlowCache;
 use self::census::{Census, Count};
 use self::eviction::Roll;
 pub(crate) use self::monitor::Monitor;
+use self::shrinking::Lull;
 use self::subjects::{LocalFlows, NatFlows};
 pub(crate) use self::table::FlowTable;
 use super::attach::chain;
@@ -36,7 +40,7 @@ use crate::config::Limits;
 /// Half-open connections, fragments and token buckets have no timestamp. They are taken to be needed this long.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-/// A group is checked whenever new flows have taken one in this many of its entries.
+/// Between two checks of a group, new flows may take at least one in this many of its entries.
 const CHECKS: u32 = 16;
 
 /// Seconds after its last report or use for which the stray record of a UDP session is kept.
@@ -51,6 +55,7 @@ pub(crate) struct FlowTables {
     budgets: OwnedFd,
     new_flows: OwnedFd,
     low_budgets: OwnedFd,
+    pub(crate) cache: FlowCache,
     census: Census,
     limits: Mutex<Limits>,
     pins: Mutex<Option<PathBuf>>,
@@ -82,6 +87,7 @@ struct Load {
     /// New flows, decaying over [`LIFETIME`].
     recent: f64,
     roll: Roll,
+    lull: Option<Lull>,
     has_failed: bool,
 }
 
@@ -104,6 +110,7 @@ impl FlowTables {
             budgets: fd("BUDGETS")?,
             new_flows: fd("NEW_FLOWS")?,
             low_budgets: fd("LOW_BUDGETS")?,
+            cache: FlowCache::new(programs)?,
             census: Census {
                 clock: fd("CLOCK")?,
                 settings: fd("SETTINGS")?,
@@ -117,7 +124,9 @@ impl FlowTables {
 
     /// Makes the tables available to the programs.
     pub(crate) fn install(&self) -> Result<(), SysError> {
-        concurrently(self.groups.iter().flat_map(|group| &group.tables), FlowTable::install)
+        concurrently(self.groups.iter().flat_map(|group| &group.tables), FlowTable::install)?;
+        self.renew_cache(0);
+        Ok(())
     }
 
     /// Completes any growth during which the previous agent exited.
@@ -133,7 +142,7 @@ impl FlowTables {
     pub(crate) fn raise_limits(&self, limits: &Limits) -> Result<(), SysError> {
         lock(&self.limits).clone_from(limits);
         concurrently(Group::ALL, |group| {
-            self.resize(group, 0, &mut lock(&self.groups[group as usize].load))
+            self.make_room(group, 0, &mut lock(&self.groups[group as usize].load)).map(drop)
         })
     }
 
@@ -219,13 +228,24 @@ impl FlowTables {
                 warn!(table, %error, "failed to grow a flow table, so new flows may evict old ones; raise the memory limit");
             }
             let _ = self.set_budget(group, Budget::default(), u32::MAX);
+            let _ = self.cache.pause();
         }
         load.has_failed = result.is_err();
     }
 
     fn resize(&self, group: Group, incoming: u32, load: &mut Load) -> Result<(), SysError> {
-        let (limits, pins, tables) =
-            (lock(&self.limits).clone(), lock(&self.pins).clone(), self.of(group));
+        let flows = self.make_room(group, incoming, load)?;
+        if self.shrink_after_lull(group, flows, &mut load.lull)? {
+            self.make_room(group, incoming, load)?;
+        }
+        Ok(())
+    }
+
+    /// Sweeps or grows a group's tables, and renews their budget. Returns the number of flows that they must hold.
+    fn make_room(&self, group: Group, incoming: u32, load: &mut Load) -> Result<u32, SysError> {
+        let limits = lock(&self.limits).clone();
+        let pins = lock(&self.pins).clone();
+        let tables = self.of(group);
         let size = |table: &FlowTable, flows| sizes::entries(group, table.spec, &limits, flows);
         let too_small =
             |flows| tables.iter().filter(move |table| table.max_entries() < size(table, flows));
@@ -242,16 +262,26 @@ impl FlowTables {
         let flows = stored.max(self.recent_flows(group, load)?).saturating_add(incoming);
         let growing: Vec<_> = too_small(flows).collect();
         let started =
-            concurrently(&growing, |table| table.begin_growth(size(table, flows), pins.as_deref()));
+            concurrently(&growing, |table| table.begin_resize(size(table, flows), pins.as_deref()));
         let granted = started.and_then(|()| match capacity() {
             Some(capacity) => self.grant_until_growth(group, capacity, flows),
             None => self.grant_until_sweep(group, counted, stored.saturating_add(incoming)),
         });
-        concurrently(&growing, |table| table.finish_growth(pins.as_deref())).and(granted)?;
+        concurrently(&growing, |table| table.finish_resize(pins.as_deref())).and(granted)?;
         if let Some(table) = growing.first().filter(|_| flows > 0) {
             info!(table = table.spec.name, entries = table.max_entries(), "grew a flow table");
         }
-        Ok(())
+
+        if group == Group::Flows4 {
+            self.renew_cache(stored);
+        }
+        Ok(flows)
+    }
+
+    fn renew_cache(&self, flows: u32) {
+        if let Err(error) = self.cache.renew(self.established::<V4>().max_entries(), flows) {
+            debug!(error = %chain(&error), "failed to create the flow cache; continuing without it");
+        }
     }
 
     /// Takes a group's [census](Census::take), and returns the number of flows that remain.
@@ -343,14 +373,16 @@ impl FlowTables {
     fn grant_until_growth(&self, group: Group, capacity: u32, flows: u32) -> Result<(), SysError> {
         // The last quarter is for the CPUs' reserves, handshakes in progress and the agent's own entries.
         let remaining = (capacity / 4 * 3).saturating_sub(flows);
-        let step = capacity / CHECKS;
+        // A check reads whole tables, and is useless before they could need to grow.
+        let until_growth = (capacity / sizes::FACTOR).saturating_sub(flows);
+        let step = until_growth.max(capacity / CHECKS);
         let count = self.new_flows(group)?.count;
         let budget = Budget {
             threshold: count.wrapping_add(step.min(remaining)),
             limit: count.wrapping_add(remaining),
             is_limited: if remaining > 0 { COUNTS_NEW } else { 0 },
         };
-        self.set_budget(group, budget, step)
+        self.set_budget(group, budget, capacity / CHECKS)
     }
 
     /// Renews the budget of a group that has its full size. It held `flows` when [`NewFlows::count`] was `count`.

@@ -11,7 +11,7 @@ use crate::config::Limits;
 use crate::linux::memory;
 
 /// Tables grow by this factor, when more than this fraction of them is in use.
-const FACTOR: u32 = 4;
+pub(super) const FACTOR: u32 = 4;
 
 /// Clients of rate-limited frontends.
 const RATES: u32 = 16384;

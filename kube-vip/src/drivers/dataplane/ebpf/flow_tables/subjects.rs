@@ -46,15 +46,34 @@ impl<'a, V: Version> LocalFlows<'a, V> {
     }
 
     fn has_flow(&self, reply: &V::Tuple, origin: &V::Endpoint) -> Result<bool, SysError> {
+        // In this order, a flow that is being confirmed is found in one of the tables.
+        if self.tables.half_open::<V>().lookup::<_, V::Endpoint>(reply)?.is_some() {
+            return Ok(true);
+        }
+
         let key = flow_key::<V>(reply, origin);
-        // In this order, a flow that is being confirmed is found in one of them.
-        for table in [self.tables.half_open::<V>(), self.table()] {
-            if table.lookup(&key)?.is_some_and(|endpoint| reply_key::<V>(&key, &endpoint) == *reply)
-            {
-                return Ok(true);
+        let endpoint = self.table().lookup(&key)?;
+        Ok(endpoint.is_some_and(|endpoint| reply_key::<V>(&key, &endpoint) == *reply))
+    }
+
+    /// The record for the other direction of a half-open flow. A record does not say which direction it is for.
+    pub(super) fn opposite_half(
+        &self,
+        key: &V::Tuple,
+        record: &V::Endpoint,
+    ) -> Option<(V::Tuple, V::Endpoint)> {
+        for opposite in [reply_key::<V>(key, record), flow_key::<V>(key, record)] {
+            if let Ok(Some(record)) = self.tables.half_open::<V>().lookup(&opposite) {
+                return Some((opposite, record));
             }
         }
-        Ok(false)
+        None
+    }
+
+    /// Whether the record is that of a UDP flow within its idle timeout.
+    pub(super) fn is_live_udp(&self, key: &V::Tuple, record: &V::Endpoint) -> bool {
+        let (_, last_used) = V::server(record);
+        ip_version::flow::<V>(key).is_udp() && !self.is_idle(last_used)
     }
 
     /// A flow's reply record, unless another flow has taken its key.

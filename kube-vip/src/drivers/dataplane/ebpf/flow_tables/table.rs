@@ -95,6 +95,21 @@ impl FlowTable {
         maps.all().try_for_each(|map| sys::read_batches(map, self.spec.name, &mut each))
     }
 
+    /// Passes the bytes of each key and value in the current map to `each`.
+    pub(super) fn for_each_raw(
+        &self,
+        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
+    ) -> Result<(), SysError> {
+        let map = self.current();
+        let (key_size, value_size) = map.sizes();
+        map.read(|keys, values| {
+            for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {
+                each(key, value)?;
+            }
+            Ok(())
+        })
+    }
+
     /// The entries that match.
     pub(crate) fn filter<K: Pod + Default, V: Pod + Default>(
         &self,
@@ -147,8 +162,8 @@ impl FlowTable {
         }
     }
 
-    /// Directs new entries to a new map. [`finish_growth`](Self::finish_growth) must follow.
-    pub(super) fn begin_growth(&self, entries: u32, pins: Option<&Path>) -> Result<(), SysError> {
+    /// Directs new entries to a new map. [`finish_resize`](Self::finish_resize) must follow.
+    pub(super) fn begin_resize(&self, entries: u32, pins: Option<&Path>) -> Result<(), SysError> {
         let what = self.spec.name;
         let map = MapTemplate::of(self.current().map().as_fd(), what)?
             .create(entries, sys::Length::One)?;
@@ -169,7 +184,7 @@ impl FlowTable {
     }
 
     /// Copies the previous map, if there is one, and releases it.
-    pub(super) fn finish_growth(&self, pins: Option<&Path>) -> Result<(), SysError> {
+    pub(super) fn finish_resize(&self, pins: Option<&Path>) -> Result<(), SysError> {
         let Generations { current, previous: Some(previous) } = self.maps().clone() else {
             return Ok(());
         };
@@ -201,7 +216,7 @@ impl FlowTable {
         let table = Self::new(spec, outer, map)?;
         if let Ok(new) = RawMap::open_pinned(&table.new_pin(pins), spec.name) {
             table.switch_to(new)?;
-            table.finish_growth(Some(pins))?;
+            table.finish_resize(Some(pins))?;
         } else if sys::inner_id(table.outer.as_fd(), spec.outer, PREVIOUS)?.is_some() {
             sys::remove(table.outer.as_fd(), spec.outer, &PREVIOUS)?;
         }

@@ -99,7 +99,12 @@ fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), S
             backends.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
         })?;
     }
-    Ok(())
+
+    // A handshake in the flow cache ends with the record of its replies.
+    tables.half_open::<V4>().remove_if(|reply: &Tuple4, _: &Endpoint4| {
+        backends.contains(&server(reply.protocol, reply.source.into(), reply.source_port))
+    })?;
+    tables.cache.pause()
 }
 
 pub(super) fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {

@@ -68,6 +68,13 @@ fn without_flows(
     let tables = &maps.flow_tables;
     let now = clock::seconds();
 
+    // A handshake in the flow cache has only the record of its replies.
+    tables.half_open::<V4>().read_batches(|keys: &[Tuple4], _: &[Endpoint4]| {
+        for reply in keys {
+            backends.remove(&server(reply.protocol, reply.source.into(), reply.source_port));
+        }
+    })?;
+
     // In this order, a flow whose handshake completes meanwhile is not missed.
     for table in [tables.half_open::<V4>(), tables.established::<V4>()] {
         table.read_batches(|keys: &[Tuple4], values: &[Endpoint4]| {

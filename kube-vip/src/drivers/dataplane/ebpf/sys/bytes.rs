@@ -42,13 +42,24 @@ impl RawMap {
 
     /// Creates an array with one element of `length` bytes.
     pub(crate) fn single(name: &'static str, length: usize) -> Result<Self, SysError> {
+        Self::array(name, length, 1, 0)
+    }
+
+    /// Creates an array whose elements have `length` bytes.
+    pub(crate) fn array(
+        name: &'static str,
+        length: usize,
+        max_entries: u32,
+        map_flags: u32,
+    ) -> Result<Self, SysError> {
         let mut map_name = [0; 16];
         map_name[..name.len()].copy_from_slice(name.as_bytes());
         let mut attr = MapCreate {
             map_type: ARRAY,
             key_size: size_of::<u32>() as u32,
             value_size: length as u32,
-            max_entries: 1,
+            max_entries,
+            map_flags,
             map_name,
             ..MapCreate::default()
         };

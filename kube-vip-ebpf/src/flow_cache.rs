@@ -1,0 +1,176 @@
+//! Reads and writes the [flow cache](kube_vip_common::flow_cache). For IPv6 and other protocols than TCP it is empty.
+//!
+//! The work is done in global functions, which are verified only once. They take the two words of an IPv4 tuple.
+
+use kube_vip_common::address::Address;
+use kube_vip_common::flow::Tuple4;
+use kube_vip_common::flow_cache::{BUCKETS, Bucket, Seeds};
+use kube_vip_common::hash::FlowHash;
+
+use crate::family::{Family, Record as _, V4, protocol};
+use crate::frame::Key as _;
+use crate::maps::{self, CACHE_SEEDS};
+use crate::record;
+
+/// The first bucket of each half.
+const CONNECTIONS: u32 = 0;
+const HANDSHAKES: u32 = BUCKETS;
+
+/// The value for a handshake whose record is in `HALF4`. No backend has its address.
+const IN_TABLE: u64 = u64::MAX;
+
+/// The backend of an open connection.
+#[inline(always)]
+pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+    let [addresses, ports] = key::<F>(flow, CONNECTIONS)?;
+    unpack::<F>(cached_flow(addresses, ports, CONNECTIONS))
+}
+
+/// Copies a record of `FLOWS4`, unless its packets need more than a new destination.
+#[inline(always)]
+pub(crate) fn add_connection<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) {
+    add::<F>(flow, backend, CONNECTIONS);
+}
+
+/// Must follow each change or removal of an open connection's record.
+#[inline(always)]
+pub(crate) fn remove_connection<F: Family>(flow: &F::Tuple) {
+    remove::<F>(flow, CONNECTIONS);
+}
+
+/// The backend of a handshake. The entry counts only while `HALF4` has the record for that backend's replies.
+#[inline(always)]
+pub(crate) fn handshake<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+    let [addresses, ports] = key::<F>(flow, HANDSHAKES)?;
+    unpack::<F>(cached_handshake(addresses, ports))
+}
+
+/// Whether the cache takes handshakes, and knows of no earlier SYN of this one.
+#[inline(always)]
+pub(crate) fn is_new_handshake<F: Family>(flow: &F::Tuple) -> bool {
+    let Some([addresses, ports]) = key::<F>(flow, CONNECTIONS) else { return false };
+    cached_flow(addresses, ports, HANDSHAKES) == 0
+}
+
+/// Returns false if the record must go into `HALF4` instead.
+#[inline(always)]
+pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -> bool {
+    add::<F>(flow, backend, HANDSHAKES)
+}
+
+/// Notes that a handshake's record is in `HALF4`.
+#[inline(always)]
+pub(crate) fn refer_to_table<F: Family>(flow: &F::Tuple) {
+    if let Some([addresses, ports]) = key::<F>(flow, HANDSHAKES) {
+        cache_flow(addresses, ports, HANDSHAKES, IN_TABLE);
+    }
+}
+
+/// Returns false if the handshake may have a record in `HALF4`.
+#[inline(always)]
+pub(crate) fn remove_handshake<F: Family>(flow: &F::Tuple) -> bool {
+    !matches!(remove::<F>(flow, HANDSHAKES), 0 | IN_TABLE)
+}
+
+/// Lets all packets use the LRU tables again, until the agent writes a new seed.
+#[inline(always)]
+pub(crate) fn pause() {
+    if let Some(seeds) = CACHE_SEEDS.get_ptr_mut(0) {
+        // SAFETY: the element stays allocated, and any number is a valid seed.
+        unsafe { (*seeds).connections = 0 };
+    }
+}
+
+#[inline(always)]
+fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, half: u32) -> bool {
+    let Some([addresses, ports]) = key::<F>(flow, half) else { return false };
+    let Some(value) = pack::<F>(backend) else { return false };
+    cache_flow(addresses, ports, half, value) != 0
+}
+
+#[inline(always)]
+fn remove<F: Family>(flow: &F::Tuple, half: u32) -> u64 {
+    // `key` would need more stack than the egress program has left.
+    let Some(flow) = F::as_ipv4(flow) else { return 0 };
+    let [addresses, ports] = flow.to_words();
+    uncache_flow(addresses, ports, half)
+}
+
+/// `None` if this half of the cache is not in use, or not for such flows.
+#[inline(always)]
+fn key<F: Family>(flow: &F::Tuple, half: u32) -> Option<[u64; 2]> {
+    let flow = F::as_ipv4(flow)?;
+    if seed(half) == 0 || flow.protocol != u32::from(protocol::TCP) {
+        return None;
+    }
+    Some(flow.to_words())
+}
+
+#[inline(always)]
+fn seed(half: u32) -> u64 {
+    let Some(Seeds { connections, handshakes }) = CACHE_SEEDS.get(0) else { return 0 };
+    if half == CONNECTIONS { *connections } else { *handshakes }
+}
+
+/// A record as one word: the address (bits 0–31), the port (bits 32–47) and the backend's id.
+#[inline(always)]
+fn pack<F: Family>(backend: &F::Endpoint) -> Option<u64> {
+    let (address, port, id) = F::parts(backend);
+    if backend.marks() != 0 || backend.substitute_port() != 0 || id > u16::MAX.into() {
+        return None;
+    }
+
+    let address = u32::from_ne_bytes(F::address(address).v4());
+    Some(u64::from(address) | u64::from(port) << 32 | u64::from(id) << 48)
+}
+
+#[inline(always)]
+fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
+    if value == 0 {
+        return None;
+    }
+
+    let address = Address::from_v4((value as u32).to_ne_bytes());
+    Some(F::endpoint(F::bytes(&address), (value >> 32) as u16, (value >> 48) as u32))
+}
+
+/// A flow's bucket and fingerprint.
+#[inline(always)]
+fn locate(addresses: u64, ports: u64, half: u32) -> Option<(&'static mut Bucket, u64)> {
+    let hash = FlowHash::new(seed(half)).mix(addresses).mix(ports);
+    let bucket = maps::cache_bucket(half.wrapping_add(hash.slot(BUCKETS)))?;
+    Some((bucket, hash.value()))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn cached_flow(addresses: u64, ports: u64, half: u32) -> u64 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
+    bucket.get(fingerprint)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn cached_handshake(addresses: u64, ports: u64) -> u64 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, HANDSHAKES) else { return 0 };
+    let value = bucket.get(fingerprint);
+    let Some(backend) = unpack::<V4>(value) else { return 0 };
+
+    let flow = Tuple4::from_words([addresses, ports]);
+    if record::half_open_reply::<V4>(&flow, &backend).is_some() { value } else { 0 }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn cache_flow(addresses: u64, ports: u64, half: u32, value: u64) -> u32 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
+    bucket.insert(fingerprint, value);
+    1
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn uncache_flow(addresses: u64, ports: u64, half: u32) -> u64 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
+    bucket.remove(fingerprint)
+}
