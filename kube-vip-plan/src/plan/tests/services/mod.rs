@@ -79,7 +79,7 @@ fn service_proxy_ports_follow_changed_ports() {
     let port = place(&view, 81);
     let mut desired = plan(&view);
 
-    for (forwarding, count) in [(config::Forwarding::Bypass, 1), (config::Forwarding::Auto, 0)] {
+    for (forwarding, count) in [(Forwarding::Bypass, 1), (Forwarding::Auto, 0)] {
         let before = view.clone();
         Arc::make_mut(view.ports.get_mut(&port).unwrap()).forwarding = forwarding;
 
