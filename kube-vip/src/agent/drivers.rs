@@ -61,7 +61,7 @@ fn link_announcer(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announce
     let socket = socket.context("failed to open a packet socket to announce VIPs")?;
 
     let fence = dataplane.fence();
-    Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)))
+    Ok(LinkAnnouncer::new(socket, move |vip| fence.may_announce(vip)).without_counts())
 }
 
 impl Drivers {

@@ -87,12 +87,11 @@ fn the_peer_receives_a_burst_and_then_nothing() {
         let [request, reply, advertisement] = round;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(receive(&mut socket, 4), [reply, advertisement, request, advertisement]);
-        assert_eq!(announcer.sent(), [(vips[0], 16), (vips[1], 9)].into());
 
         announcer.announce(&kube_vip_base::CowSet::new(), INTERVAL);
         tokio::time::sleep(INTERVAL * 10).await;
         assert_eq!(receive(&mut socket, 0), []);
-        assert!(announcer.sent().is_empty(), "a removed VIP is forgotten");
+        assert_eq!(announcer.sent(), [(vips[0], 16), (vips[1], 9)].into());
     });
 }
 

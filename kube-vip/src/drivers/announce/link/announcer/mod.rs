@@ -47,6 +47,7 @@ struct State {
     running: BTreeMap<Announcement, Running>,
     /// Announcements ordered by due time.
     queue: BTreeSet<(Instant, Announcement)>,
+    sent: Option<BTreeMap<IpAddr, u64>>,
     /// Send errors by interface index, so that each failure is logged only once.
     send_errors: BTreeMap<u32, io::Error>,
 }
@@ -54,7 +55,6 @@ struct State {
 struct Running {
     pace: Schedule,
     due: Instant,
-    sent_frames: u64,
 }
 
 impl LinkAnnouncer {
@@ -72,6 +72,7 @@ impl LinkAnnouncer {
                 desired: CowSet::new(),
                 running: BTreeMap::new(),
                 queue: BTreeSet::new(),
+                sent: Some(BTreeMap::new()),
                 send_errors: BTreeMap::new(),
             }),
             changed: Notify::new(),
@@ -87,15 +88,15 @@ impl LinkAnnouncer {
         self.shared.changed.notify_one();
     }
 
-    /// Frames sent for each VIP that is being announced.
+    /// Frames sent for each VIP since the start.
     pub fn sent(&self) -> BTreeMap<IpAddr, u64> {
-        let mut sent = BTreeMap::new();
-        for (announcement, entry) in &self.shared.lock().running {
-            if entry.sent_frames > 0 {
-                *sent.entry(announcement.address).or_default() += entry.sent_frames;
-            }
-        }
-        sent
+        self.shared.lock().sent.clone().unwrap_or_default()
+    }
+
+    /// Turns [`sent`](Self::sent) off, because it remembers every VIP that was ever announced.
+    pub(crate) fn without_counts(self) -> Self {
+        self.shared.lock().sent = None;
+        self
     }
 }
 
@@ -163,7 +164,7 @@ impl State {
         for announcement in desired.difference(&before) {
             queue.insert((now, announcement.clone()));
             let pace = Schedule::new(now, running.len() as u32);
-            running.insert(announcement.clone(), Running { pace, due: now, sent_frames: 0 });
+            running.insert(announcement.clone(), Running { pace, due: now });
         }
 
         if desired.len() > before.len() + BATCH {
@@ -212,7 +213,7 @@ impl State {
     }
 
     fn send(&mut self, announcement: Announcement, now: Instant) {
-        let Self { wire, allowed, cadence, running, queue, send_errors, .. } = self;
+        let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
         let mut result = Ok(());
@@ -221,9 +222,10 @@ impl State {
                 result = Err(io::Error::other("this host does not currently own the VIP"));
                 break;
             }
-            match wire.send(interface, frame) {
-                Ok(()) => entry.sent_frames += 1,
-                Err(error) => result = Err(error),
+            if let Err(error) = wire.send(interface, frame) {
+                result = Err(error);
+            } else if let Some(sent) = sent {
+                *sent.entry(address).or_default() += 1;
             }
         }
         entry.due = match result {
