@@ -13,6 +13,8 @@ use super::cluster::*;
 use super::frames::*;
 use super::halfopen::{answered, delivered};
 use super::kernel::*;
+use super::nat::SOURCE;
+use super::replication::recorded;
 
 const FIRST: At = At::Pod(1);
 const SECOND: At = At::Pod(2);
@@ -93,4 +95,15 @@ fn a_connection_is_cached_until_it_ends_or_the_table_fills_up() {
 
     open(&mut kernel, 40003, SECOND);
     assert_eq!(kernel.flows(false), (1, 2), "a paused cache took a handshake");
+}
+
+#[test]
+fn a_peers_newer_connection_ends_the_cached_one() {
+    let mut kernel = kernel();
+    kernel.set_clock(1000);
+    let segment = connect(&mut kernel, SOURCE, FIRST);
+
+    let peer = kernel.node(&held(everywhere(&[FIRST])), "peer");
+    kernel.records().put_strays(&[recorded(false, 1400)], peer).unwrap();
+    assert_eq!(kernel.run_xdp(&segment.frame()).0, Verdict::Transmit);
 }

@@ -34,7 +34,7 @@ fn flow(v6: bool, source: u16) -> Flow {
     Flow { client, vip: SocketAddr::new(vip(v6), PORT), protocol: TCP }
 }
 
-fn recorded(v6: bool, since: u32) -> Recorded {
+pub(crate) fn recorded(v6: bool, since: u32) -> Recorded {
     Recorded { flow: flow(v6, SOURCE), since }
 }
 

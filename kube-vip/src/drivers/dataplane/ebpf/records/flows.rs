@@ -56,11 +56,12 @@ pub(super) fn all<V: Version>(
 }
 
 pub(super) fn put_strays<'a, V: Version>(
-    flows: &FlowTable,
+    tables: &FlowTables,
     strays: &FlowTable,
     reported: impl Iterator<Item = &'a Recorded>,
     node: u32,
 ) -> Result<Vec<Recorded>, SysError> {
+    let flows = tables.established::<V>();
     let (mut keys, mut values, mut newer) = (Vec::new(), Vec::new(), Vec::new());
     for Recorded { flow, since } in reported {
         let key = V::tuple(flow.client, flow.vip, flow.protocol);
@@ -72,6 +73,7 @@ pub(super) fn put_strays<'a, V: Version>(
         }
         if here.is_some_and(|here| is_newer(*since, here)) {
             flows.remove(&key)?;
+            tables.cache.pause()?;
         }
         keys.push(key);
         values.push(Stray { node, since: *since });

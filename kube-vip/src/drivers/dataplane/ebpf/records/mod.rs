@@ -236,13 +236,13 @@ impl Records {
     pub fn put_strays(&self, reported: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
         let of = |v4| reported.iter().filter(move |it| it.flow.vip.is_ipv4() == v4);
         let mut newer = flows::put_strays::<V4>(
-            self.table(Group::Flows4),
+            &self.tables,
             self.reserved(Group::Strays4, of(true).count()),
             of(true),
             node,
         )?;
         newer.extend(flows::put_strays::<V6>(
-            self.table(Group::Flows6),
+            &self.tables,
             self.reserved(Group::Strays6, of(false).count()),
             of(false),
             node,
