@@ -22,14 +22,19 @@ const IN_TABLE: u64 = u64::MAX;
 /// The backend of an open connection.
 #[inline(always)]
 pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
-    let [addresses, ports] = key::<F>(flow, CONNECTIONS)?;
-    unpack::<F>(cached_flow(addresses, ports, CONNECTIONS))
+    let [addresses, ports] = words::<F>(flow)?;
+    if seed(CONNECTIONS) == 0 {
+        return None;
+    }
+    unpack::<F>(cached_flow(addresses, ports))
 }
 
 /// Copies a record of `FLOWS4`, unless its packets need more than a new destination.
 #[inline(always)]
 pub(crate) fn add_connection<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) {
-    add::<F>(flow, backend, CONNECTIONS);
+    if F::IS_V4 && seed(CONNECTIONS) != 0 {
+        add::<F>(flow, backend, CONNECTIONS);
+    }
 }
 
 /// Must follow each change or removal of an open connection's record.
@@ -41,15 +46,15 @@ pub(crate) fn remove_connection<F: Family>(flow: &F::Tuple) {
 /// The backend of a handshake. The entry counts only while `HALF4` has the record for that backend's replies.
 #[inline(always)]
 pub(crate) fn handshake<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
-    let [addresses, ports] = key::<F>(flow, HANDSHAKES)?;
+    let [addresses, ports] = words::<F>(flow)?;
     unpack::<F>(cached_handshake(addresses, ports))
 }
 
 /// Whether the cache takes handshakes, and knows of no earlier SYN of this one.
 #[inline(always)]
 pub(crate) fn is_new_handshake<F: Family>(flow: &F::Tuple) -> bool {
-    let Some([addresses, ports]) = key::<F>(flow, CONNECTIONS) else { return false };
-    cached_flow(addresses, ports, HANDSHAKES) == 0
+    let Some([addresses, ports]) = words::<F>(flow) else { return false };
+    takes_handshake(addresses, ports) != 0
 }
 
 /// Returns false if the record must go into `HALF4` instead.
@@ -61,7 +66,7 @@ pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -
 /// Notes that a handshake's record is in `HALF4`.
 #[inline(always)]
 pub(crate) fn refer_to_table<F: Family>(flow: &F::Tuple) {
-    if let Some([addresses, ports]) = key::<F>(flow, HANDSHAKES) {
+    if let Some([addresses, ports]) = words::<F>(flow) {
         cache_flow(addresses, ports, HANDSHAKES, IN_TABLE);
     }
 }
@@ -83,27 +88,20 @@ pub(crate) fn pause() {
 
 #[inline(always)]
 fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, half: u32) -> bool {
-    let Some([addresses, ports]) = key::<F>(flow, half) else { return false };
+    let Some([addresses, ports]) = words::<F>(flow) else { return false };
     let Some(value) = pack::<F>(backend) else { return false };
     cache_flow(addresses, ports, half, value) != 0
 }
 
 #[inline(always)]
 fn remove<F: Family>(flow: &F::Tuple, half: u32) -> u64 {
-    // `key` would need more stack than the egress program has left.
-    let Some(flow) = F::as_ipv4(flow) else { return 0 };
-    let [addresses, ports] = flow.to_words();
+    let Some([addresses, ports]) = words::<F>(flow) else { return 0 };
     uncache_flow(addresses, ports, half)
 }
 
-/// `None` if this half of the cache is not in use, or not for such flows.
 #[inline(always)]
-fn key<F: Family>(flow: &F::Tuple, half: u32) -> Option<[u64; 2]> {
-    let flow = F::as_ipv4(flow)?;
-    if seed(half) == 0 || flow.protocol != u32::from(protocol::TCP) {
-        return None;
-    }
-    Some(flow.to_words())
+fn words<F: Family>(flow: &F::Tuple) -> Option<[u64; 2]> {
+    Some(F::as_ipv4(flow)?.to_words())
 }
 
 #[inline(always)]
@@ -134,18 +132,23 @@ fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
     Some(F::endpoint(F::bytes(&address), (value >> 32) as u16, (value >> 48) as u32))
 }
 
-/// A flow's bucket and fingerprint.
+/// A flow's bucket and fingerprint; `None` if this half of the cache is not in use, or the flow is not TCP.
 #[inline(always)]
 fn locate(addresses: u64, ports: u64, half: u32) -> Option<(&'static mut Bucket, u64)> {
-    let hash = FlowHash::new(seed(half)).mix(addresses).mix(ports);
+    let seed = seed(half);
+    if seed == 0 || Tuple4::from_words([addresses, ports]).protocol != u32::from(protocol::TCP) {
+        return None;
+    }
+
+    let hash = FlowHash::new(seed).mix(addresses).mix(ports);
     let bucket = maps::cache_bucket(half.wrapping_add(hash.slot(BUCKETS)))?;
     Some((bucket, hash.value()))
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn cached_flow(addresses: u64, ports: u64, half: u32) -> u64 {
-    let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
+extern "C" fn cached_flow(addresses: u64, ports: u64) -> u64 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, CONNECTIONS) else { return 0 };
     bucket.get(fingerprint)
 }
 
@@ -173,4 +176,11 @@ extern "C" fn cache_flow(addresses: u64, ports: u64, half: u32, value: u64) -> u
 extern "C" fn uncache_flow(addresses: u64, ports: u64, half: u32) -> u64 {
     let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
     bucket.remove(fingerprint)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn takes_handshake(addresses: u64, ports: u64) -> u32 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, HANDSHAKES) else { return 0 };
+    (seed(CONNECTIONS) != 0 && bucket.get(fingerprint) == 0).into()
 }

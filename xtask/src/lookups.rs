@@ -31,6 +31,8 @@ const FAST_PATH_STAGES: &[&str] = &[
     "cached_flow",
     "cached_handshake",
     "cache_flow",
+    "takes_handshake",
+    "backend_has_address",
     "uncache_flow",
     "has_direct_flow",
 ];

@@ -280,11 +280,21 @@ pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
 /// ids are reused.
 #[inline(always)]
 fn hop<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
-    let backend = maps::BACKENDS.get(chosen.slot.backend());
-    if backend.is_none_or(|backend| F::bytes(&backend.address) != entry.destination()) {
-        return Link::UNKNOWN;
+    let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(0));
+    let is_same = backend_has_address(chosen.slot.backend(), high, low) != 0;
+    match maps::node(chosen.slot) {
+        Some(node) if is_same => link(F::hop(node)),
+        _ => Link::UNKNOWN,
     }
-    maps::node(chosen.slot).map_or(Link::UNKNOWN, |node| link(F::hop(node)))
+}
+
+/// As a global function it is verified only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn backend_has_address(id: u32, high: u64, low: u64) -> u32 {
+    let Some(backend) = maps::BACKENDS.get(id) else { return 0 };
+    let [its_high, its_low] = crate::frame::numbers(&backend.address.octets);
+    (its_high == high && its_low == low).into()
 }
 
 #[inline(always)]
