@@ -67,7 +67,7 @@ pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -
 #[inline(always)]
 pub(crate) fn refer_to_table<F: Family>(flow: &F::Tuple) {
     if let Some([addresses, ports]) = words::<F>(flow) {
-        cache_flow(addresses, ports, HANDSHAKES, IN_TABLE);
+        cache_flow(addresses, ports, HANDSHAKES, IN_TABLE, 0);
     }
 }
 
@@ -89,8 +89,9 @@ pub(crate) fn pause() {
 #[inline(always)]
 fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, half: u32) -> bool {
     let Some([addresses, ports]) = words::<F>(flow) else { return false };
-    let Some(value) = pack::<F>(backend) else { return false };
-    cache_flow(addresses, ports, half, value) != 0
+    let (_, _, id) = F::parts(backend);
+    let excess = u32::from(backend.marks() | backend.substitute_port()) | id >> 16;
+    cache_flow(addresses, ports, half, pack::<F>(backend), excess) != 0
 }
 
 #[inline(always)]
@@ -112,14 +113,10 @@ fn seed(half: u32) -> u64 {
 
 /// A record as one word: the address (bits 0–31), the port (bits 32–47) and the backend's id.
 #[inline(always)]
-fn pack<F: Family>(backend: &F::Endpoint) -> Option<u64> {
+fn pack<F: Family>(backend: &F::Endpoint) -> u64 {
     let (address, port, id) = F::parts(backend);
-    if backend.marks() != 0 || backend.substitute_port() != 0 || id > u16::MAX.into() {
-        return None;
-    }
-
     let address = u32::from_ne_bytes(F::address(address).v4());
-    Some(u64::from(address) | u64::from(port) << 32 | u64::from(id) << 48)
+    u64::from(address) | u64::from(port) << 32 | u64::from(id) << 48
 }
 
 #[inline(always)]
@@ -163,9 +160,14 @@ extern "C" fn cached_handshake(addresses: u64, ports: u64) -> u64 {
     if record::half_open_reply::<V4>(&flow, &backend).is_some() { value } else { 0 }
 }
 
+/// `excess` has the record's bits that do not fit into `value`. Returns 0 if nothing was stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn cache_flow(addresses: u64, ports: u64, half: u32, value: u64) -> u32 {
+extern "C" fn cache_flow(addresses: u64, ports: u64, half: u32, value: u64, excess: u32) -> u32 {
+    if excess != 0 {
+        return 0;
+    }
+
     let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
     bucket.insert(fingerprint, value);
     1

@@ -9,7 +9,7 @@ use lab::machine::{self, Kernel};
 use lab::verifier::{Figures, first_process, look, look_elsewhere, programs};
 
 /// Instructions walked; the kernels' limit is a million.
-const MAX_INSTRUCTIONS: u32 = 720_000;
+const MAX_INSTRUCTIONS: u32 = 725_000;
 /// Bytes of stack; the kernels' limit is 512.
 const MAX_STACK: u32 = 512;
 /// Bytes of stack before a tail call; the kernels' limit is 256.

@@ -32,7 +32,7 @@ const FAST_PATH_STAGES: &[&str] = &[
     "cached_handshake",
     "cache_flow",
     "takes_handshake",
-    "backend_has_address",
+    "node_of_address",
     "uncache_flow",
     "has_direct_flow",
 ];

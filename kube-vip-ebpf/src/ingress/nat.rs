@@ -7,6 +7,7 @@ use kube_vip_common::mark::{self, DEFAULT_TTL};
 use kube_vip_common::nat;
 use kube_vip_common::node::Hop;
 use kube_vip_common::stats::Reason;
+use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
@@ -281,20 +282,20 @@ pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
 #[inline(always)]
 fn hop<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
     let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(0));
-    let is_same = backend_has_address(chosen.slot.backend(), high, low) != 0;
-    match maps::node(chosen.slot) {
-        Some(node) if is_same => link(F::hop(node)),
-        _ => Link::UNKNOWN,
-    }
+    let node = maps::NODES.get(node_of_address(chosen.slot.to_bits(), high, low));
+    node.map_or(Link::UNKNOWN, |node| link(F::hop(node)))
 }
 
-/// As a global function it is verified only once.
+/// The slot's index into `NODES` if its backend has this address, or else an invalid one. As a global function it is
+/// verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn backend_has_address(id: u32, high: u64, low: u64) -> u32 {
-    let Some(backend) = maps::BACKENDS.get(id) else { return 0 };
+extern "C" fn node_of_address(slot: u32, high: u64, low: u64) -> u32 {
+    let slot = Slot::from_bits(slot);
+    let Some(backend) = maps::BACKENDS.get(slot.backend()) else { return u32::MAX };
+
     let [its_high, its_low] = crate::frame::numbers(&backend.address.octets);
-    (its_high == high && its_low == low).into()
+    if its_high == high && its_low == low { maps::node_index(slot) } else { u32::MAX }
 }
 
 #[inline(always)]
