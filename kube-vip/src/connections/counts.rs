@@ -127,8 +127,16 @@ impl Counts {
             let known = last.as_ref().and_then(|last| last.get(&id));
             let unchanged = known.filter(|(_, old)| *old == new && !is_audit);
             let Some(backend) = unchanged.map(|it| it.0).or_else(|| resolve(id)) else { continue };
-            let old =
-                known.map_or(if last.is_some() { Handshakes::default() } else { new }, |it| it.1);
+            if known.is_some_and(|(former, _)| *former != backend) {
+                // The reading may be older than the id's reuse, which has reset its counts. The next one is not.
+                continue;
+            }
+
+            let old = match known {
+                Some((_, old)) if !was_reset(old, &new) => *old,
+                None if last.is_none() => new,
+                _ => Handshakes::default(),
+            };
             let mut history = histories.remove(&backend).unwrap_or_default();
             history.add(old, new, backend.2 == Protocol::Udp, now);
             signs.extend(history.sign().map(|sign| (backend, sign)));
@@ -164,6 +172,11 @@ impl Counts {
     pub(super) fn has_streaks(&self) -> bool {
         self.backends.values().any(|history| history.streak.is_some())
     }
+}
+
+/// A backend that leaves and returns between two readings may get its id back, with fresh counts.
+fn was_reset(old: &Handshakes, new: &Handshakes) -> bool {
+    new.opened.wrapping_sub(old.opened).cast_signed() < 0
 }
 
 impl History {

@@ -15,28 +15,31 @@ use crate::sources::links::Links;
 use crate::view::View;
 
 const HOSTS: [&str; 4] = ["n0", "n1", "n2", "n3"];
-const REFUSED: Verdict = Verdict::Fails(Fault::Refused);
+pub(super) const REFUSED: Verdict = Verdict::Fails(Fault::Refused);
 
-fn port() -> Port {
+pub(super) fn port() -> Port {
     Port::Tcp(([10, 0, 0, 9], 80).into())
 }
 
-fn address(host: usize) -> SocketAddr {
+pub(super) fn address(host: usize) -> SocketAddr {
     ([10, 0, 1, host as u8], 8080).into()
 }
 
-/// As n0 sees a frontend with a backend on each host.
-fn inputs() -> Inputs {
+pub(super) fn view() -> View {
     let text = "localPeer: {id: n0, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n";
     let config = Arc::new(Config::parse(text, "test", "n0").unwrap());
+    View::beginning(config, ServicePorts::default(), Links::new())
+}
+
+/// As n0 sees a frontend with a backend on each host.
+pub(super) fn inputs() -> Inputs {
     let backend = |(index, host): (usize, &str)| {
         let path = if index == 0 { ForwardingPath::Here } else { ForwardingPath::Peer };
         (address(index), Backend::new(Some(host.into()), 1, path))
     };
     let backends = HOSTS.into_iter().enumerate().map(backend).collect();
     let frontends = [(port().key(), Arc::new(Frontend { backends, ..Frontend::default() }))].into();
-    let view = View::beginning(config, ServicePorts::default(), Links::new());
-    Inputs::new(&view, &DataPlane { frontends, ..DataPlane::default() }, true)
+    Inputs::new(&view(), &DataPlane { frontends, ..DataPlane::default() }, true)
 }
 
 /// The backends that are excluded after reports of the form (reporting host, backend, verdict).
@@ -138,6 +141,28 @@ fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
         read(&[0; 4]);
     }
     (signs, counts.totals(&backend).unwrap().outcomes().map(|(_, count)| count))
+}
+
+/// The refusals that are reported for the last backend, after readings of one id as (backend, refusals).
+fn refusals_after(readings: &[(usize, u32)]) -> u64 {
+    let mut counts = Counts::default();
+    counts.update(Vec::new(), |_| None, false, Instant::now());
+
+    let mut totals = None;
+    for &(host, refused) in readings {
+        let backend = port().backend_address(address(host));
+        let reading = Handshakes { opened: refused, refused, ..Handshakes::default() };
+        counts.update(vec![(1, reading)], |_| Some(backend), false, Instant::now());
+        totals = counts.totals(&backend);
+    }
+    totals.map_or(0, |totals| totals.refused)
+}
+
+#[test]
+fn a_backend_does_not_inherit_the_counts_of_its_id() {
+    assert_eq!(refusals_after(&[(0, 10), (1, 16)]), 0);
+    assert_eq!(refusals_after(&[(0, 10), (1, 16), (1, 2)]), 2);
+    assert_eq!(refusals_after(&[(0, 10), (0, 2)]), 12);
 }
 
 #[test]

@@ -76,7 +76,7 @@ impl HandshakeCounters {
         (backend.flags & IN_USE != 0).then(|| (backend.address.to_ip(), backend.port, protocol))
     }
 
-    /// Removes the counts of an id that is no longer used. A failure only wastes an entry.
+    /// Removes the counts of an id whose backend is gone, if it has any.
     pub(crate) fn remove(&self, id: u32) {
         let _ = self.counters.remove(&id.to_ne_bytes());
     }

@@ -50,6 +50,7 @@ impl MapSync {
         for backend in new {
             if self.backends.take_reused(backend.id) {
                 counters::clear(&mut maps.backend_stats, backend.id);
+                maps.handshakes.remove(backend.id);
             }
         }
 
