@@ -115,6 +115,7 @@ impl Agent {
             self.snapshot.save(state);
         }
 
+        state.connections.adopt_verdicts();
         let verdicts = state.connections.verdicts();
         let is_planned = state.failures.is_empty()
             && self.planner.update_endpoints(

@@ -161,9 +161,10 @@ impl Agent {
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
 
+        let connections = state.connections.for_report();
         let events = self
             .connection_events
-            .due_events(&state.connections, &state.desired, |vip| state.is_off_link(vip));
+            .due_events(&connections, &state.desired, |vip| state.is_off_link(vip));
         if let Some(cluster) = &mut state.cluster {
             for event in events {
                 cluster.reporter.event(event);

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use lab::{Services, eventually, has_bpf};
+use serde_json::Value;
 
 use super::{
     TIMEOUT, WEB, backend, burst, expect_steps, handshakes, recovery, serve, vips, with_clients,
@@ -71,11 +72,19 @@ pub(super) fn closed_port(cluster: &mut Services) -> Result<()> {
     }
     cluster.expect_event("web", "ConnectionsFail", "so it gets no new connections")?;
     for other in ["n1", "n2"] {
-        let status = cluster.status_of(other)?;
+        // Clients need only the owner's table, and the other node's may follow later.
+        let is_excluded = |status: &Value, protocol| {
+            let entry = backend(status, protocol, (pod.v6(), 8080));
+            entry.is_ok_and(|entry| entry["share"] == 0.0)
+        };
+        let status = cluster.agent(other).wait_until("the exclusion", |status| {
+            is_excluded(status, "tcp") && is_excluded(status, "udp")
+        })?;
+
         for protocol in ["tcp", "udp"] {
             let entry = backend(&status, protocol, (pod.v6(), 8080))?;
-            ensure!(entry["share"] == 0.0, "{entry}");
-            ensure!((handshakes(entry, "refused") > 0) == (other == node), "{entry}");
+            let refusals = handshakes(entry, "refused");
+            ensure!((refusals > 0) == (other == node), "{other} counts {refusals}: {entry}");
         }
     }
     expect_steps(

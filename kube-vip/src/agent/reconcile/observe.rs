@@ -27,6 +27,7 @@ impl Agent {
             self.snapshot.save(state);
         }
         self.add_members(state);
+        state.connections.adopt_verdicts();
 
         let needs_ipv6 = state.config.limits.ipv6;
         let is_loading = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);

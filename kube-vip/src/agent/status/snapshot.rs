@@ -77,7 +77,7 @@ impl Snapshot {
             config: Arc::clone(&state.config),
             view: state.view.clone(),
             desired: state.desired.clone(),
-            connections: state.connections.clone(),
+            connections: state.connections.for_report(),
             manager: cluster.map(|cluster| cluster.manager.clone()),
             reached: state.reached_peers(),
             summary: summary(state, &conditions, selection.as_ref()),

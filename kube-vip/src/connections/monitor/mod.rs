@@ -28,6 +28,8 @@ const MAX_REQUESTS: usize = 4;
 pub(crate) struct Monitor {
     shared: Arc<Shared>,
     requests: mpsc::Sender<Request>,
+    /// The verdicts that the plan follows. The task's may be ahead of them.
+    verdicts: Arc<Verdicts>,
 }
 
 struct Shared {
@@ -70,7 +72,7 @@ impl Monitor {
         });
         let (requests, received) = mpsc::channel(MAX_REQUESTS);
         let task = Task::new(Arc::clone(&shared), links, counters, bulletin);
-        (Self { shared, requests }, task.run(received))
+        (Self { shared, requests, verdicts: Arc::default() }, task.run(received))
     }
 
     pub(crate) fn set_inputs(&self, inputs: Arc<Inputs>) {
@@ -80,7 +82,7 @@ impl Monitor {
     /// To be called once the task has ended. The peers are about to forget this host's verdicts, and a table that
     /// outlives the agent must agree with theirs.
     pub(crate) fn end_exclusions(&self) {
-        let verdicts = Verdicts::clone(&self.verdicts()).without_exclusions();
+        let verdicts = Verdicts::clone(&self.latest_verdicts()).without_exclusions();
         self.shared.verdicts.send_replace(Arc::new(verdicts));
     }
 
@@ -94,7 +96,27 @@ impl Monitor {
     }
 
     pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
+        Arc::clone(&self.verdicts)
+    }
+
+    fn latest_verdicts(&self) -> Arc<Verdicts> {
         Arc::clone(&self.shared.verdicts.borrow())
+    }
+
+    /// Takes the task's latest verdicts for the next plan.
+    pub(crate) fn adopt_verdicts(&mut self) {
+        self.verdicts = self.latest_verdicts();
+    }
+
+    /// A handle with the latest verdicts that agree with the plan. A report must not name an exclusion that the tables
+    /// do not have yet.
+    pub(crate) fn for_report(&self) -> Self {
+        let latest = self.latest_verdicts();
+        if latest.effects() == self.verdicts.effects() {
+            Self { verdicts: latest, ..self.clone() }
+        } else {
+            self.clone()
+        }
     }
 
     /// Waits until the verdicts call for another plan. Cancel safe.
@@ -159,5 +181,32 @@ impl Monitor {
         // Without the task, the agent is shutting down.
         let _ = self.requests.send(Request { ports, peers, reply }).await;
         verdicts.await.unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connections::report::Report;
+    use crate::connections::tests::{REFUSED, address, inputs, port, view};
+
+    #[test]
+    fn a_verdict_that_changes_the_plan_is_reported_only_with_that_plan() {
+        let links = watch::Sender::new(Links::new());
+        let (mut monitor, _task) = Monitor::new(&view(), links.subscribe(), None, None);
+        monitor.set_inputs(Arc::new(inputs()));
+
+        let report = Report {
+            verdicts: vec![((port(), address(0)), REFUSED.into())],
+            alarms: vec![port()],
+            ..Report::default()
+        };
+        let verdicts = Verdicts::merge(&inputs(), [("n0", &report)].into_iter());
+        monitor.shared.verdicts.send_replace(Arc::new(verdicts));
+
+        let earlier = monitor.for_report();
+        monitor.adopt_verdicts();
+        assert!(earlier.problem(port(), address(0)).is_none());
+        assert!(monitor.for_report().problem(port(), address(0)).is_some());
     }
 }
