@@ -119,6 +119,21 @@ fn tables_grow_under_bursts_and_floods() -> Result<()> {
     })
 }
 
+fn explain_cached_handshake(cluster: &mut Cluster) -> Result<()> {
+    const PORT: u16 = 1000;
+    let client = cluster.host("c2").clone();
+    let source = format!("{}:{PORT}", client.v4());
+    let target = format!("{}:{LOCAL}", VIPS[0]);
+
+    let chain = format!("type filter hook input priority 0; tcp dport {PORT} drop");
+    client.shell(&format!("nft 'table ip deaf {{ chain input {{ {chain}; }}; }}'"))?;
+    client.shell(&format!("! curl -s -m 0.5 --noproxy '*' --local-port {PORT} {target}"))?;
+
+    let text = cluster.agents.on("n1").cli(&["explain", "tcp", &source, &target])?;
+    ensure!(text.contains("connection is half-open"), "{text}");
+    Ok(())
+}
+
 #[test]
 fn tables_shrink_after_a_flood() -> Result<()> {
     with_idle_connections(|cluster| {
@@ -136,6 +151,7 @@ fn tables_shrink_after_a_flood() -> Result<()> {
         cluster.agents.on("n1").wait_ready()?;
         let mut report = cluster.client.connect(Burst::new(target, HELD).hold())?;
         report.expect_all(HELD)?;
+        explain_cached_handshake(cluster)?;
 
         eventually(Duration::from_mins(6), "tables of the initial size", || {
             sleep(Duration::from_secs(2));

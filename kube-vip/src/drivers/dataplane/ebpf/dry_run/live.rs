@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use kube_vip_common::address::Address;
 use kube_vip_common::affinity::Affinity;
 use kube_vip_common::backend::Backend;
-use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, FrontendKey};
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, FrontendKey, Protocol};
 use kube_vip_common::hash;
 use kube_vip_common::node::{Node, THIS_NODE, Uplink};
 use kube_vip_common::pool::{CHUNK_CELLS, PooledTable};
@@ -175,10 +175,34 @@ impl Live {
                 return Ok(Some(kind(record.server)));
             }
         }
+        if let Some(backend) = self.cached_handshake(flow)? {
+            return Ok(Some(FlowRecord::HalfOpen(backend)));
+        }
+
         let stray = value(strays)?.and_then(|value| sys::read(&value));
         let Some(Stray { node, .. }) = stray else { return Ok(None) };
         let node: Option<Node> = self.get("NODES", &node)?;
         Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
+    }
+
+    /// The backend of a handshake in the flow cache, which leaves only the record for its replies in `HALF4`.
+    fn cached_handshake(&self, flow: &Flow) -> Result<Option<SocketAddr>, SysError> {
+        const NAME: &str = "HALF4";
+
+        if flow.vip.is_ipv6() || flow.protocol != Protocol::Tcp as u8 {
+            return Ok(None);
+        }
+        let Some(TableLookup { backend: Some(backend), .. }) = self.chosen(flow)? else {
+            return Ok(None);
+        };
+
+        let reply = Key::of(backend, flow.client, flow.protocol);
+        let value = RawMap::open_pinned(&self.place.join(NAME), NAME)?.get(reply.bytes())?;
+        let origin = value.and_then(|value| Record::read(flow, NAME, &value));
+
+        let is_this_flow =
+            origin.is_some_and(|origin| origin.server == flow.vip && origin.client == flow.client);
+        Ok(is_this_flow.then_some(backend))
     }
 
     /// Finds the next hop with these source and destination MAC addresses.

@@ -14,14 +14,14 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use aya::Ebpf;
 use kube_vip_common::growth::{Budget, COUNTS_CONFIRMED, COUNTS_NEW, Group, NewFlows};
 use kube_vip_common::stray::Stray;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use self::cache::FlowCache;
 use self::census::{Census, Count};
@@ -279,8 +279,15 @@ impl FlowTables {
     }
 
     fn renew_cache(&self, flows: u32) {
+        static WARNING: Once = Once::new();
+
         if let Err(error) = self.cache.renew(self.established::<V4>().max_entries(), flows) {
-            debug!(error = %chain(&error), "failed to create the flow cache; continuing without it");
+            WARNING.call_once(|| {
+                warn!(
+                    error = %chain(&error),
+                    "failed to create the flow cache, so packets take longer; raise the memory limit by 8 MiB"
+                );
+            });
         }
     }
 
