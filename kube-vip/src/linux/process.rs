@@ -25,10 +25,8 @@ pub struct Usage {
 /// Reads the current resource usage. Unavailable values are zero.
 pub fn usage() -> Usage {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     Usage {
-        // Exclude the descriptor used to read the directory.
-        open_files: files.saturating_sub(1) as u64,
+        open_files: open_files(),
         ..parse(
             &read("/proc/self/stat"),
             &read("/proc/self/status"),
@@ -36,6 +34,21 @@ pub fn usage() -> Usage {
             &read("/proc/stat"),
         )
     }
+}
+
+/// Each VIP has a descriptor, and listing 10,000 of them would delay a handover.
+fn open_files() -> u64 {
+    const DIRECTORY: &str = "/proc/self/fd";
+
+    // Since Linux 6.2, the size is the number of descriptors (`fs/proc/fd.c`, `proc_fd_getattr`).
+    let size = fs::metadata(DIRECTORY).map_or(0, |directory| directory.len());
+    if size > 0 {
+        return size;
+    }
+
+    // One descriptor reads the directory.
+    let entries = fs::read_dir(DIRECTORY).map_or(0, Iterator::count);
+    entries.saturating_sub(1) as u64
 }
 
 fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Usage {

@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd::geteuid;
+use ring::digest::{Context, Digest, SHA256, digest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use super::{boot_time, run_dir};
 
@@ -120,11 +120,11 @@ impl StateFile {
             scope: self.scope.clone(),
             written: seconds_since_boot(),
         };
-        let mut out = HashingWriter { file, hash: Sha256::new() };
+        let mut out = HashingWriter { file, hash: Context::new(&SHA256) };
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
         content(&mut out)?;
         out.write_all(b"\n")?;
-        out.file.write_all(format!("{:x}\n", out.hash.finalize()).as_bytes())
+        out.file.write_all(checksum_line(out.hash.finish()).as_bytes())
     }
 
     /// Returns the value and the time since it was written.
@@ -174,7 +174,7 @@ fn parse(mut bytes: Vec<u8>) -> Result<(Header, Vec<u8>), StateFileError> {
     }
     let end = bytes.len().saturating_sub(CHECKSUM_LENGTH);
     let (covered, checksum) = bytes.split_at(end);
-    if end < header_end + 2 || checksum != format!("{:x}\n", Sha256::digest(covered)).as_bytes() {
+    if end < header_end + 2 || checksum != checksum_line(digest(&SHA256, covered)).as_bytes() {
         return Err(StateFileError::Corrupt);
     }
     bytes.truncate(end - 1);
@@ -190,9 +190,14 @@ pub(crate) fn fuzz(bytes: &[u8]) {
     }
 }
 
+fn checksum_line(digest: Digest) -> String {
+    let digits: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    digits + "\n"
+}
+
 struct HashingWriter {
     file: File,
-    hash: Sha256,
+    hash: Context,
 }
 
 impl Write for HashingWriter {
@@ -241,6 +246,8 @@ pub(crate) fn remove_all(dir: &Path, instance: &str) -> Vec<(PathBuf, io::Result
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     use super::*;
