@@ -1,12 +1,13 @@
-//! An idle agent's container memory, which includes its eBPF maps and programs.
+//! An agent's container memory, which includes its eBPF maps and programs.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io, thread};
 
 use anyhow::{Result, anyhow};
 use lab::{
-    Admin, Agent, ApiServer, Config, Host, Lab, Launch, TIMEOUT, by_quorum, eventually, managing,
-    owner, web,
+    Admin, Agent, ApiServer, Burst, Cluster, Config, Flood, Host, Lab, Launch, Setup, TIMEOUT,
+    Transport, VIPS, by_quorum, eventually, managing, owner, web,
 };
 
 use crate::container::Container;
@@ -14,6 +15,13 @@ use crate::report::Row;
 use crate::services::{self, WARM_UP};
 
 const SERVICES: usize = 100;
+const CONNECTIONS: usize = 10_000;
+
+/// Long enough for the flow tables to reach their limit.
+const FLOOD_TIME: Duration = Duration::from_secs(10);
+
+/// The kernel frees outgrown tables with a delay.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 struct Subject {
     name: String,
@@ -28,6 +36,13 @@ pub(crate) fn measure(peer: Option<&Path>) -> Result<Vec<Row>> {
     for program in peer.into_iter().chain([&*lab::program()?]) {
         io::copy(&mut fs::File::open(program)?, &mut io::sink())?;
     }
+
+    let mut rows = at_rest(peer)?;
+    rows.extend(under_load()?);
+    Ok(rows)
+}
+
+fn at_rest(peer: Option<&Path>) -> Result<Vec<Row>> {
     thread::scope(|scope| {
         let mut labs = vec![scope.spawn(|| kubernetes(None)), scope.spawn(hosts)];
         labs.extend(peer.map(|peer| scope.spawn(move || kubernetes(Some(peer)))));
@@ -105,8 +120,36 @@ fn hosts() -> Result<Vec<Row>> {
             Launch::default(),
         )?,
     ];
-    eventually(3 * TIMEOUT, "an owner", || lab.owner_of(lab::VIPS[0]))?;
+    eventually(3 * TIMEOUT, "an owner", || lab.owner_of(VIPS[0]))?;
     rows(subjects)
+}
+
+/// A plain host whose flow tables grow step by step.
+fn under_load() -> Result<Vec<Row>> {
+    let container = Container::new()?;
+    let lab = Lab::bridge(1, 1)?;
+    let balancers = web(&lab);
+    let setup = Setup { launch: container.enter(Launch::default()), ..Setup::default() };
+    let cluster = Cluster::start_as(lab, &balancers, setup)?;
+
+    let row = |event: String| -> Result<Row> {
+        thread::sleep(SETTLE_TIME);
+        let name = format!("plain host after {event}: working set");
+        Ok(Row::single(name, "MiB", container.working_set()?))
+    };
+
+    cluster.client.connect(Burst::new((VIPS[0], 80), CONNECTIONS))?.expect_all(CONNECTIONS)?;
+    let mut rows = vec![row(format!("{CONNECTIONS} connections"))?];
+
+    let owner = cluster.host("n1").mac();
+    for vip in VIPS {
+        let flood =
+            Flood::start(cluster.host("c1"), owner, (vip, 80).into(), Transport::Tcp, None)?;
+        thread::sleep(FLOOD_TIME);
+        flood.finish()?;
+        rows.push(row(format!("a SYN flood to {vip}"))?);
+    }
+    Ok(rows)
 }
 
 impl Subject {
