@@ -13,6 +13,7 @@ mod v4;
 mod v6;
 
 pub use client::{Client, Error, Options, Transmit};
+pub use kube_vip_types::dhcp::Identity;
 pub use lease::{Lease, Server};
-pub use message::{Datagram, Identity, Offer, Reply, Request, transaction_id};
+pub use message::{Datagram, Offer, Reply, Request, transaction_id};
 pub use v6::link_local;

@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt as _;
-use ipnet::IpNet;
 use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
-use serde::{Deserialize, Serialize};
+pub use kube_vip_types::pods::ClusterNetworks;
 use tokio::sync::watch;
 
 use crate::cache::{self, Cached};
 use crate::client::{Access, LazyClient};
 use crate::error::{is_forbidden, of_request};
 use crate::objects;
-use crate::saved::{SavedState, format};
-use crate::services::{Name, api};
+use crate::saved::SavedState;
+use crate::services::{Name, api, name_of};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
@@ -46,17 +45,6 @@ pub struct Endpoints {
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// The networks on kube-controller-manager's command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub struct ClusterNetworks {
-    /// `--cluster-cidr`.
-    #[serde(with = "format::networks")]
-    pub pods: Vec<IpNet>,
-    /// `--service-cluster-ip-range`.
-    #[serde(with = "format::networks")]
-    pub services: Vec<IpNet>,
-}
-
 /// API access for one node.
 pub struct NodePods {
     access: Access,
@@ -84,7 +72,7 @@ impl NodePods {
         );
         loop {
             let page = self.api().await?.list(&params).await.map_err(|it| self.describe(&it))?;
-            pods.extend(page.iter().filter_map(|it| Some((Name::of(it), Pod::read(it)?))));
+            pods.extend(page.iter().filter_map(|it| Some((name_of(it), Pod::read(it)?))));
             params.continue_token = page.metadata.continue_.filter(|it| !it.is_empty());
             if params.continue_token.is_none() {
                 return Ok(pods);
@@ -182,7 +170,7 @@ impl Cached for Pod {
     type Name = Name;
 
     fn name(object: &objects::Pod) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     fn read(object: &objects::Pod) -> Option<Self> {
@@ -207,7 +195,7 @@ impl Cached for Endpoints {
     type Name = Name;
 
     fn name(slice: &Self::Object) -> Name {
-        Name::of(slice)
+        name_of(slice)
     }
 
     fn read(slice: &Self::Object) -> Option<Self> {
@@ -218,5 +206,5 @@ impl Cached for Endpoints {
 }
 
 fn service_of(slice: &objects::EndpointSlice) -> Option<Name> {
-    Some(Name { name: slice.labels().get(SERVICE_LABEL)?.as_str().into(), ..Name::of(slice) })
+    Some(Name { name: slice.labels().get(SERVICE_LABEL)?.as_str().into(), ..name_of(slice) })
 }

@@ -1,11 +1,11 @@
 //! The `service-provided.kube-vip.io/NAME.NAMESPACE` labels of the Nodes that serve a Service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::Duration;
 
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
+pub use kube_vip_types::service_labels::{Managed, Provided};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -24,18 +24,6 @@ const MAX_NAME: usize = 63;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Batches changes, since every update of a Node goes to all its watchers.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
-
-/// How this node serves a Service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Provided {
-    /// The label's value, which cannot hold a list.
-    pub address: IpAddr,
-    /// This node was elected for the address, so the same label elsewhere is stale.
-    pub exclusive: bool,
-}
-
-/// All Services that this agent manages; `None` for those that this node does not serve.
-pub type Managed = BTreeMap<Name, Option<Provided>>;
 
 /// Labels to set or remove.
 type Changes = BTreeMap<String, Option<String>>;

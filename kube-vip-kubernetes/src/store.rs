@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
+pub use kube_vip_types::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, SERVICE_STORES};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,20 +20,6 @@ use crate::lease::LeaseName;
 use crate::objects::Lease;
 use crate::saved::Spec;
 use crate::saved::format::Format;
-
-/// The object that records DHCP leases.
-pub const DHCP_STORE: &str = "kube-vip-dhcp";
-
-/// The object that records which source ports each node uses for egress.
-pub const EGRESS_STORE: &str = "kube-vip-egress";
-
-/// The objects that every agent for Services may write, each with what it records.
-#[doc(hidden)]
-pub const SERVICE_STORES: &[(&str, &str)] = &[("kube-vip-forwards", "forwarded ports")];
-
-/// The object that records the last valid address pools.
-#[doc(hidden)]
-pub const POOLS_STORE: &str = "kube-vip-pools";
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// A module uses only those of earlier layers: there is no cycle, and no driver or feature calls another. The longest
 /// entry that matches a module counts, and `*` is any one feature.
@@ -170,7 +171,9 @@ fn the_plan_names_only_features_that_create_interfaces() {
 #[test]
 fn the_example_feature_is_named_in_few_places() {
     let mut found = Vec::new();
-    for package in ["kube-vip", "kube-vip-config", "kube-vip-kubernetes", "kube-vip-plan"] {
+    for package in
+        ["kube-vip", "kube-vip-config", "kube-vip-kubernetes", "kube-vip-plan", "kube-vip-types"]
+    {
         for (module, code) in modules(&source().join(format!("../../{package}/src"))) {
             let is_expected =
                 ["upnp", "settings", "compat", "fuzzing"].iter().any(|it| module.contains(it));
@@ -189,8 +192,45 @@ fn the_example_feature_is_named_in_few_places() {
         "kube-vip-config config::network",
         "kube-vip-plan plan::desired",
     ];
-    let mut expected = [&registries[..], &released_names, &["kube-vip-kubernetes store"]].concat();
+    let mut expected = [&registries[..], &released_names, &["kube-vip-types store"]].concat();
     expected.sort_unstable();
     found.sort_unstable();
     assert_eq!(found, expected);
+}
+
+/// The types that the plan shares with these packages belong in `kube-vip-types`.
+#[test]
+fn the_plan_depends_on_no_client_or_protocol_library() {
+    const FORBIDDEN: &[&str] = &[
+        "aya",
+        "dhcproto",
+        "hyper",
+        "kube",
+        "kube-vip-dhcp",
+        "kube-vip-kubernetes",
+        "kube-vip-quorum",
+        "openraft",
+        "rustls",
+        "snow",
+    ];
+
+    let output = Command::new(env!("CARGO"))
+        .current_dir(source())
+        .args([
+            "tree",
+            "--frozen",
+            "--package=kube-vip-plan",
+            "--edges=normal,build",
+            "--prefix=none",
+        ])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let packages: Vec<_> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(packages.contains(&"kube-vip-config"), "{tree}");
+    for package in FORBIDDEN {
+        assert!(!packages.contains(package), "the plan depends on {package}");
+    }
 }

@@ -165,7 +165,7 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
 }
 
 /// The directories that the agent is compiled from, without its eBPF programs.
-const SOURCES: [&str; 12] = [
+const SOURCES: [&str; 13] = [
     "kube-vip",
     "kube-vip-base",
     "kube-vip-bgp",
@@ -175,6 +175,7 @@ const SOURCES: [&str; 12] = [
     "kube-vip-kubernetes",
     "kube-vip-plan",
     "kube-vip-quorum",
+    "kube-vip-types",
     "kube-vip-upnp",
     "kube-vip-vrrp",
     "manifests",

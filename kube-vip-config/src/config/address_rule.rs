@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use kube_vip_bgp::Attributes;
-use kube_vip_kubernetes::pools::policy::{Labels, Selector};
+use kube_vip_types::pools::{Labels, Selector};
 
 use super::{Config, RouterAddress, Routing};
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::services::{Name, Time};
+use kube_vip_types::services::{Name, Time};
 
 use super::Protocol;
 

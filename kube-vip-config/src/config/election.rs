@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use kube_vip_quorum::time::Timing;
-use kube_vip_quorum::transport::Secrets;
+use kube_vip_types::quorum::{Secrets, Timing};
 
 use super::vrrp::{Group, Vrrp};
 

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::CowMap;
-use kube_vip_kubernetes::pools::policy::Labels;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::pools::Labels;
+use kube_vip_types::services::Name;
 
 use super::{AddressRule, FeatureData, HostOptions, PreferredNode, TunnelKey};
 

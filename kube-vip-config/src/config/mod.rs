@@ -50,7 +50,7 @@ pub use host_options::{
 pub use kube_vip_common::frontend::{Affinity, Protocol};
 pub use kube_vip_common::nat::PortRange;
 pub use kube_vip_common::table::TableSize;
-pub use kube_vip_kubernetes::services::Backend;
+pub use kube_vip_types::services::Backend;
 pub use limits::Limits;
 pub use network::{
     DhcpBinding, DhcpBindings, DhcpClient, LinkGroups, Macvlan, Network, Upnp, Vlan,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use kube_vip_dhcp::Identity;
-use kube_vip_kubernetes::lease::LeaseName;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::dhcp::Identity;
+use kube_vip_types::lease::LeaseName;
+use kube_vip_types::services::Name;
 
 /// All DHCP, VLAN and UPnP requests; identical on every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, Symbol};
-use kube_vip_kubernetes::services::{Ingress, IngressPort, Name};
+use kube_vip_types::services::{Ingress, IngressPort, Name};
 
 use super::{Config, LoadBalancer, TransportAddr};
 

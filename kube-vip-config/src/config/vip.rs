@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_bgp::Attributes;
-use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_types::lease::LeaseName;
 
 use super::{Election, Macvlan};
 

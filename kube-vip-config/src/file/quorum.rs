@@ -5,9 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kube_vip_quorum::node::even_number;
-use kube_vip_quorum::time::Timing;
-use kube_vip_quorum::transport::SecretError;
+use kube_vip_types::quorum::{SecretError, Timing, even_number};
 
 use super::peers::Peers;
 use super::reader::{Located, Section, address};

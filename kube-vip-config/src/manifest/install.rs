@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{anyhow, ensure};
 use ipnet::IpNet;
-use kube_vip_kubernetes::pools::policy::check_pools;
+use kube_vip_types::pools::check_pools;
 use serde_json::{Value, json};
 
 use super::daemonset::all_taints;

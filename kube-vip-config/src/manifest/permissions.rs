@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kube_vip_kubernetes::ownership::REGISTRY;
-use kube_vip_kubernetes::pools::policy::Kind;
-use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, SERVICE_STORES};
+use kube_vip_types::pools::METALLB_RESOURCES;
+use kube_vip_types::store::{DHCP_STORE, EGRESS_STORE, POOLS_STORE, REGISTRY, SERVICE_STORES};
 use serde_json::{Value, json};
 
 use super::rbac::Feature;
@@ -106,11 +105,10 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
     }
     if settings.is_on("metallb_enable") {
         // A Role would be deleted with MetalLB's namespace, and nobody would see its speakers go.
-        let plurals = Kind::METALLB.map(|kind| kind.resource().plural);
         let mut crds = rule(&["apiextensions.k8s.io"], &["customresourcedefinitions"], &["list"]);
-        crds["resourceNames"] = json!(plurals.each_ref().map(|it| format!("{it}.metallb.io")));
+        crds["resourceNames"] = json!(METALLB_RESOURCES.map(|it| format!("{it}.metallb.io")));
         rules.extend([
-            rule(&["metallb.io"], &plurals.each_ref().map(String::as_str), &["list", "watch"]),
+            rule(&["metallb.io"], &METALLB_RESOURCES, &["list", "watch"]),
             rule(&["metallb.io"], &["ipaddresspools/status"], &["patch"]),
             crds,
         ]);

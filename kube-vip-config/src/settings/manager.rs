@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::etcd::Endpoints;
-use kube_vip_kubernetes::services::{Families, Name};
+use kube_vip_types::etcd::Endpoints;
+use kube_vip_types::services::{Families, Name};
 
 use super::OtherFamily;
 use crate::config::{

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-pub use kube_vip_kubernetes::services::boolean;
+pub use kube_vip_types::services::boolean;
 
 /// Parses the YAML 1.1 booleans that Go kube-vip accepts in files.
 pub fn yes_or_no(text: &str) -> Option<bool> {

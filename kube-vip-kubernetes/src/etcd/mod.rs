@@ -13,4 +13,5 @@ mod tests;
 
 pub use candidate::{Action, Answer, Candidate, Entry, Event, Request};
 pub use elector::{Settings, stand};
-pub use gateway::{Endpoints, KeyPrefix, SetupError};
+pub use gateway::KeyPrefix;
+pub use kube_vip_types::etcd::{Endpoints, SetupError};

@@ -13,7 +13,6 @@ mod control_plane;
 mod creator;
 mod elector;
 mod group;
-mod name;
 mod record;
 mod shards;
 mod shared_group;
@@ -39,7 +38,7 @@ pub use elector::stand_in_group;
 pub use elector::{Settings, stand, stand_observed};
 #[doc(hidden)]
 pub use group::{CheckRequest, Group, Liveness, Responder, Rule};
-pub use name::{LeaseName, NameError};
+pub use kube_vip_types::lease::{LeaseName, NameError};
 pub use record::Record;
 pub use shards::{ShardChecker, ShardCount, Shards, index_of};
 #[doc(hidden)]

@@ -12,11 +12,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+pub use kube_vip_types::store::REGISTRY;
+
 use super::address_list;
 use crate::lease::LeaseName;
-
-/// The Lease object that stores the registry. It has no holder and is never renewed.
-pub const REGISTRY: &str = "kube-vip-addresses";
 
 /// Kubernetes allows 256 KiB of annotations (`TotalAnnotationSizeLimitB`).
 pub(super) const MAX_BYTES: usize = 255 * 1024;

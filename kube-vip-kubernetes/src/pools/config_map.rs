@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use kube_vip_types::pools::Pool;
 use serde::{Deserialize, Serialize};
 
-use super::pool::Pool;
 use super::problem::Problem;
 
 /// The key suffix that applies to namespaces without their own key.

@@ -1,6 +1,6 @@
 //! The fuzzing entry point for address pool definitions.
 
-use super::pool::{Family, Pool};
+use kube_vip_types::pools::{Family, Pool};
 
 /// Addresses checked from each end of a pool.
 const SAMPLE_SIZE: usize = 300;

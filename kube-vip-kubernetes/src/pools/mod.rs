@@ -13,7 +13,6 @@ pub mod networks;
 pub mod permissions;
 #[doc(hidden)]
 pub mod policy;
-mod pool;
 mod pool_status;
 mod problem;
 mod service;

@@ -22,7 +22,7 @@ use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::Service;
 use crate::saved::{Part, format};
-use crate::services::Name;
+use crate::services::{Name, name_of};
 
 /// The Namespace annotation that lists the allowed networks, comma-separated.
 pub const ALLOWED: &str = "kube-vip.io/allowed-networks";
@@ -50,7 +50,7 @@ impl Cached for Networks {
     type Name = Name;
 
     fn name(object: &ServiceCIDR) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     fn read(object: &ServiceCIDR) -> Option<Self> {
@@ -68,7 +68,7 @@ impl Cached for ClusterIps {
     type Name = Name;
 
     fn name(object: &Service) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     fn read(object: &Service) -> Option<Self> {

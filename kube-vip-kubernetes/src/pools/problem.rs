@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use kube_vip_types::pools::{Family, Pool};
 use tracing::warn;
 
-use super::pool::{Family, Pool};
 use crate::events::{Event, Events, Subject};
 use crate::services::Name;
 

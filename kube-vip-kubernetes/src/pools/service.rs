@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
+use kube_vip_types::pools::Family;
 use serde_json::{Value, json};
 
 use super::policy::Labels;
-use super::pool::Family;
 use crate::cache::Cached;
 use crate::objects::Service as Object;
-use crate::services::{Name, boolean};
+use crate::services::{Name, boolean, name_of};
 
 /// The annotation with the Service's addresses.
 const ADDRESSES: &str = "kube-vip.io/loadbalancerIPs";
@@ -193,7 +193,7 @@ impl Cached for Service {
     type Name = Name;
 
     fn name(object: &Object) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     /// A Service changed to another type keeps its allocated addresses, in case it changes back.

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use kube_vip_types::pools::{Family, Pool};
 use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
-use super::pool::{Family, Pool};
 
 /// The usage of one pool's addresses of one IP version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

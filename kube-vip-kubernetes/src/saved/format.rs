@@ -3,7 +3,8 @@
 use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
-use serde::de::{DeserializeOwned, Error as _};
+pub(crate) use kube_vip_types::format::networks;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::Symbol;
@@ -47,53 +48,6 @@ pub(crate) const SLICES: Format<Slices> = Format {
         Ok(slices)
     },
 };
-
-impl Serialize for Name {
-    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        out.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Name {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(input)?;
-        let (namespace, name) =
-            text.split_once('/').ok_or_else(|| D::Error::custom("expected NAMESPACE/NAME"))?;
-        Ok(Self::new(namespace, name))
-    }
-}
-
-/// A shared or interned string.
-pub(crate) mod text {
-    use super::{Deserialize as _, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(text: &str, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(text)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: From<String>>(
-        input: D,
-    ) -> Result<T, D::Error> {
-        String::deserialize(input).map(T::from)
-    }
-}
-
-/// Networks in CIDR notation.
-pub(crate) mod networks {
-    use ipnet::IpNet;
-    use serde::de::Error as _;
-
-    use super::{Deserialize as _, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(all: &[IpNet], out: S) -> Result<S::Ok, S::Error> {
-        out.collect_seq(all.iter().map(IpNet::to_string))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<IpNet>, D::Error> {
-        let texts = Vec::<String>::deserialize(input)?;
-        texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
-    }
-}
 
 /// Backends as arrays of address, port, weight and node: field names would double the size of the largest part.
 pub(crate) mod backends {

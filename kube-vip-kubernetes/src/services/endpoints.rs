@@ -8,7 +8,8 @@ use std::sync::Arc;
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
 
-use super::{Port, collect_exact};
+use super::service::read_port;
+use super::{Backend, Port, collect_exact};
 use crate::Symbol;
 use crate::objects::{self, EndpointConditions, EndpointSlice};
 use crate::saved::format;
@@ -37,23 +38,6 @@ pub enum Omission {
     Room,
     /// The slice is invalid, for this reason.
     Sense(Box<str>),
-}
-
-/// A server behind a load balancer; its identity is address and port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Backend {
-    pub address: IpAddr,
-    pub port: u16,
-    /// The relative share of new connections; 0 gets none.
-    pub weight: u16,
-    /// The ID of the host that runs the backend, if `address` is not one of that host's own.
-    pub node: Option<Symbol>,
-}
-
-impl Backend {
-    pub(crate) fn is_unready(&self) -> bool {
-        self.port == 0 && self.weight == 0
-    }
 }
 
 impl Slice {
@@ -149,7 +133,7 @@ fn serving(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String
     // A port without a number means "all ports", which matches no Service port.
     let ports = object.ports.iter().flatten().filter(|it| it.port.is_some());
     let port = |it: &objects::Port| {
-        Port::read(it).ok_or_else(|| format!("invalid port {}", it.port.unwrap_or(0)))
+        read_port(it).ok_or_else(|| format!("invalid port {}", it.port.unwrap_or(0)))
     };
     let mut ports = ports.map(port).collect::<Result<Vec<Port>, String>>()?;
     ports.sort_unstable_by(|one, other| key(one).cmp(&key(other)));

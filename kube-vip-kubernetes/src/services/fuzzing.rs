@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::from_slice;
 
 use super::slices::{self, Labelled};
-use super::{Name, Service, Services, Slices};
+use super::{Name, Service, Services, Slices, name_of};
 use crate::cache::{Cache, Cached};
 use crate::nodes::{Node, Nodes};
 use crate::objects::EndpointSlice;
@@ -42,7 +42,7 @@ impl Cluster {
                 if let Some(slice) = &mut slice
                     && let Some(name) = slices::service(slice)
                 {
-                    let name = Name { name: name.into(), ..Name::of(slice) };
+                    let name = Name { name: name.into(), ..name_of(slice) };
                     slice.service = self.services.get(&name).cloned();
                 }
                 set::<Labelled, _>(&mut self.slices, slice)

@@ -7,7 +7,8 @@ use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
-use super::{Name, Port, Slice, api, collect_exact};
+use super::service::read_port;
+use super::{Name, Port, Slice, api, collect_exact, name_of};
 use crate::cache::{self, Cached};
 use crate::client::{Access, LazyClient};
 use crate::{error, objects};
@@ -89,11 +90,11 @@ impl Cached for Ports {
     type Name = Name;
 
     fn name(object: &Self::Object) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     fn read(object: &Self::Object) -> Option<Self> {
-        Some(Self(collect_exact(object.spec.ports.iter().filter_map(Port::read))))
+        Some(Self(collect_exact(object.spec.ports.iter().filter_map(read_port))))
     }
 }
 
@@ -102,7 +103,7 @@ impl Cached for Subsets {
     type Name = Name;
 
     fn name(object: &Self::Object) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     fn read(object: &Self::Object) -> Option<Self> {

@@ -7,13 +7,10 @@ mod estimate;
 pub(crate) mod fuzzing;
 pub mod keepalived_vip;
 mod service;
-mod settings;
 mod slice_watch;
 mod slices;
 mod statuses;
 
-use std::cell::RefCell;
-use std::fmt;
 use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
@@ -21,52 +18,25 @@ use futures_util::TryStreamExt as _;
 pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::{Config, Event};
 use kube::{Api, Client, Resource, ResourceExt};
+pub use kube_vip_types::services::{
+    Annotations, Backend, Families, Ingress, IngressPort, Name, Port, Service, Services, Wanted,
+    boolean,
+};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 pub use self::cluster_ip::api_cluster_ip;
-pub use self::endpoints::{Backend, Omission, Slice};
+pub use self::endpoints::{Omission, Slice};
 pub use self::estimate::estimate_ports;
-pub use self::service::{Annotations, Families, Ingress, IngressPort, Port, Service, boolean};
 pub use self::slice_watch::follow_slices;
 pub use self::slices::Slices;
-pub use self::statuses::{Statuses, Wanted};
+pub use self::statuses::Statuses;
 use crate::client::Access;
 use crate::saved::{Spec, format};
-use crate::{CowMap, cache, objects};
+use crate::{cache, objects};
 
-/// An object's namespace and name. Clones share the strings.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name {
-    pub namespace: Arc<str>,
-    pub name: Arc<str>,
-}
-
-impl Name {
-    pub(crate) fn of(object: &impl ResourceExt) -> Self {
-        Self::new(object.meta().namespace.as_deref().unwrap_or_default(), &object.name_any())
-    }
-
-    pub(crate) fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: shared(namespace), name: name.into() }
-    }
-}
-
-/// Shares one namespace string among consecutively decoded objects.
-fn shared(namespace: &str) -> Arc<str> {
-    thread_local!(static LAST: RefCell<Arc<str>> = RefCell::new("".into()));
-    LAST.with_borrow_mut(|last| {
-        if **last != *namespace {
-            *last = namespace.into();
-        }
-        Arc::clone(last)
-    })
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
+pub(crate) fn name_of(object: &impl ResourceExt) -> Name {
+    Name::new(object.meta().namespace.as_deref().unwrap_or_default(), &object.name_any())
 }
 
 /// Collects without spare capacity; `collect` alone may reserve at least four elements.
@@ -75,9 +45,6 @@ fn collect_exact<T>(all: impl Iterator<Item = T>) -> Vec<T> {
     all.shrink_to_fit();
     all
 }
-
-/// Services of type LoadBalancer by name.
-pub type Services = CowMap<Name, Arc<Service>>;
 
 /// Watches the Services of one or all namespaces. The value is `None` before the first list.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {

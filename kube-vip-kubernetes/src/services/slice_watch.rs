@@ -17,7 +17,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use tracing::debug;
 
 use super::slices::{self, Labelled, SERVICE};
-use super::{Name, Services, Slices, api};
+use super::{Name, Services, Slices, api, name_of};
 use crate::cache::{self, Reflector, SMALL_PAGE_SIZE};
 use crate::client::{Access, LazyClient};
 use crate::error;
@@ -136,7 +136,7 @@ fn with_service(
     if let Event::Apply(slice) | Event::InitApply(slice) = &mut event
         && let Some(name) = slices::service(slice)
     {
-        let name = Name { name: name.into(), ..Name::of(slice) };
+        let name = Name { name: name.into(), ..name_of(slice) };
         slice.service = services.borrow().as_ref().and_then(|all| all.get(&name).cloned());
     }
     event

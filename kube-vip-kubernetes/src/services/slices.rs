@@ -11,7 +11,7 @@ use std::sync::Arc;
 use kube::ResourceExt as _;
 
 use super::endpoints::Omission;
-use super::{Name, Port, Service, Services, Slice};
+use super::{Name, Port, Service, Services, Slice, name_of};
 use crate::cache::{Cache, Cached};
 use crate::objects::EndpointSlice;
 
@@ -52,7 +52,7 @@ impl Cached for Labelled {
     type Name = Name;
 
     fn name(object: &EndpointSlice) -> Name {
-        Name::of(object)
+        name_of(object)
     }
 
     fn read(object: &EndpointSlice) -> Option<Self> {

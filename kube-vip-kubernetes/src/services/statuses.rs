@@ -16,13 +16,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::{Ingress, IngressPort, Name, Service, Services};
+use super::{Ingress, IngressPort, Name, Service, Services, Wanted};
+use crate::CowMap;
 use crate::client::{Access, LazyClient};
 use crate::error::{self, LastErrors};
 use crate::objects::FullService;
 use crate::rate_limit::{Rate, RateLimiter};
 use crate::write_conflict::ConflictReporter;
-use crate::{CowMap, Symbol};
 
 /// The Services that hit the write rate limit, with their UIDs.
 type Contested = BTreeMap<Name, Arc<str>>;
@@ -40,32 +40,6 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 
 /// More than [`MAX_CONCURRENT_WRITES`] pending writes indicate a failover. They wait this long, so that Lease writes go first.
 const FAILOVER_DELAY: Duration = Duration::from_secs(2);
-
-/// The desired status of a Service. It is rendered on demand, since there may be thousands.
-pub trait Wanted: Clone + Eq + Send + Sync + 'static {
-    fn name(&self) -> &Name;
-
-    /// The Service's UID. `None` matches any Service of that name.
-    fn uid(&self) -> Option<&str> {
-        None
-    }
-
-    /// The node that owns the Service's addresses. `None` leaves the annotation unchanged.
-    fn host(&self) -> Option<Symbol>;
-
-    /// The desired `status.loadBalancer.ingress`.
-    fn ingress(&self) -> Vec<Ingress>;
-
-    /// Whether another device has this address, so that the service proxy must not capture traffic to it.
-    fn is_proxied(&self, _: &Ingress) -> bool {
-        false
-    }
-
-    /// Further annotations, without their prefix. `None` removes one.
-    fn annotations(&self) -> Vec<(&'static str, Option<String>)> {
-        Vec::new()
-    }
-}
 
 /// A handle to the task that reconciles Service statuses.
 #[derive(Debug)]

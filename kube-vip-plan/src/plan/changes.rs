@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use kube_vip_base::CowSet;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::vips::ports_at;
 use super::{HeldAddress, PreviousPlan, features, ownership, reporter, routes};

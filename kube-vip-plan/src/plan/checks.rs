@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use kube_vip_quorum::readiness::CheckResult;
+use kube_vip_types::quorum::CheckResult;
 
 use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer, Probe};
 use crate::view::{Check, Health};

@@ -12,7 +12,7 @@ use kube_vip_base::{CowMap, CowSet, Symbol};
 use kube_vip_common::frontend::Affinity;
 use kube_vip_common::nat::PortRange;
 use kube_vip_common::table::TableSize;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::{Announcements, BackendNetworks, Status};
 use crate::config::{

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use kube_vip_base::CowMap;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::reporter::{is_anycast_reporter, is_reporter};
 use super::vips::{Vips, is_owned};

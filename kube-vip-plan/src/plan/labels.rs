@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use kube_vip_kubernetes::service_labels::{Managed, Provided};
+use kube_vip_types::service_labels::{Managed, Provided};
 
 use super::{Desired, routes};
 use crate::view::View;

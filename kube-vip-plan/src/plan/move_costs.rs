@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_types::lease::LeaseName;
 
 use super::DataPlane;
 use super::frontends::by_nftables;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, CowSet};
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::changes::{Changes, replace_in_set};
 use super::vips::Vips;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, Symbol};
-use kube_vip_kubernetes::services::{Ingress, IngressPort, Name, Wanted};
+use kube_vip_types::services::{Ingress, IngressPort, Name, Wanted};
 
 use super::features;
 use super::reporter::{is_anycast_reporter, is_reporter};

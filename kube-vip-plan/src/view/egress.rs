@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use kube_vip_kubernetes::pods::ClusterNetworks;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::pods::ClusterNetworks;
+use kube_vip_types::services::Name;
 
 use super::Mac;
 

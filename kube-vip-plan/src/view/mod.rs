@@ -12,8 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, Symbol};
-use kube_vip_kubernetes::lease::LeaseName;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::lease::LeaseName;
+use kube_vip_types::services::Name;
 use tokio::time::Instant;
 
 #[doc(hidden)]

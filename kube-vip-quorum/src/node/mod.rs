@@ -48,9 +48,8 @@ use crate::time::{Boot, Clock};
 use crate::transport::{Limits, Server};
 
 pub use admin::{AdminCommand, AdminError};
-pub use settings::{
-    Bootstrap, BootstrapProbe, Peer, ProbeFuture, Settings, SettingsError, even_number,
-};
+pub use kube_vip_types::quorum::even_number;
+pub use settings::{Bootstrap, BootstrapProbe, Peer, ProbeFuture, Settings, SettingsError};
 pub use state::{MemberStatus, NodeStatus, Role};
 
 /// openraft's RPC timeout and leader lease. openraft rejects votes for this long after its last message; the grant

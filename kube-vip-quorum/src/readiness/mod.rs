@@ -13,6 +13,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+pub use kube_vip_types::quorum::CheckResult;
 use serde::{Deserialize, Serialize};
 
 pub use aggregator::HealthAggregator;
@@ -20,16 +21,6 @@ pub use reporter::HealthReporter;
 
 /// Backend readiness by health check key.
 pub type Verdicts = BTreeMap<String, bool>;
-
-/// A host's health check result. Of two results for one key, the greater applies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum CheckResult {
-    Up,
-    /// Too few checks have completed.
-    Unsure,
-    Down,
-}
 
 /// A health report: the changes since the last one that the leader acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,6 @@ mod handshake_limit;
 mod hello;
 mod keyring;
 mod keys;
-mod secret;
 mod server;
 mod session;
 #[cfg(test)]
@@ -23,9 +22,9 @@ pub use client::{CallError, Client, Lane};
 pub use frame::{FrameError, MAX_APP_MESSAGE, MAX_MESSAGE};
 pub use handshake_limit::Limits;
 pub use hello::{ClusterId, Hello, HelloError, VERSIONS, Versions};
-pub use keyring::{Keyring, Secrets};
+pub use keyring::Keyring;
 pub use keys::{Keys, PublicKey, PublicKeyError, TrustedKeys};
-pub use secret::{Secret, SecretError};
+pub use kube_vip_types::quorum::{Secret, SecretError, Secrets};
 pub use server::{Handler, ResponseFuture, Server};
 pub use session::HandshakeError;
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kube_vip_kubernetes::etcd::Endpoints;
+use kube_vip_types::etcd::Endpoints;
 
 use super::Reader;
 use crate::config::vrrp::{Group, Password, Version};
@@ -74,7 +74,7 @@ impl Reader<'_> {
             text => match text.parse() {
                 Ok(secret) => SecretSource::Text(secret),
                 Err(error) => {
-                    let error: kube_vip_quorum::transport::SecretError = error;
+                    let error: kube_vip_types::quorum::SecretError = error;
                     let said = error.to_string();
                     self.refuse("vip_secret", said.trim_start_matches("secret: "));
                     SecretSource::Environment

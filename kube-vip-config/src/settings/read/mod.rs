@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::manager::{
     Balancer, Class, ControlPlane, DnsMode, ElectionBackend, HealthCheck, Kubernetes, Lease,

@@ -1,6 +1,6 @@
 //! Reads the settings for DHCP, egress and VLAN links.
 
-use kube_vip_kubernetes::services::Families;
+use kube_vip_types::services::Families;
 
 use super::Reader;
 use crate::config::EgressSettings;

@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::net::IpAddr;
 
+use kube_vip_types::pools::{Family, Pool};
+
 use super::config_map::Pools;
 use super::policy::Policy;
-use super::pool::{Family, Pool};
 use super::problem::Problem;
 use super::service::{AddressFields, Service, Sharing};
 use crate::services::Name;

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kube_vip_types::pools::conflict;
 use serde::Deserialize as _;
 
 use super::listing::{Kind, Listing, Listings, Object};
@@ -50,16 +51,6 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
     }
     let metallb = metallb.map(|_| Components::new(listings, last.metallb.as_ref()));
     Policy { problems: builder.problems, metallb, is_current: true, ..policy }
-}
-
-/// Validates the ConfigMap's named pools. The error starts with a pool's name.
-pub fn check_pools(texts: &BTreeMap<String, String>) -> Result<(), String> {
-    let pools = texts.iter().map(|(name, text)| {
-        Ok((name.as_str(), native::parse(name, text).map_err(|error| format!("{name}: {error}"))?))
-    });
-    let pools = pools.collect::<Result<Vec<_>, String>>()?;
-    conflict(&BTreeMap::new(), &pools)
-        .map_or(Ok(()), |(index, error)| Err(format!("{}: {error}", pools[index].0)))
 }
 
 impl Definitions {
@@ -230,26 +221,4 @@ impl<'a> Builder<'a> {
 
 fn update<T>(all: &mut BTreeMap<String, T>, valid: Vec<(&str, T)>) {
     all.extend(valid.into_iter().map(|(name, it)| (name.to_owned(), it)));
-}
-
-/// The first changed pool that collides with an unchanged or an earlier one.
-fn conflict(
-    last: &BTreeMap<String, NamedPool>,
-    changed: &[(&str, NamedPool)],
-) -> Option<(usize, String)> {
-    let is_replaced = |name: &str, old: &NamedPool| {
-        changed.iter().any(|(it, new)| *it == name && new.is_metallb == old.is_metallb)
-    };
-    let unchanged = last.iter().map(|(name, pool)| (name.as_str(), pool));
-    let mut others: Vec<_> = unchanged.filter(|(name, pool)| !is_replaced(name, pool)).collect();
-    for (index, (name, pool)) in changed.iter().enumerate() {
-        match others.iter().find(|(it, other)| it == name || other.overlaps(pool)) {
-            Some((other, _)) if other == name => {
-                return Some((index, "another pool has this name".into()));
-            }
-            Some((other, _)) => return Some((index, format!("it overlaps pool {other}"))),
-            None => others.push((name, pool)),
-        }
-    }
-    None
 }

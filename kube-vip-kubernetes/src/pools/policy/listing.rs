@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Labels;
 use crate::client::{Access, LazyClient};
-use crate::services::Name;
+use crate::services::name_of;
 use crate::{cache, error, metadata};
 
 /// How long a refusal must last to be believed: an API server that has just started denies everything.
@@ -224,7 +224,7 @@ struct Status {
 
 impl AnyObject {
     pub(super) fn key(&self, kind: Kind) -> String {
-        if kind == Kind::Service { Name::of(self).to_string() } else { self.name_any() }
+        if kind == Kind::Service { name_of(self).to_string() } else { self.name_any() }
     }
 
     /// Keeps only what a policy reads, so that other changes wake nobody.

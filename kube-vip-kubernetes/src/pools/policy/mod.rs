@@ -11,9 +11,7 @@
 mod accept;
 mod listing;
 mod metallb;
-mod native;
 pub(super) mod record;
-mod selector;
 mod task;
 #[cfg(test)]
 pub(super) mod tests;
@@ -23,16 +21,16 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use kube_vip_bgp::Community;
+pub use kube_vip_types::pools::{
+    Advertisement, Communities, Labels, Method, NamedPool, Selector, check_pools,
+};
+use kube_vip_types::pools::{Family, Pool, native, quote};
 use serde::{Deserialize, Serialize};
 
-pub use self::accept::check_pools;
 pub use self::listing::Kind;
 pub use self::metallb::{BgpPeer, Components};
-pub use self::selector::{Labels, Selector};
 pub use self::task::{PolicyWatch, Sources};
 use super::config_map::Pools;
-use super::pool::{Family, Pool};
 
 /// How to let Services use a node's own address.
 pub const NODE_ADDRESS_REMEDY: &str = "list the allowed ports in the pool's field nodeAddressPorts, or \
@@ -69,57 +67,6 @@ pub struct Definitions {
     l2: BTreeMap<String, metallb::Binding>,
     bgp: BTreeMap<String, metallb::Binding>,
 }
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-pub struct NamedPool {
-    pub is_metallb: bool,
-    /// In the order of allocation.
-    pub(super) ranges: Vec<Pool>,
-    pub(super) auto_assign: bool,
-    /// Lowest first; pools without one come last.
-    pub(super) priority: Option<u32>,
-    pub(super) services: Selector,
-    /// If there are any, the addresses are nodes' own, and Services may use only these ports.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) node_ports: BTreeSet<u16>,
-    namespaces: BTreeSet<String>,
-    namespace_selector: Selector,
-    labels: Labels,
-    advertisements: Vec<Advertisement>,
-}
-
-/// One way in which a pool's addresses are announced.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Advertisement {
-    /// `None` is the agent's mode.
-    pub method: Option<Method>,
-    pub services: Selector,
-    pub nodes: Selector,
-    /// The weights of a node's matching selectors add up.
-    pub preferred: Vec<(u32, Selector)>,
-    pub failback_seconds: Option<u32>,
-    /// Empty allows any.
-    pub interfaces: Vec<String>,
-    /// Names or addresses; empty means all.
-    pub routers: Vec<String>,
-    pub communities: Communities,
-    pub local_pref: Option<u32>,
-    /// An aggregate was requested, for IPv4 and for IPv6.
-    pub aggregates: [bool; 2],
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Method {
-    Arp,
-    Bgp,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(try_from = "Vec<String>", into = "Vec<String>")]
-pub struct Communities(pub Vec<Community>);
 
 /// Why an object is not in force as written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -236,44 +183,6 @@ impl Definitions {
     }
 }
 
-impl NamedPool {
-    /// Our own pools include the addresses that they never assign, since a Service may have one already.
-    pub(super) fn contains(&self, address: IpAddr) -> bool {
-        let test = if self.is_metallb { Pool::contains } else { Pool::spans };
-        self.ranges.iter().any(|range| test(range, address))
-    }
-
-    /// Whether the pool is meant for particular Services, and so precedes those for all.
-    pub(super) fn is_dedicated(&self) -> bool {
-        self.priority.is_some()
-            || !self.namespaces.is_empty()
-            || !self.namespace_selector.is_empty()
-            || !self.services.is_empty()
-    }
-
-    pub(super) fn has_node_addresses(&self) -> bool {
-        !self.node_ports.is_empty()
-    }
-
-    fn overlaps(&self, other: &Self) -> bool {
-        self.ranges.iter().any(|range| other.ranges.iter().any(|it| it.overlaps(range)))
-    }
-}
-
-impl TryFrom<Vec<String>> for Communities {
-    type Error = String;
-
-    fn try_from(words: Vec<String>) -> Result<Self, String> {
-        Community::list(&words.join(",")).map(Self)
-    }
-}
-
-impl From<Communities> for Vec<String> {
-    fn from(Communities(all): Communities) -> Self {
-        all.iter().map(ToString::to_string).collect()
-    }
-}
-
 impl fmt::Display for ObjectProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name.as_str() {
@@ -281,9 +190,4 @@ impl fmt::Display for ObjectProblem {
             name => write!(f, "{} {name}: {}", self.kind.name(), self.text),
         }
     }
-}
-
-/// Quotes the beginning of a user's text.
-fn quote(text: &str) -> String {
-    format!("{:?}", &text[..text.floor_char_boundary(60)])
 }

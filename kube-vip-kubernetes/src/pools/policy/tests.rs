@@ -135,3 +135,9 @@ fn the_record_has_format_1_and_no_password() {
         assert_eq!(serde_json::from_str::<Definitions>(text).unwrap(), definitions, "{written}");
     }
 }
+
+#[test]
+fn rbac_rules_name_each_watched_metallb_resource() {
+    let watched = Kind::METALLB.map(|kind| kind.resource().plural);
+    assert_eq!(watched, kube_vip_types::pools::METALLB_RESOURCES);
+}

@@ -1,7 +1,7 @@
 //! Parses the value of a Service annotation.
 
 use kube_vip_config::text::quote;
-use kube_vip_kubernetes::services::Service;
+use kube_vip_types::services::Service;
 
 use crate::config::ServiceCondition;
 

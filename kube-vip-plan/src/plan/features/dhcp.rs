@@ -1,6 +1,6 @@
 //! Plans the annotations of Services with a leased address. Clients are planned with their links, in `sublinks`.
 
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::{Feature, changed_keys};
 use crate::config::Service;

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_config::settings;
-use kube_vip_kubernetes::services::{Name, Service, Services};
+use kube_vip_types::services::{Name, Service, Services};
 
 use super::{Desired, Extras, Status};
 use crate::config::{self, Config, FeatureData, ServiceCondition};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use kube_vip_config::instance::tag;
 use kube_vip_config::text::words;
-use kube_vip_kubernetes::services::{Ingress, IngressPort, Name, Port, Service};
+use kube_vip_types::services::{Ingress, IngressPort, Name, Port, Service};
 
 use super::annotation::parse;
 use super::{Feature, Inputs, changed_keys, warn};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use kube_vip_base::Symbol;
 use kube_vip_common::hash::HASH_VERSION;
-use kube_vip_kubernetes::services::{Name, Wanted as _};
-use kube_vip_quorum::readiness::CheckResult;
+use kube_vip_types::quorum::CheckResult;
+use kube_vip_types::services::{Name, Wanted as _};
 use proptest::prelude::*;
 
 use super::*;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use kube_vip_common::egress::{block, is_usable};
-use kube_vip_kubernetes::services::{Name, Service};
+use kube_vip_types::services::{Name, Service};
 
 pub use self::allocation::{Demand, allocate};
 pub use self::relay::Relay;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_types::services::Name;
 
 use super::fixed_ports;
 pub use super::fixed_ports::{FixedPorts, ListedPort, MAX_FIXED_PORT};

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use kube_vip_common::egress::MAX_SERVICES;
 use kube_vip_config::settings;
 use kube_vip_config::text::{quote, words};
-use kube_vip_kubernetes::services::{Name, Service, boolean};
+use kube_vip_types::services::{Name, Service, boolean};
 
 use crate::config::{
     self, Config, DISCARD_PORT, Egress, EgressService, Protocol, ServiceCondition, is_network,

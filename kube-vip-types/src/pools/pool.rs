@@ -17,18 +17,18 @@ const MAX_ENTRIES: usize = 1024;
 
 /// An IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Family {
+pub enum Family {
     V4,
     V6,
 }
 
 impl Family {
-    pub(super) fn of(address: IpAddr) -> Self {
+    pub fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
     /// Parses an `ipFamilies` value.
-    pub(super) fn read(word: &str) -> Option<Self> {
+    pub fn read(word: &str) -> Option<Self> {
         match word {
             "IPv4" => Some(Self::V4),
             "IPv6" => Some(Self::V6),
@@ -51,7 +51,7 @@ type Range = (IpAddr, IpAddr);
 
 /// A set of allocatable addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Pool {
+pub struct Pool {
     /// Sorted and disjoint.
     ranges: Vec<Range>,
     /// [Reserved](is_reserved) addresses are allocated too.
@@ -61,7 +61,7 @@ pub(super) struct Pool {
 impl Pool {
     /// Parses comma-separated CIDRs, ranges and addresses. `skips_ends` excludes the first and last address of IPv4
     /// CIDRs.
-    pub(super) fn read(text: &str, skips_ends: bool) -> Result<Self, String> {
+    pub fn read(text: &str, skips_ends: bool) -> Result<Self, String> {
         let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
         let mut ranges =
             words.map(|word| range(word, skips_ends)).collect::<Result<Vec<_>, _>>()?;
@@ -77,7 +77,7 @@ impl Pool {
     }
 
     /// Parses the entries of a named pool, which keep their order.
-    pub(super) fn read_each(entries: &[String]) -> Result<Vec<Self>, String> {
+    pub fn read_each(entries: &[String]) -> Result<Vec<Self>, String> {
         if entries.len() > MAX_ENTRIES {
             return Err(format!("more than {MAX_ENTRIES} entries"));
         }
@@ -97,11 +97,11 @@ impl Pool {
     }
 
     /// MetalLB can avoid only the ends of IPv4 networks.
-    pub(super) fn include_ends(&mut self, of_ipv4: bool) {
+    pub fn include_ends(&mut self, of_ipv4: bool) {
         self.has_ends = of_ipv4 || self.of(Family::V4).next().is_none();
     }
 
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
+    pub fn overlaps(&self, other: &Self) -> bool {
         self.ranges.iter().any(|a| other.ranges.iter().any(|b| a.0 <= b.1 && b.0 <= a.1))
     }
 
@@ -113,7 +113,7 @@ impl Pool {
     }
 
     /// The number of allocatable addresses.
-    pub(super) fn size(&self, family: Family) -> u64 {
+    pub fn size(&self, family: Family) -> u64 {
         // The allocatable addresses from 1 up to this one.
         let rank = |address| match (address, self.has_ends) {
             (IpAddr::V4(it), true) => it.to_bits().into(),
@@ -130,13 +130,13 @@ impl Pool {
     }
 
     /// How many of `addresses` are in this pool.
-    pub(super) fn count(&self, family: Family, addresses: &BTreeSet<IpAddr>) -> u64 {
+    pub fn count(&self, family: Family, addresses: &BTreeSet<IpAddr>) -> u64 {
         let inside = self.of(family).flat_map(|(first, last)| addresses.range(first..=last));
         inside.filter(|address| self.contains(**address)).count() as u64
     }
 
     /// The prefix length of the largest network that the pool includes.
-    pub(super) fn shortest_prefix(&self) -> Option<u8> {
+    pub fn shortest_prefix(&self) -> Option<u8> {
         let networks = self.ranges.iter().filter_map(|range| match *range {
             (IpAddr::V4(first), IpAddr::V4(last)) => {
                 Some(IpSubnets::V4(Ipv4Subnets::new(first, last, 0)))
@@ -149,17 +149,17 @@ impl Pool {
         networks.flatten().map(|network| network.prefix_len()).min()
     }
 
-    pub(super) fn spans(&self, address: IpAddr) -> bool {
+    pub fn spans(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|(first, last)| (*first..=*last).contains(&address))
     }
 
     /// Whether `address` can be allocated from this pool.
-    pub(super) fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         self.spans(address) && (self.has_ends || address.is_unspecified() || !is_reserved(address))
     }
 
     /// `0.0.0.0` or `::`, if the pool leaves that IP version to DHCP.
-    pub(super) fn dhcp(&self, family: Family) -> Option<IpAddr> {
+    pub fn dhcp(&self, family: Family) -> Option<IpAddr> {
         self.ranges
             .iter()
             .map(|it| it.0)
@@ -167,7 +167,7 @@ impl Pool {
     }
 
     /// The allocatable addresses, in ascending order.
-    pub(super) fn addresses(&self, family: Family) -> impl DoubleEndedIterator<Item = IpAddr> {
+    pub fn addresses(&self, family: Family) -> impl DoubleEndedIterator<Item = IpAddr> {
         let ranges = self.ranges.iter().filter_map(move |range| match (*range, family) {
             ((IpAddr::V4(first), IpAddr::V4(last)), Family::V4) => {
                 Some(IpAddrRange::V4(Ipv4AddrRange::new(first, last)))

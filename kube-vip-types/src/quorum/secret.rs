@@ -58,7 +58,9 @@ impl Secret {
         digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 
-    pub(super) fn bytes(&self) -> &[u8; LENGTH] {
+    /// The pre-shared key of the handshake.
+    #[doc(hidden)]
+    pub fn bytes(&self) -> &[u8; LENGTH] {
         &self.0
     }
 }

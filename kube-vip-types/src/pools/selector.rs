@@ -57,7 +57,7 @@ impl Selector {
         Self(self.0.iter().flat_map(|a| other.0.iter().map(|b| [&a[..], b].concat())).collect())
     }
 
-    pub(crate) fn from_api(field: &str, all: Vec<LabelSelector>) -> Result<Self, String> {
+    pub fn from_api(field: &str, all: Vec<LabelSelector>) -> Result<Self, String> {
         let terms = |selector: LabelSelector| {
             let equal = selector.match_labels.into_iter().flatten();
             let equal =

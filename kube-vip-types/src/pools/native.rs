@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::{Advertisement, Method, NamedPool, Pool, Selector, quote};
 
-pub(super) const PREFIX: &str = "pool-";
+pub const PREFIX: &str = "pool-";
 
 const MAX_BYTES: usize = 32 << 10;
 
@@ -15,7 +15,7 @@ const FIELDS: &str = "addresses, autoAssign, priority, namespaces, namespaceSele
                       interfaces, routers, communities, localPref, nodes, preferredNodes, failbackSeconds or \
                       nodeAddressPorts";
 
-pub(super) fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
+pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
     // The name becomes part of a Lease's.
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if !(1..=63).contains(&name.len()) || !name.chars().all(is_plain) || name.ends_with('-') {
@@ -117,7 +117,7 @@ fn number(value: &Value) -> Result<u32, String> {
     text.parse().map_err(|_| format!("{} is not a number from 0 to {}", quote(&text), u32::MAX))
 }
 
-pub(super) fn ports(value: &Value) -> Result<BTreeSet<u16>, String> {
+pub fn ports(value: &Value) -> Result<BTreeSet<u16>, String> {
     let mut ports = BTreeSet::new();
     for word in list(value)? {
         let port = word.parse().ok().filter(|port| *port > 0);

@@ -1,0 +1,37 @@
+//! The definitions of address pools, and their parsers.
+
+mod named;
+pub mod native;
+mod pool;
+mod selector;
+
+use std::collections::BTreeMap;
+
+pub use self::named::{Advertisement, Communities, Method, NamedPool, conflict};
+pub use self::pool::{Family, Pool};
+pub use self::selector::{Labels, Selector};
+
+/// The resources of `metallb.io` that agents read.
+pub const METALLB_RESOURCES: [&str; 6] = [
+    "ipaddresspools",
+    "l2advertisements",
+    "bgpadvertisements",
+    "bgppeers",
+    "bfdprofiles",
+    "communities",
+];
+
+/// Validates the ConfigMap's named pools. The error starts with a pool's name.
+pub fn check_pools(texts: &BTreeMap<String, String>) -> Result<(), String> {
+    let pools = texts.iter().map(|(name, text)| {
+        Ok((name.as_str(), native::parse(name, text).map_err(|error| format!("{name}: {error}"))?))
+    });
+    let pools = pools.collect::<Result<Vec<_>, String>>()?;
+    conflict(&BTreeMap::new(), &pools)
+        .map_or(Ok(()), |(index, error)| Err(format!("{}: {error}", pools[index].0)))
+}
+
+/// Quotes the beginning of a user's text.
+pub fn quote(text: &str) -> String {
+    format!("{:?}", &text[..text.floor_char_boundary(60)])
+}

@@ -1,0 +1,74 @@
+//! A Service's `kube-vip.io/` annotations.
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::settings::{Kind, NAMES, TABLE};
+
+/// Parses a boolean like Go's `strconv.ParseBool`.
+pub fn boolean(text: &str) -> Option<bool> {
+    match text.trim() {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
+/// A Service's recognized annotations. A `Vec` saves memory, since most Services have only one or two.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Annotations(Vec<(&'static str, Box<str>)>);
+
+impl Annotations {
+    /// The value of the annotation `name`, given without its prefix.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        debug_assert!(NAMES.contains(&name), "{name} is not a recognized annotation");
+        self.0.iter().find(|(known, _)| *known == name).map(|(_, text)| &**text)
+    }
+
+    /// Whether a boolean annotation is true.
+    pub fn is_on(&self, name: &str) -> bool {
+        self.get(name).and_then(boolean).unwrap_or(false)
+    }
+
+    /// The names and values of boolean annotations that are neither true nor false.
+    #[doc(hidden)]
+    pub fn invalid_switches(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.0.iter().map(|(name, text)| (*name, &**text));
+        all.filter(|(name, text)| TABLE.contains(&(name, Kind::Switch)) && boolean(text).is_none())
+    }
+
+    /// All recognized names, without the prefix.
+    pub const NAMES: &[&str] = &NAMES;
+}
+
+impl<const N: usize> From<[(&str, &str); N]> for Annotations {
+    fn from(all: [(&str, &str); N]) -> Self {
+        all.into_iter().collect()
+    }
+}
+
+/// A new value replaces an earlier one of the same name.
+impl<'a> Extend<(&'a str, &'a str)> for Annotations {
+    fn extend<I: IntoIterator<Item = (&'a str, &'a str)>>(&mut self, more: I) {
+        for (name, text) in more {
+            let Some(name) = NAMES.into_iter().find(|known| *known == name) else { continue };
+            self.0.retain(|(known, _)| *known != name);
+            self.0.push((name, text.into()));
+        }
+        self.0.shrink_to_fit();
+    }
+}
+
+impl<'a> FromIterator<(&'a str, &'a str)> for Annotations {
+    fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(all: I) -> Self {
+        let mut annotations = Self::default();
+        annotations.extend(all);
+        annotations
+    }
+}
+
+impl<'de> Deserialize<'de> for Annotations {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let all = Vec::<(String, String)>::deserialize(input)?;
+        Ok(all.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect())
+    }
+}

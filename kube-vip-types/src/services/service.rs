@@ -1,0 +1,87 @@
+//! The cached form of a Service of type LoadBalancer.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_base::Symbol;
+use serde::{Deserialize, Serialize};
+
+use super::{Annotations, Ingress, Time};
+use crate::format;
+
+/// A Service of type LoadBalancer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Service {
+    /// Distinguishes the Service from a deleted one of the same name.
+    #[serde(with = "format::text")]
+    pub uid: Arc<str>,
+    pub created: Option<Time>,
+    /// Annotations for kube-vip.
+    pub annotations: Annotations,
+    /// The names of unrecognized `kube-vip.io/` annotations.
+    pub unknown: Box<[Box<str>]>,
+    /// Its `loadBalancerClass`.
+    pub class: Option<String>,
+    /// Its `loadBalancerIP`.
+    pub address: Option<String>,
+    /// `status.loadBalancer.ingress`.
+    pub ingress: Vec<Ingress>,
+    /// Its `externalTrafficPolicy`.
+    #[serde(with = "format::text")]
+    pub policy: Symbol,
+    /// The `ClientIP` session affinity timeout; `None` without affinity.
+    pub client_affinity: Option<Duration>,
+    /// `loadBalancerSourceRanges`: the allowed client networks. Empty allows all.
+    pub source_ranges: Vec<String>,
+    pub ports: Vec<Port>,
+    /// Its `ipFamilies`.
+    pub families: Families,
+    /// Its Pod selector.
+    pub selector: Box<[(String, String)]>,
+}
+
+impl Service {
+    /// Whether `kube-vip.io/loadbalancerIPs` is set.
+    #[doc(hidden)]
+    pub fn has_own_addresses(&self) -> bool {
+        self.annotations.get("loadbalancerIPs").is_some_and(|text| !text.trim().is_empty())
+    }
+
+    /// Whether its addresses are held without a ready Pod. Pods may need egress to become ready.
+    pub fn is_served_without_endpoints(&self) -> bool {
+        ["allow-reconcile-without-endpoints", "egress"].iter().any(|it| self.annotations.is_on(it))
+    }
+}
+
+/// A set of IP versions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Families {
+    pub ipv4: bool,
+    pub ipv6: bool,
+}
+
+impl Families {
+    /// This set, or `other` if it is empty.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        if self.ipv4 || self.ipv6 { self } else { other }
+    }
+
+    /// The unspecified address of each version.
+    pub fn wildcards(self) -> impl Iterator<Item = IpAddr> {
+        let ipv4 = self.ipv4.then_some(Ipv4Addr::UNSPECIFIED.into());
+        ipv4.into_iter().chain(self.ipv6.then_some(Ipv6Addr::UNSPECIFIED.into()))
+    }
+}
+
+/// A Service port, or its target port in an EndpointSlice.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Port {
+    /// May be empty if the Service has only one port.
+    pub name: Box<str>,
+    /// `TCP`, `UDP` or `SCTP`.
+    #[serde(with = "format::text")]
+    pub protocol: Symbol,
+    pub port: u16,
+}

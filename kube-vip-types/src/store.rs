@@ -1,0 +1,18 @@
+//! The names of the Lease objects in which agents share records.
+
+/// The Lease object that stores the registry of addresses. It has no holder and is never renewed.
+pub const REGISTRY: &str = "kube-vip-addresses";
+
+/// The object that records DHCP leases.
+pub const DHCP_STORE: &str = "kube-vip-dhcp";
+
+/// The object that records which source ports each node uses for egress.
+pub const EGRESS_STORE: &str = "kube-vip-egress";
+
+/// The objects that every agent for Services may write, each with what it records.
+#[doc(hidden)]
+pub const SERVICE_STORES: &[(&str, &str)] = &[("kube-vip-forwards", "forwarded ports")];
+
+/// The object that records the last valid address pools.
+#[doc(hidden)]
+pub const POOLS_STORE: &str = "kube-vip-pools";
