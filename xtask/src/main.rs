@@ -36,6 +36,7 @@ mod publish;
 mod relay;
 mod retry;
 mod runner;
+mod rustdoc;
 mod saved;
 mod schedule;
 mod seed;

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::progress::Step;
-use crate::{checkers, child, paths};
+use crate::{checkers, child, paths, rustdoc};
 
 const EXCEPTIONS: &str = "xtask/semver-exceptions.txt";
 
@@ -125,6 +125,7 @@ fn document(workspace: &Path, name: &str) -> Result<PathBuf> {
     )?;
     let directory = vacant(name);
     fs::rename(build.join("doc"), &directory).context("rustdoc has written nothing")?;
+    rustdoc::inline(&directory, "kube_vip_types")?;
     step.done("documented");
     Ok(directory)
 }
