@@ -8,6 +8,7 @@ use std::time::Duration;
 use kube::{Client, Config};
 use tracing::info;
 
+use super::certificate::is_certificate_version_error;
 use super::connect::connect_as_super_admin;
 use super::fallback_credentials::{FallbackLayer, unconfigured_client};
 use super::kubeconfig::{ADMIN, SUPER_ADMIN};
@@ -144,7 +145,7 @@ impl Access {
 
 /// Adds a remedy to the error for X.509 v1 client certificates, which kubectl accepts but rustls rejects.
 fn add_v1_certificate_hint(error: kube::Error) -> kube::Error {
-    if !format!("{error} {error:?}").contains("UnsupportedCertVersion") {
+    if !is_certificate_version_error(&error) {
         return error;
     }
     let text = "unsupported X.509 version 1 client certificate: reissue it as version 3, with `openssl \

@@ -3,6 +3,7 @@
 //! `response_limit` caps response sizes.
 
 mod access;
+mod certificate;
 mod connect;
 mod fallback_credentials;
 mod http2;
@@ -20,6 +21,8 @@ pub(crate) const MANAGER: &str = "kube-vip";
 
 pub use access::Access;
 pub(crate) use access::LazyClient;
+#[doc(hidden)]
+pub use certificate::is_ca_certificate_error;
 pub use connect::{ConnectError, connect, own_namespace};
 pub(crate) use fallback_credentials::NotConfigured;
 pub use kubeconfig::{

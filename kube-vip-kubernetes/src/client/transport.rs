@@ -64,7 +64,7 @@ struct Attempt {
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
-struct ConnectFailed(Arc<dyn Error + Send + Sync>);
+pub(super) struct ConnectFailed(pub(super) Arc<dyn Error + Send + Sync>);
 
 struct Channel {
     protocol: Protocol,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use kube_vip_kubernetes::Client;
-use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::client::{Access, is_ca_certificate_error};
 use kube_vip_kubernetes::inspect::{self, Permission};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -35,7 +35,7 @@ pub(super) async fn check(
         Err(error) => {
             // On the first node of a cluster, kube-vip is installed before the API server.
             let is_needed = is_running || manager.control_plane.is_none();
-            let fix = if format!("{error:#}").contains("CaUsedAsEndEntity") {
+            let fix = if is_ca_certificate_error(error.as_ref()) {
                 "the API server presents a CA certificate; give it a server certificate"
             } else if is_running && access.server().is_some() {
                 "start the API server, or restore this node's path to it"
