@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kube_vip_types::quorum::CheckResult;
 
 use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer, Probe};
-use crate::view::{Check, Health};
+use crate::view::{Check, Health, View};
 
 /// All configured health checks, deduplicated.
 pub fn checks(config: &Config) -> BTreeSet<Check> {
@@ -69,7 +69,17 @@ pub(super) fn of(config: &Config, balancer: &LoadBalancer, backend: &Backend) ->
 }
 
 /// Whether a port is not balanced for now: see [`AllDown::Local`].
+pub fn is_port_left_to_host(balancer: &LoadBalancer, view: &View) -> bool {
+    falls_back_to_host(balancer, |check| view.is_unreachable(check))
+}
+
+#[deprecated = "depends on the text of errors; use `is_port_left_to_host`"]
+#[expect(deprecated, reason = "released behaviour")]
 pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>) -> bool {
+    falls_back_to_host(balancer, |check| health.get(check).is_some_and(Health::is_unreachable))
+}
+
+fn falls_back_to_host(balancer: &LoadBalancer, is_unreachable: impl Fn(&Check) -> bool) -> bool {
     if balancer.all_down != AllDown::Local {
         return false;
     }
@@ -77,8 +87,7 @@ pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>
     balancer.backends.iter().all(|backend| {
         let Some(how) = balancer.health_check.as_deref() else { return false };
         let backend = SocketAddr::new(backend.address, backend.port);
-        let check = Check { backend, how: how.clone() };
-        health.get(&check).is_some_and(Health::is_unreachable)
+        is_unreachable(&Check { backend, how: how.clone() })
     })
 }
 

@@ -6,6 +6,7 @@ mod paths;
 pub mod served;
 mod service_proxy;
 mod transient;
+mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -215,6 +216,7 @@ impl Health {
     pub const CONNECT: &str = "connect";
 
     /// Whether the backend is down because it accepts no connections.
+    #[deprecated = "depends on the text of the error; use `View::is_unreachable`"]
     pub fn is_unreachable(&self) -> bool {
         !self.up && self.error.as_ref().is_some_and(|error| error.starts_with(Self::CONNECT))
     }

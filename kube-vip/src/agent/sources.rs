@@ -48,7 +48,7 @@ pub(super) struct Sources {
     pub(super) down: watch::Receiver<BTreeMap<IpAddr, Instant>>,
     pub(super) dead_links: watch::Receiver<DeadLinks>,
     pub(super) health: watch::Receiver<Healths>,
-    checks: Checks,
+    pub(super) checks: Checks,
     saved_verdicts: SavedVerdicts,
     /// Backends that the owner has excluded, with Lease election.
     pub(super) owner_readiness: watch::Receiver<OwnerReadiness>,

@@ -37,6 +37,9 @@ pub trait Election: Send + Sync {
     /// Sets whether this host may own VIPs.
     fn set_eligibility(&mut self, _config: &Config, _eligibility: Eligibility<'_>) {}
 
+    /// Sets the checks whose backend accepts no connections, for the next [`Self::set_priority`].
+    fn set_unreachable(&mut self, _checks: BTreeSet<Check>) {}
+
     /// Sets whether other hosts are preferred as owners.
     fn set_priority(&mut self, _config: &Config, _priority: Priority<'_>) {}
 

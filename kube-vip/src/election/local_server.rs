@@ -25,6 +25,8 @@ pub(super) struct LocalServer {
 #[derive(Clone, Copy)]
 pub(super) struct Situation<'a> {
     pub(super) health: Option<&'a Health>,
+    /// The server accepts no connections.
+    pub(super) is_unreachable: bool,
     pub(super) owns: bool,
     /// Some agent reaches an API server. Otherwise a handover helps no client.
     pub(super) reaches_api: bool,
@@ -42,10 +44,10 @@ impl LocalServer {
         now: Instant,
     ) -> Participation {
         let known = situation.health.filter(|health| health.sure);
-        let Some(failure) = known.filter(|health| !health.up) else {
+        if known.is_none_or(|health| health.up) {
             *self = Self { was_up: self.was_up || known.is_some(), ..Self::default() };
             return Participation::Takes;
-        };
+        }
 
         if situation.has_better_peer == Some(true) {
             self.worse_since.get_or_insert(now);
@@ -55,7 +57,7 @@ impl LocalServer {
 
         if self.was_up && situation.owns && self.released_at.is_none() {
             // An unready server still has its connections, and a stall of etcd makes all servers unready.
-            let needs_proof = !failure.is_unreachable() && situation.has_better_peer.is_some();
+            let needs_proof = !situation.is_unreachable && situation.has_better_peer.is_some();
             let is_worse =
                 self.worse_since.is_some_and(|since| since + situation.check_time <= now);
             if needs_proof && !is_worse {
@@ -80,6 +82,7 @@ mod tests {
     fn unheard(health: Option<&Health>, owns: bool) -> Situation<'_> {
         Situation {
             health,
+            is_unreachable: false,
             owns,
             reaches_api: true,
             has_better_peer: None,
@@ -106,6 +109,20 @@ mod tests {
             let now = start + Duration::from_secs(second);
             assert_eq!(server.participation(situation, now), expected, "after {second} s");
         }
+    }
+
+    #[test]
+    fn an_unreachable_server_is_left_at_once() {
+        let now = Instant::now();
+        let health = Health { up: false, sure: true, since: now, error: None };
+        let situation = Situation {
+            is_unreachable: true,
+            has_better_peer: Some(false),
+            ..unheard(Some(&health), true)
+        };
+
+        let mut server = LocalServer { was_up: true, ..LocalServer::default() };
+        assert_eq!(server.participation(situation, now), Participation::Leaves);
     }
 
     #[test]

@@ -199,7 +199,7 @@ fn of_config(topology: &Topology<'_>) -> Part {
     let view = topology.view;
     let mut frontends = Part::new();
     for balancer in &view.config.load_balancers {
-        if !is_balanced(balancer) || checks::is_left_to_host(balancer, &view.health) {
+        if !is_balanced(balancer) || checks::is_port_left_to_host(balancer, view) {
             continue;
         }
 

@@ -514,6 +514,25 @@ fn an_owner_excludes_unreachable_backends_that_only_it_uses() {
 }
 
 #[test]
+fn a_port_is_left_to_the_host_only_if_all_backends_are_unreachable() {
+    let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
+    Arc::make_mut(&mut view.config).load_balancers[0].all_down = AllDown::Local;
+    down(&mut view, &[1, 2]);
+    for health in view.health.values_mut() {
+        health.error = Some("connect: connection refused".into());
+    }
+    assert!(plan(&view).dataplane.frontends.is_empty(), "released callers set only the error");
+
+    let mut unreachable = checks(&view.config);
+    view.set_unreachable(&unreachable);
+    assert!(plan(&view).dataplane.frontends.is_empty());
+
+    unreachable.pop_first();
+    view.set_unreachable(&unreachable);
+    assert!(!plan(&view).dataplane.frontends.is_empty());
+}
+
+#[test]
 fn hosts_share_decided_results_under_the_same_keys() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     let reported =

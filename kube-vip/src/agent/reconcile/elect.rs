@@ -57,6 +57,7 @@ impl Agent {
             catching_up: self.is_catching_up(state),
             health: &self.sources.health.borrow(),
         };
+        self.election.set_unreachable(self.sources.checks.unreachable());
         self.election.set_priority(&self.configs.active, priority);
 
         let verdicts = state.connections.verdicts();

@@ -123,6 +123,7 @@ impl Agent {
             Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
         };
         view.health.clone_from(&self.sources.health.borrow());
+        view.set_unreachable(&self.sources.checks.unreachable());
         view.has_service_proxy = *self.sources.has_service_proxy.borrow();
         view.fenced = state.is_fenced();
         view.drained = should_withdraw_routes(state);

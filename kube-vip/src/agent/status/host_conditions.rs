@@ -44,7 +44,7 @@ impl HostConditions {
         all
     }
 
-    pub(super) fn all(&self) -> &[Condition] {
+    pub(in crate::agent) fn all(&self) -> &[Condition] {
         &self.0
     }
 
@@ -166,7 +166,7 @@ impl HostConditions {
         self.add(Code::NodesDown, peers::agentless_warning(state));
 
         for balancer in &state.config.load_balancers {
-            if plan::is_left_to_host(balancer, &state.view.health) {
+            if plan::is_port_left_to_host(balancer, &state.view) {
                 let name = &balancer.name;
                 let message = format!(
                     "{name}: no backend accepts connections, so port {} is not balanced; check that \

@@ -54,6 +54,8 @@ pub fn follow(wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healt
 /// The running checks.
 pub(crate) struct Checks {
     healths: watch::Sender<Healths>,
+    /// Changes only while `healths` is locked, whose receivers are notified.
+    unreachable: watch::Sender<BTreeSet<Check>>,
     slots: Arc<Semaphore>,
     /// Each probe holds a read lock.
     in_progress: Arc<RwLock<()>>,
@@ -65,6 +67,7 @@ impl Default for Checks {
         let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
         Self {
             healths: watch::Sender::default(),
+            unreachable: watch::Sender::default(),
             slots,
             in_progress: Arc::default(),
             tasks: BTreeMap::new(),
@@ -75,6 +78,11 @@ impl Default for Checks {
 impl Checks {
     pub(crate) fn subscribe(&self) -> watch::Receiver<Healths> {
         self.healths.subscribe()
+    }
+
+    /// The checks whose backend is down because it accepts no connections.
+    pub(crate) fn unreachable(&self) -> BTreeSet<Check> {
+        self.unreachable.borrow().clone()
     }
 
     fn follow(mut self, mut wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healths> {
@@ -115,6 +123,8 @@ impl Checks {
                 *by_backend.entry(check.backend).or_insert(true) &= health.up;
             }
             let new = Vec::from_iter(wanted.iter().filter(|check| !self.tasks.contains_key(check)));
+            self.unreachable.send_modify(|checks| carry_over(checks, wanted, &new));
+
             for (position, check) in (0..).zip(new) {
                 let (question, unknown) = (check.question(), Health::unknown(now));
                 let health = match (by_question.get(&question), saved.get(&question)) {
@@ -132,6 +142,7 @@ impl Checks {
                     health.clone(),
                     position,
                     self.healths.clone(),
+                    self.unreachable.clone(),
                     Arc::clone(&self.slots),
                     Arc::clone(&self.in_progress),
                 );
@@ -140,6 +151,18 @@ impl Checks {
             }
             false
         });
+    }
+}
+
+/// Removes the checks that have ended. A new check replaces one that differs only in timing or thresholds.
+fn carry_over(checks: &mut BTreeSet<Check>, wanted: &BTreeSet<Check>, new: &[&Check]) {
+    let ended = checks.extract_if(.., |check| !wanted.contains(check));
+    let questions: BTreeSet<String> = ended.map(|check| check.question()).collect();
+
+    for &check in new {
+        if questions.contains(&check.question()) {
+            checks.insert(check.clone());
+        }
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) enum Outcome {
     Failed {
         error: String,
         is_refused: bool,
+        /// The probe failed while connecting.
+        is_unreachable: bool,
     },
     /// A problem on this host prevented the probe, so the last result stands.
     CouldNotRun(String),
@@ -33,7 +35,7 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     pub(super) fn failed(error: String) -> Self {
-        Self::Failed { error, is_refused: false }
+        Self::Failed { error, is_refused: false, is_unreachable: false }
     }
 }
 
@@ -53,6 +55,7 @@ pub(crate) struct Prober {
 struct Progress {
     /// The step that an error or a timeout has interrupted.
     stage: String,
+    is_connected: bool,
     stream: Option<Stream>,
 }
 
@@ -115,12 +118,12 @@ impl Prober {
 
         let started = Instant::now();
         let limit = self.check.how.timeout;
-        let mut progress = Progress { stage: String::new(), stream: None };
+        let mut progress = Progress { stage: String::new(), is_connected: false, stream: None };
         let result = timeout(limit, self.attempts(tls.as_ref(), &mut progress)).await;
 
         self.held = None;
         if result.is_ok()
-            && let Some(stream) = progress.stream
+            && let Some(stream) = progress.stream.take()
         {
             self.release(stream);
         }
@@ -128,14 +131,14 @@ impl Prober {
         match result {
             Ok(Ok(())) => Outcome::Passed,
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                self.failure(&progress.stage, &error)
+                self.failure(&progress, &error)
             }
             _ if started.elapsed() > limit + MAX_OVERRUN => {
                 Outcome::CouldNotRun("this host is too busy".into())
             }
-            Ok(Err(error)) => self.failure(&progress.stage, &error),
+            Ok(Err(error)) => self.failure(&progress, &error),
             Err(_) => {
-                self.failure(&progress.stage, &io::Error::other(format!("timeout after {limit:?}")))
+                self.failure(&progress, &io::Error::other(format!("timeout after {limit:?}")))
             }
         }
     }
@@ -153,12 +156,13 @@ impl Prober {
     }
 
     async fn attempt(&mut self, tls: Option<&Tls>, progress: &mut Progress) -> io::Result<()> {
-        let Progress { stage, stream } = progress;
+        let Progress { stage, is_connected, stream } = progress;
         let how = &self.check.how;
         let address = self.check.address();
         let proxy_protocol = how.options.as_ref().and_then(|options| options.proxy_protocol);
 
         *stage = Health::CONNECT.into();
+        *is_connected = false;
         let has_payload =
             how.probe != Probe::Tcp || how.test().is_some() || proxy_protocol.is_some();
         if !has_payload && tls.is_none() && !how.held {
@@ -172,6 +176,7 @@ impl Prober {
                 .await?;
         }
         let stream = stream.insert(Box::new(socket));
+        *is_connected = true;
 
         // A database starts TLS within its own protocol.
         if let Some(tls) = tls
@@ -225,18 +230,19 @@ impl Prober {
         self.closing = Some(tokio::spawn(stream::close(stream, says_goodbye)));
     }
 
-    fn failure(&self, stage: &str, error: &io::Error) -> Outcome {
+    fn failure(&self, progress: &Progress, error: &io::Error) -> Outcome {
         if descriptors::is_shortage(error) {
             return Outcome::CouldNotRun(error_text(error));
         }
 
-        let mut text = format!("{stage}: {}", error_text(error));
+        let mut text = format!("{}: {}", progress.stage, error_text(error));
         if self.check.address() != self.check.backend {
             text = format!("{text} (check port {})", self.check.address().port());
         }
         Outcome::Failed {
             error: text,
             is_refused: error.kind() == io::ErrorKind::ConnectionRefused,
+            is_unreachable: !progress.is_connected,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Probes one backend, and turns the results into its state.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,7 @@ pub(super) async fn run(
     mut health: Health,
     position: u32,
     healths: watch::Sender<Healths>,
+    unreachable: watch::Sender<BTreeSet<Check>>,
     slots: Arc<Semaphore>,
     in_progress: Arc<RwLock<()>>,
 ) {
@@ -64,6 +66,8 @@ pub(super) async fn run(
         let is_ending =
             (is_lost || is_dropped) && matches!(outcome, Outcome::Failed { is_refused: false, .. });
         pace.probed(started, is_refused || is_ending);
+
+        let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
         let before = health.clone();
         health.error = match outcome {
             Outcome::Passed => None,
@@ -94,13 +98,27 @@ pub(super) async fn run(
             pace = Schedule::new(how.period, started + period(&check, &health));
         }
         log_change(&check, &before, &health, is_refused);
+
         healths.send_if_modified(|healths| {
-            let summary =
-                |it: &Health| (it.up, it.sure || how.held, it.is_pending(), it.is_unreachable());
-            healths.get_mut(&check).map(|it| it.clone_from(&health)).is_some()
-                && summary(&before) != summary(&health)
+            let Some(published) = healths.get_mut(&check) else { return false };
+            published.clone_from(&health);
+
+            let has_new_reachability = unreachable.send_if_modified(|checks| {
+                if failed_to_connect && !health.up {
+                    checks.insert(check.clone())
+                } else {
+                    checks.remove(&check)
+                }
+            });
+            has_new_reachability || has_new_state(&check, &before, &health)
         });
     }
+}
+
+fn has_new_state(check: &Check, before: &Health, after: &Health) -> bool {
+    before.up != after.up
+        || before.is_pending() != after.is_pending()
+        || (before.sure != after.sure && !check.how.held)
 }
 
 fn period(Check { how, .. }: &Check, health: &Health) -> Duration {

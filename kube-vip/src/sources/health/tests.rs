@@ -284,3 +284,28 @@ async fn a_shutdown_waits_for_the_probe_in_progress() {
     second.write_all(ANSWER).await.unwrap();
     finished.await;
 }
+
+#[tokio::test]
+async fn a_backend_is_unreachable_only_while_it_accepts_no_connections() {
+    let (listener, address) = listener().await;
+    let (_answer, answers) = watch::channel("HTTP/1.1 503 Unavailable\r\n\r\n");
+    let server = serve(listener, answers);
+    let mut check = check(address, get());
+    let mut checks = Checks::default();
+    let mut health = checks.subscribe();
+
+    checks.set(&[check.clone()].into(), &Verdicts::new());
+    until(&mut health, &check, false).await;
+    assert!(checks.unreachable().is_empty());
+
+    server.abort();
+    let noticed = health.wait_for(|_| checks.unreachable().contains(&check));
+    timeout(Duration::from_secs(20), noticed).await.expect("in time").expect("followed");
+
+    check.how.period *= 2;
+    checks.set(&[check.clone()].into(), &Verdicts::new());
+    assert_eq!(checks.unreachable(), [check].into());
+
+    checks.set(&BTreeSet::new(), &Verdicts::new());
+    assert!(checks.unreachable().is_empty());
+}

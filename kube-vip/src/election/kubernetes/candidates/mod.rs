@@ -35,7 +35,7 @@ use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority,
 use crate::plan::{self, MoveCosts};
 use crate::settings::LinkDownPolicy;
 use crate::sources::links::Links;
-use crate::view::{Probes, VipRoles};
+use crate::view::{Check, Probes, VipRoles};
 
 /// Batches bursts of Lease changes: after a main loop iteration, the next change waits this multiple of its duration,
 /// up to a limit.
@@ -66,6 +66,8 @@ pub struct Candidates {
     reserve: bool,
     /// Health history of this node's API server.
     server: LocalServer,
+    /// The checks whose backend accepts no connections.
+    unreachable: BTreeSet<Check>,
     server_participation: Participation,
     preference: Preference,
     /// Time of the main loop's last iteration.
@@ -140,6 +142,7 @@ impl Candidates {
             is_eligible: true,
             reserve: false,
             server: LocalServer::default(),
+            unreachable: BTreeSet::new(),
             server_participation: Participation::default(),
             preference: Preference::default(),
             heartbeat,
@@ -320,6 +323,7 @@ impl Candidates {
 
         let situation = local_server::Situation {
             health: priority.health.get(&check),
+            is_unreachable: self.unreachable.contains(&check),
             owns: main.owns(),
             reaches_api: self.group().is_none_or(AgentGroup::reaches_api),
             has_better_peer: self.group().and_then(AgentGroup::has_better_owner),
@@ -463,6 +467,10 @@ impl Election for Candidates {
         self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.set_links(config, eligibility.links);
         self.follow_carriers(config, &eligibility);
+    }
+
+    fn set_unreachable(&mut self, checks: BTreeSet<Check>) {
+        self.unreachable = checks;
     }
 
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
