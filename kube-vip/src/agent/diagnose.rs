@@ -135,6 +135,9 @@ pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Condition> {
 }
 
 pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsResponse {
+    if scope == Scope::Host {
+        return ConditionsResponse::Conditions(reader.read(None).await.conditions.all().to_vec());
+    }
     if scope == Scope::Probed {
         return ConditionsResponse::Conditions(diagnose_agent(&reader).await);
     }

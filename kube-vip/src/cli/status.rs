@@ -7,6 +7,7 @@ use anyhow::ensure;
 use super::instance::Instance;
 use super::output;
 use crate::election::STALL_TIMEOUT;
+use crate::status::condition::Scope;
 use crate::status::{self, Brief, RequestError, Style};
 
 /// Show the status of the agent on this host
@@ -63,10 +64,7 @@ impl StatusCommand {
         output::print(match self.output {
             Format::Table | Format::Wide => {
                 let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
-                let all = self.fetch_all(&dir)?;
-                let tables =
-                    all.iter().map(|it| status::render_brief(&it.status, it.omitted, style));
-                tables.collect::<Vec<_>>().join("\n")
+                self.render_all(&dir, style)?.join("\n")
             }
             Format::Json if self.brief => serde_json::to_string(
                 &status::fetch_brief(&dir, &self.instance.name(&dir))?.status,
@@ -81,13 +79,24 @@ impl StatusCommand {
         })
     }
 
-    /// Fetches each instance's status, skipping those without the requested Service if another has it.
-    fn fetch_all(&self, dir: &Path) -> Result<Vec<Brief>, RequestError> {
-        let fetch = |name: String| match (self.output, self.service.as_deref()) {
-            (Format::Table, None) => status::fetch_brief(dir, &name),
-            (_, service) => status::fetch_service(dir, &name, service).map(Brief::whole),
+    fn render(&self, dir: &Path, instance: &str, style: Style) -> Result<String, RequestError> {
+        let brief = match (self.output, self.service.as_deref()) {
+            (Format::Table, None) => status::fetch_brief(dir, instance)?,
+            (_, service) => Brief::whole(status::fetch_service(dir, instance, service)?),
         };
-        let mut all: Vec<_> = self.instance.names(dir).into_iter().map(fetch).collect();
+
+        let mut conditions = Vec::new();
+        if !brief.status.warnings.is_empty() {
+            // An older agent refuses this request.
+            conditions = status::fetch_conditions(dir, instance, Scope::Host).unwrap_or_default();
+        }
+        Ok(status::render_brief(&brief.status, brief.omitted, &conditions, style))
+    }
+
+    /// Renders each instance's status, skipping those without the requested Service if another has it.
+    fn render_all(&self, dir: &Path, style: Style) -> Result<Vec<String>, RequestError> {
+        let instances = self.instance.names(dir);
+        let mut all: Vec<_> = instances.iter().map(|name| self.render(dir, name, style)).collect();
         if self.service.is_some() && all.iter().any(Result::is_ok) {
             all.retain(|it| !matches!(it, Err(RequestError::Refused(_))));
         }

@@ -102,11 +102,27 @@ mod tests {
 
     use super::super::model::tests::example;
     use super::super::table::{render, render_brief};
-    use super::super::{ServiceProblem, Style};
+    use super::super::{Code, HOST, ServiceProblem, Style};
     use super::*;
 
     fn parts<T: Clone + Send + 'static>(list: &[T]) -> Parts<T> {
         stream::iter(Vec::from_iter(list.chunks(128).map(<[T]>::to_vec))).boxed()
+    }
+
+    #[test]
+    fn a_warning_is_printed_with_the_severity_of_its_condition() {
+        let conditions = [
+            Code::LinkDown.about(HOST, "no link"),
+            Code::FirewallRuleBypassed.about(HOST, "a rule"),
+        ];
+        let warnings = ["no link", "a rule", "unknown"].map(String::from).into();
+        let status = Status { warnings, ..example() };
+
+        let printed = render_brief(&status, Omitted::default(), &conditions, Style::default());
+        assert!(
+            printed.contains("error: no link\nwarning: a rule\nwarning: unknown\n"),
+            "{printed}"
+        );
     }
 
     #[tokio::test]
@@ -129,7 +145,7 @@ mod tests {
             LongStatus { vips, services, frontends: parts(&whole.frontends), head: whole.clone() };
         let Brief { status, omitted } = Brief::of(long).await;
         assert!(status.services.len() < 300 && status.frontends.len() < 300);
-        let printed = render_brief(&status, omitted, Style::default());
+        let printed = render_brief(&status, omitted, &[], Style::default());
         assert!(printed.contains("Rare"), "{printed}");
         assert_eq!(printed, render(&whole, Style::default()));
     }

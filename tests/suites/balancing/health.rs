@@ -275,8 +275,8 @@ fn the_all_down_policy_keeps_refuses_or_drops() -> Result<()> {
                 ensure!(agent.log().contains("failing open"), "{}", agent.log());
 
                 let text = agent.cli(&["status"])?;
-                let mut warnings = text.lines().filter(|line| line.starts_with("warning:"));
-                ensure!(warnings.any(|line| line.contains("failing open")), "{text}");
+                let mut errors = text.lines().filter(|line| line.starts_with("error:"));
+                ensure!(errors.any(|line| line.contains("failing open")), "{text}");
                 ensure!(text.contains("connection refused"), "{text}");
             }
             let clients = |cluster: &Cluster| -> Result<Vec<Attempt>> {

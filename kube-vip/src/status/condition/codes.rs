@@ -296,7 +296,7 @@ codes! {
         HandshakesFail(Backend, Warning, MayFail):
             "`kube-vip capture` shows their packets",
         /// All backends of a port are down, so `allDown` applies.
-        AllBackendsDown(Other, Error, Fail):
+        AllBackendsDown(Backend, Error, Fail):
             "repair a backend, or the path to it",
         /// A backend's DNS name does not resolve.
         BackendNameNotFound(Backend, Warning, MayFail):

@@ -173,6 +173,8 @@ pub(super) struct ConditionsRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scope {
+    /// Those of the host as a whole, none left out.
+    Host,
     /// What the agent knows already.
     Known,
     /// Also what the checks of `doctor` find.

@@ -34,6 +34,8 @@ impl Condition {
         }
 
         kept.sort();
+        // The outage of a port follows the failures of its backends, which name the cause.
+        kept.sort_by_key(|each| (each.severity, each.topic, each.code == Code::AllBackendsDown));
         kept.extend(notes);
         kept
     }

@@ -97,3 +97,12 @@ fn the_manual_lists_all_codes() {
         assert!(page == expected, "docs/conditions.md is outdated; set KUBE_VIP_WRITE_DOCS=1");
     }
 }
+
+#[test]
+fn a_failed_backend_is_listed_before_the_outage_of_its_port() {
+    let outage = Code::AllBackendsDown.about("api", "api: all backends are down");
+    let cause = Code::BackendUnhealthy.about("web-1", "web-1 fails its check");
+
+    assert_eq!(outage.topic, cause.topic);
+    assert_eq!(Condition::rank(vec![outage.clone(), cause.clone()]), [cause, outage]);
+}

@@ -14,15 +14,22 @@ use super::model::{
 };
 use super::routing::{self, RouteStatus};
 use super::services::ServiceStatus;
+use super::{Condition, Severity};
 use crate::features;
 use crate::text::words::{abridge, printable};
 
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {
-    render_brief(status, Omitted::default(), style)
+    render_brief(status, Omitted::default(), &[], style)
 }
 
-pub(crate) fn render_brief(status: &Status, omitted: Omitted, style: Style) -> String {
+/// The host's `conditions` tell which of the status's warnings are errors.
+pub(crate) fn render_brief(
+    status: &Status,
+    omitted: Omitted,
+    conditions: &[Condition],
+    style: Style,
+) -> String {
     let mut out = String::new();
     header::write(&mut out, status, style);
     status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
@@ -34,9 +41,7 @@ pub(crate) fn render_brief(status: &Status, omitted: Omitted, style: Style) -> S
     frontends(&mut out, status, omitted.frontends, style);
     super::handshakes::render(&mut out, &status.frontends, style);
     proxies(&mut out, status, style);
-    for warning in &status.warnings {
-        let _ = writeln!(out, "{}: {}", not_ready("warning").paint(style), printable(warning));
-    }
+    warnings(&mut out, status, conditions, style);
 
     let mut notices = Vec::from_iter(&status.notices);
     notices.retain(|notice| !status.warnings.contains(notice));
@@ -53,6 +58,23 @@ pub(crate) fn render_brief(status: &Status, omitted: Omitted, style: Style) -> S
     out.truncate(out.trim_end().len());
     out.push('\n');
     out
+}
+
+/// The released status has only the text of each warning: its condition's message or summary.
+fn warnings(out: &mut String, status: &Status, conditions: &[Condition], style: Style) {
+    let of_features = features::ALL.iter().flat_map(|feature| (feature.diagnose)(status));
+    let mut errors = BTreeSet::new();
+    for condition in conditions.iter().cloned().chain(of_features) {
+        if condition.severity == Severity::Error {
+            errors.insert(condition.summary());
+            errors.insert(condition.message);
+        }
+    }
+
+    for text in &status.warnings {
+        let severity = if errors.contains(text) { Severity::Error } else { Severity::Warning };
+        let _ = writeln!(out, "{}: {}", not_ready(severity.name()).paint(style), printable(text));
+    }
 }
 
 fn vips(out: &mut String, status: &Status, style: Style) {
