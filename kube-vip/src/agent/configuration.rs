@@ -11,7 +11,9 @@ use crate::config::{Config, ConfigError, Limits, LoadBalancer, ServicePorts, Tra
 use crate::plan;
 use crate::sources::Change;
 use crate::sources::links::Links;
-use crate::sources::preflight::{check_change, check_host, check_host_ports, keep_uplinks};
+use crate::sources::preflight::{
+    check_change, check_host, check_host_ports, keep_backend_links, keep_uplinks,
+};
 use crate::status::VipLocks;
 
 /// The configuration, from its source to its use.
@@ -54,6 +56,8 @@ impl Configs {
         let needs_recheck = prune(&mut new, links, &mut self.locks);
         if is_kubernetes {
             keep_uplinks(&mut new, &self.active, links);
+        } else {
+            keep_backend_links(&mut new, &self.requested, &self.active, links);
         }
 
         check_host(&new, links)?;

@@ -104,6 +104,29 @@ fn connections_outlast_an_outage_of_the_second_network() -> Result<()> {
 }
 
 #[test]
+fn connections_outlast_the_last_backend_of_the_second_network() -> Result<()> {
+    let lab = lab()?;
+    lab.side_network(&["n1", "x1"])?;
+    let [c1, n1, x1, x2] = ["c1", "n1", "x1", "x2"].map(|name| lab.host(name));
+    let [old, _] = x1.side_addresses();
+    let new = x2.address_like(old);
+    let _servers =
+        [Server::start(x1, &[(old, 80).into()])?, Server::start(x2, &[(new, 80).into()])?];
+    let config = |backend| {
+        file(&format!("{{port: 80, bindToVip: true, backends: [{{address: {backend}}}]}}"))
+    };
+
+    let agent = Agent::start_with(n1, &config(old))?;
+    expect_served(c1, (VIPS[0], 80), &["x1"])?;
+    let mut connection = Connection::open(c1, (VIPS[0], 80).into())?;
+    connection.who()?;
+
+    agent.rewrite_with(&config(new))?;
+    expect_served(c1, (VIPS[0], 80), &["x2"])?;
+    connection.echo("still open").with_context(|| agent.log())
+}
+
+#[test]
 fn names_slow_start_and_addresses_change_at_run_time() -> Result<()> {
     let lab = lab()?;
     let _servers = servers(&lab)?;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::sync::Arc;
 
 use super::ports::free_range;
+use super::primary_name;
 use crate::config::{Config, Forwarding, NatSource};
 use crate::view::{Link, Mac};
 
@@ -42,9 +44,32 @@ pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
     }
     if needs_ports && config.nat_ports.is_none() {
         config.nat_ports = free_range();
-        std::sync::Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
+        Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
     }
     !distant.is_empty()
+}
+
+/// Retains what [`add_backend_links`] has added to the previous file, since removed backends keep their connections.
+pub(crate) fn keep_backend_links(
+    config: &mut Config,
+    previous_file: &Config,
+    active: &Config,
+    links: &Links,
+) {
+    for name in active.uplinks.iter().filter(|name| links.contains_key(*name)) {
+        let was_listed = previous_file
+            .interfaces()
+            .any(|listed| primary_name(listed, links).unwrap_or(listed) == name);
+        if was_listed || config.interfaces().any(|uplink| uplink == name) {
+            continue;
+        }
+
+        config.uplinks.push(name.clone());
+        if config.nat_ports.is_none() && active.features.host.has_auto_nat_ports {
+            config.nat_ports.clone_from(&active.nat_ports);
+            Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
+        }
+    }
 }
 
 /// The name of the link that leads to a backend, or will when it is up again.

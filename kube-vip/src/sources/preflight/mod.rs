@@ -7,7 +7,7 @@ mod links;
 mod ports;
 mod vrrp;
 
-pub(crate) use backend_links::add_backend_links;
+pub(crate) use backend_links::{add_backend_links, keep_backend_links};
 pub use change::check_change;
 pub(crate) use interfaces::{find_vip_interfaces, keep_uplinks, primary_name, use_primary_names};
 pub use links::check_host;
