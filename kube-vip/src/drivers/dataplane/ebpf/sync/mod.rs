@@ -408,6 +408,12 @@ impl MapSync {
         let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
 
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
+        if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
+            let flags = settings.flags & !HAS_UNATTENDED_PEER;
+            maps.settings
+                .set(0, Settings { flags, ..settings }, 0)
+                .map_err(map_error("SETTINGS"))?;
+        }
         self.adoption.finish(&maps.flow_tables, desired)?;
         self.update_snapshot_frontends(&delta);
 
@@ -458,6 +464,11 @@ impl MapSync {
         Ok(Changes { tables, frontends, vips: 0 })
     }
 
+    /// A peer whose agent has returned counts until the tables have it again. Only visits find its sessions meanwhile.
+    fn has_unattended_peer(&self) -> bool {
+        !self.open_flows.unattended.is_empty() || !self.absent_nodes.unattended.is_empty()
+    }
+
     fn settings_flags(&self, desired: &DataPlane) -> u32 {
         let local = desired.local().map(|(name, _)| Symbol::from(name));
         let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
@@ -472,7 +483,7 @@ impl MapSync {
             | flag_if(SKIP_UDP_SOCKETS, desired.clients.leaves_udp)
             | flag_if(TRANSLATES, translates)
             | flag_if(REPLICATES, desired.replicates)
-            | flag_if(HAS_UNATTENDED_PEER, !self.open_flows.unattended.is_empty())
+            | flag_if(HAS_UNATTENDED_PEER, self.has_unattended_peer())
             | flag_if(REDIRECT_WITHOUT_AGENT, desired.vips.values().any(|vip| vip.held))
             | flag_if(ADDRESSES_EXPIRE, desired.addresses_expire)
             | flag_if(ROUTED_VIPS, desired.vips.values().any(|vip| vip.routed))
