@@ -319,6 +319,10 @@ fn addresses_outlast_the_api_server_and_their_owner() -> Result<()> {
 /// The owner and the API server fail together, as when the only control-plane node reboots.
 fn control_plane_reboots(lab: Lab, more: &[(&str, &str)]) -> Result<()> {
     start(lab, more)?.explain(|cluster| {
+        let has_shards = more.iter().any(|(name, _)| *name == "svc_leases");
+        if has_shards {
+            expect_spread_leases(cluster)?;
+        }
         settle(cluster, "link")?;
         let (old, owner) = owner_loses_power(cluster, &[API])?;
         briefly(cluster, "the outage lasts", |_| {
@@ -330,7 +334,7 @@ fn control_plane_reboots(lab: Lab, more: &[(&str, &str)]) -> Result<()> {
         cluster.power_on(API)?;
         expect_recorded(cluster, &owner)?;
         // Shards are spread again when a node returns.
-        match more.iter().any(|(name, _)| *name == "svc_leases") {
+        match has_shards {
             true => cluster.power_on(&old).and_then(|()| settle(cluster, "link")).map(drop),
             false => power_returns(cluster, &[&old], &owner),
         }
@@ -353,6 +357,20 @@ fn one_of_two_nodes_survives_the_control_plane_at_native_xdp() -> Result<()> {
 #[test]
 fn service_leases_survive_the_control_plane() -> Result<()> {
     control_plane_reboots(lab(3)?, &[("svc_election", "true")])
+}
+
+/// Waits until each node holds a shard. One that is changing hands needs the API server to record its addresses.
+fn expect_spread_leases(cluster: &Services) -> Result<()> {
+    eventually(TIMEOUT, "a Lease on each node", || {
+        let list =
+            cluster.admin.get("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases")?;
+        let leases = list["items"].as_array().context("no Leases")?;
+        for node in cluster.node_names() {
+            let is_holder = leases.iter().any(|lease| lease["spec"]["holderIdentity"] == node);
+            ensure!(is_holder, "{node} holds none");
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -148,6 +148,9 @@ fn local_traffic_policy_preserves_the_client_ip_or_skips_the_pod() -> Result<()>
         cluster.serve_with("web", "web", &annotated(WEB), local)?;
         cluster.expect_all_pods(ip(WEB))?;
         ensure!(cluster.agent("n3").stop()?.success(), "n3 exited with an error");
+        // Its programs would go on serving the Pod.
+        cluster.agent("n3").cli(&["cleanup", "--all"])?;
+
         let client = cluster.lab.host("c1").address_like(ip(WEB));
         eventually(TIMEOUT, "only Pods that see clients", || {
             let report = visit(cluster, WEB, 200)?;

@@ -116,7 +116,15 @@ pub(super) fn shared_tunnel(site: &mut Site) -> Result<()> {
 pub(super) fn announce_only(site: &mut Site) -> Result<()> {
     site.serve("Cluster", "kube-vip.io/announce-only: 'true'")?;
     let [owner, _] = site.expect_served()?;
-    site.cluster.agent(owner).wait_until("no frontends", |it| it["frontends"] == json!([]))?;
+    site.cluster.agent(owner).wait_until(
+        "all new connections for the service proxy",
+        |status| {
+            let frontend = &status["frontends"][0];
+            let mut backends = frontend["backends"].as_array().into_iter().flatten();
+            backends
+                .all(|backend| backend["address"] == frontend["address"] || backend["share"] == 0.0)
+        },
+    )?;
     expect_all_pods(site, false)?;
     site.serve("Cluster", "")
 }
