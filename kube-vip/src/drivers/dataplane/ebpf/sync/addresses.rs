@@ -101,6 +101,11 @@ impl MapSync {
             }
         }
 
+        if desired.nat_ports.is_empty() {
+            self.nat_sources.clear();
+        }
+        self.nat_sources.extend(nat_sources(desired));
+
         let inputs = self.vip_inputs(desired);
         // Programs that yielded to a successor have also marked entries of `VIPS`.
         let has_yielded = self.has_lost_filters(maps);
@@ -203,7 +208,7 @@ impl MapSync {
             owners: self.owners(desired),
             unlisted_owners: desired.unlisted_owners,
             own: own_addresses(desired),
-            sources: nat_sources(desired),
+            sources: self.nat_sources.iter().copied().collect(),
             probe_port: desired.probe_port,
             proxy_flags: proxy_flags(desired),
         }
@@ -252,11 +257,9 @@ impl MapSync {
         vips: &(impl Iterator<Item = (&'a IpAddr, &'a Vip)> + Clone),
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let sources = nat_sources(desired);
-
         let mut addresses = Box::new(Filter::EMPTY);
         set_address_bits(&mut addresses, vips.clone().map(|(ip, _)| ip));
-        set_address_bits(&mut addresses, &sources);
+        set_address_bits(&mut addresses, &self.nat_sources);
         write_filter(maps, filter::ADDRESSES, &addresses)?;
 
         let mut transport = Box::new(Filter::EMPTY);
@@ -270,7 +273,7 @@ impl MapSync {
         }
         set_address_bits(&mut transport, desired.vips.keys());
         set_address_bits(&mut transport, self.ports.keys().map(|(ip, ..)| ip));
-        set_address_bits(&mut transport, &sources);
+        set_address_bits(&mut transport, &self.nat_sources);
         set_port_bits(&mut transport, &self.served);
         write_filter(maps, filter::TRANSPORT, &transport)?;
 

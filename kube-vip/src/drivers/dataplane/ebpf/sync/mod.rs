@@ -143,6 +143,8 @@ pub struct MapSync {
     vips: BTreeMap<IpAddr, Vip>,
     /// The inputs from which `vips` was last written.
     applied_vips: Option<VipInputs>,
+    /// The node addresses that NAT uses or has used. Removed backends still reply to theirs.
+    nat_sources: BTreeSet<IpAddr>,
     /// The number of addresses removed since `FILTER` was rebuilt, whose bits are still set.
     stale_bits: usize,
     leases: Ids<IpAddr>,
@@ -248,6 +250,7 @@ impl MapSync {
             leftover_tables: BTreeSet::new(),
             vips: BTreeMap::new(),
             applied_vips: None,
+            nat_sources: BTreeSet::new(),
             stale_bits: 0,
             leases: Ids::new(0, LEASES as u32),
             leftover_leases: BTreeMap::new(),
