@@ -30,8 +30,8 @@ pub(super) fn no_endpoints(
     slices: &[Arc<Slice>],
     is_draining: bool,
 ) -> ServiceCondition {
-    // Without Pods, the EndpointSlice controller writes a placeholder that has no ports.
-    let has_no_pods = slices.iter().all(|slice| slice.ports.is_empty());
+    let has_no_pods =
+        slices.iter().all(|slice| slice.ports.is_empty() || slice.backends.is_empty());
     let advice = if has_no_pods {
         "the selector matches no Pod that runs and has the target port; compare it with \
          `kubectl get pods --show-labels`"
@@ -83,4 +83,18 @@ pub(super) fn wrong_class(
     let mut unserved = super::without_addresses(name, service);
     unserved.troubles = vec![ServiceCondition { reason: "ClassNotServed", text, waits: true }];
     Some(Arc::new(unserved))
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_kubernetes::services::Port;
+
+    use super::*;
+
+    #[test]
+    fn an_empty_slice_with_ports_is_not_blamed_on_readiness() {
+        let slice = Slice { ports: vec![Port::default()], ..Slice::default() };
+        let condition = no_endpoints(&[], &[Arc::new(slice)], false);
+        assert!(condition.text.contains("matches no Pod"), "{}", condition.text);
+    }
 }
