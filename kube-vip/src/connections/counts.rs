@@ -127,15 +127,15 @@ impl Counts {
             let known = last.as_ref().and_then(|last| last.get(&id));
             let unchanged = known.filter(|(_, old)| *old == new && !is_audit);
             let Some(backend) = unchanged.map(|it| it.0).or_else(|| resolve(id)) else { continue };
-            if known.is_some_and(|(former, _)| *former != backend) {
-                // The reading may be older than the id's reuse, which has reset its counts. The next one is not.
+            if known.is_some_and(|(former, old)| *former != backend || was_reset(old, &new)) {
+                // The id was reused, perhaps only after this reading. The next one starts a new history.
                 continue;
             }
 
             let old = match known {
-                Some((_, old)) if !was_reset(old, &new) => *old,
+                Some((_, old)) => *old,
                 None if last.is_none() => new,
-                _ => Handshakes::default(),
+                None => Handshakes::default(),
             };
             let mut history = histories.remove(&backend).unwrap_or_default();
             history.add(old, new, backend.2 == Protocol::Udp, now);
@@ -174,7 +174,7 @@ impl Counts {
     }
 }
 
-/// A backend that leaves and returns between two readings may get its id back, with fresh counts.
+/// A new Pod may get both the address and the id of a removed one.
 fn was_reset(old: &Handshakes, new: &Handshakes) -> bool {
     new.opened.wrapping_sub(old.opened).cast_signed() < 0
 }

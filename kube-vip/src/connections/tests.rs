@@ -164,7 +164,7 @@ fn refusals_after(readings: &[(usize, u32)]) -> u64 {
 fn a_backend_does_not_inherit_the_counts_of_its_id() {
     assert_eq!(refusals_after(&[(0, 10), (1, 16)]), 0);
     assert_eq!(refusals_after(&[(0, 10), (1, 16), (1, 2)]), 2);
-    assert_eq!(refusals_after(&[(0, 10), (0, 2)]), 12);
+    assert_eq!(refusals_after(&[(0, 10), (0, 2), (0, 2)]), 2);
 }
 
 #[test]
