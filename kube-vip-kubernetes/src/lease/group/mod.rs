@@ -4,6 +4,7 @@
 //! addresses. [`Succession`](super::Succession) draws the conclusions for one Lease.
 
 mod contest;
+mod early_claims;
 mod members;
 mod seat;
 
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use kube_vip_base::cadence::{BEAT, LATE_ROUND};
 
+use self::early_claims::EarlyClaims;
 use self::members::DELEGATES;
 pub(super) use self::members::Members;
 pub use self::members::{Liveness, Rule};
@@ -48,6 +50,7 @@ const KEPT_CHECKS: usize = 4;
 pub struct Group {
     members: Members,
     seats: BTreeMap<LeaseId, Seat>,
+    early_claims: EarlyClaims,
     /// Leases whose candidates have something to consider.
     changed: BTreeSet<LeaseId>,
     /// Leases with a message to send.
@@ -81,6 +84,7 @@ impl Group {
         Self {
             members: Members::new(node, delegates),
             seats: BTreeMap::new(),
+            early_claims: EarlyClaims::default(),
             changed: BTreeSet::new(),
             news: BTreeSet::new(),
             requested_checks: BTreeSet::new(),
@@ -230,7 +234,10 @@ impl Group {
                 let seat = self.seats.entry(*lease).or_insert_with(Seat::unused);
                 seat.expires = seat.expires.map(|_| now + UNUSED_LIFETIME);
             }
-            let Some(seat) = self.seats.get_mut(lease) else { continue };
+            let Some(seat) = self.seats.get_mut(lease) else {
+                self.early_claims.hear(now, from, *lease, *claim);
+                continue;
+            };
             if seat.hear(now, from, *claim, &self.members) {
                 self.changed.insert(*lease);
             }
@@ -268,6 +275,7 @@ impl Group {
     /// The message to send now, if any.
     pub fn poll(&mut self, now: Duration) -> Option<Message> {
         self.arrival(now);
+        self.early_claims.expire(now);
         let is_heartbeat = self.next_heartbeat <= now;
         let is_due = self.has_news() && self.next_message <= now || self.next_search <= now;
         if !is_heartbeat && !is_due {
@@ -491,7 +499,7 @@ impl Group {
     }
 
     fn seat(&mut self, lease: LeaseId) -> &mut Seat {
-        self.seats.entry(lease).or_default()
+        self.seats.entry(lease).or_insert_with(|| self.early_claims.new_seat(lease, &self.members))
     }
 
     /// Lends a Lease's state to its candidate, and schedules what that asks for.
@@ -500,7 +508,10 @@ impl Group {
         lease: LeaseId,
         step: impl FnOnce(&mut Seat, &Members) -> T,
     ) -> T {
-        let seat = self.seats.entry(lease).or_default();
+        let seat = self
+            .seats
+            .entry(lease)
+            .or_insert_with(|| self.early_claims.new_seat(lease, &self.members));
         seat.expires = None;
         let offered_api = seat.offers_api();
         let was_successor = seat.is_successor;

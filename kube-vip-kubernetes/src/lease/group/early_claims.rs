@@ -1,0 +1,85 @@
+//! Keeps a holder's claim that arrives before this host knows the Lease, as when it sees a new Service late.
+//!
+//! Otherwise a holder that dies before its next heartbeat would be replaced only when the Lease expires.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Members, Seat};
+use crate::lease::claim::{CLAIM_LIFETIME, Claim, ClaimKind, LeaseId};
+
+#[derive(Debug, Default)]
+pub(super) struct EarlyClaims(BTreeMap<LeaseId, Holder>);
+
+#[derive(Debug)]
+struct Holder {
+    node: String,
+    heard: Duration,
+    claim: Claim,
+    delay: Option<Claim>,
+}
+
+impl EarlyClaims {
+    pub(super) fn hear(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
+        if claim.kind == ClaimKind::Held {
+            self.0.insert(lease, Holder { node: from.to_owned(), heard: now, claim, delay: None });
+            return;
+        }
+
+        let Some(holder) = self.0.get_mut(&lease) else { return };
+        if claim.kind == ClaimKind::Delay && holder.node == from {
+            holder.delay = Some(claim);
+        } else {
+            // The Lease may be changing hands.
+            self.0.remove(&lease);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.0.retain(|_, holder| now < holder.heard + CLAIM_LIFETIME);
+    }
+
+    /// A seat that has heard the holder's last message, if there was one.
+    pub(super) fn new_seat(&mut self, lease: LeaseId, members: &Members) -> Seat {
+        let mut seat = Seat::default();
+        if let Some(Holder { node, heard, claim, delay }) = self.0.remove(&lease) {
+            seat.hear(heard, &node, claim, members);
+            if let Some(delay) = delay {
+                seat.hear(heard, &node, delay, members);
+            }
+        }
+        seat
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Group;
+    use super::*;
+    use crate::lease::claim::Message;
+
+    const LEASE: LeaseId = LeaseId(7);
+
+    /// A group that learns of the Lease `after` these claims of n2.
+    fn late_group(kinds: &[ClaimKind], after: Duration) -> Group {
+        let mut group = Group::new("n1".to_owned());
+        group.set_members([("n2".to_owned(), true)].into());
+
+        let claims = kinds.iter().map(|&kind| (LEASE, Claim { kind, epoch: 3 })).collect();
+        group.receive(Duration::ZERO, "n2", Some(1), &Message { has_api: true, claims });
+        group.poll(after);
+        group.set_links(LEASE, [1].into());
+        group
+    }
+
+    #[test]
+    fn a_claim_that_precedes_its_lease_counts_until_it_ends() {
+        let group = late_group(&[ClaimKind::Held, ClaimKind::Delay], Duration::ZERO);
+        assert!(group.is_holder("n2"));
+        assert_eq!(group.failover_delay(LEASE), Some(Duration::from_millis(3)));
+
+        let released = late_group(&[ClaimKind::Held, ClaimKind::Released], Duration::ZERO);
+        assert!(!released.is_holder("n2"));
+        assert!(!late_group(&[ClaimKind::Held], CLAIM_LIFETIME).is_holder("n2"));
+    }
+}
