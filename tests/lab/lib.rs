@@ -53,6 +53,7 @@ mod gateway;
 mod host;
 mod http_backend;
 mod https;
+mod hypervisor;
 mod inspect;
 mod intervals;
 mod ipv6;
@@ -126,6 +127,7 @@ pub use frame::{
 pub use gateway::Daemon;
 pub use host::Host;
 pub use http_backend::Site;
+pub use hypervisor::Hypervisor;
 pub use inspect::{Counters, Entry, Snapshot};
 pub use intervals::{Interval, Intervals, expect_one_owner};
 pub use keepalived::Keepalived;
