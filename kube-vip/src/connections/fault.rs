@@ -230,7 +230,7 @@ impl Fault {
             ),
             Self::NoDefaultRoute => Code::NoRouteToClients.condition(
                 host,
-                format!("{host} has no default route: {remote}"),
+                format!("{host} has no default route, or none to its clients: {remote}"),
                 "give every host with backends a route to the clients",
             ),
             Self::ReversePath(device) => Code::StrictReversePath.condition(

@@ -12,6 +12,10 @@ pub(super) fn source_for(address: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
+pub(super) fn has_route(address: IpAddr) -> bool {
+    source_for(address).is_some()
+}
+
 pub(super) fn unspecified(family: IpAddr) -> SocketAddr {
     match family {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

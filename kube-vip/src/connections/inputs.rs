@@ -171,12 +171,15 @@ impl Inputs {
         let other = match backend.route {
             Route::Local | Route::Translated => None,
             Route::Peer => backend.node.as_deref().filter(|_| self.has_peers || backend.is_pod),
-            Route::Nat | Route::Proxy => {
-                let vip = self.vips.get(&port.address().ip()).filter(|_| self.has_peers);
-                vip.and_then(|vip| vip.owner.as_deref())
-            }
+            Route::Nat | Route::Proxy => Some(self.entry_host(port)),
         };
         other.unwrap_or(self.host())
+    }
+
+    /// The host to which the port's clients send.
+    pub(super) fn entry_host(&self, port: Port) -> &str {
+        let vip = self.vips.get(&port.address().ip()).filter(|_| self.has_peers);
+        vip.and_then(|vip| vip.owner.as_deref()).unwrap_or(self.host())
     }
 
     /// Without reports, a non-owner cannot keep the owner from sending it connections.

@@ -1,7 +1,7 @@
 //! What a host tells its peers about its probes.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use kube_vip_quorum::transport::MAX_APP_MESSAGE;
 use serde::{Deserialize, Serialize};
@@ -70,11 +70,14 @@ pub(super) struct Evidence {
     /// The Pods on other nodes that this node's service proxy needs, and that do not answer it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreachable: Vec<SocketAddr>,
+    /// A client that has failed because this node has no route to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) unrouted_client: Option<IpAddr>,
 }
 
 impl From<Verdict> for Evidence {
     fn from(verdict: Verdict) -> Self {
-        Self { verdict, traffic: None, unreachable: Vec::new() }
+        Self { verdict, traffic: None, unreachable: Vec::new(), unrouted_client: None }
     }
 }
 
@@ -115,6 +118,9 @@ pub(super) struct Report {
     pub(super) fault: Option<Fault>,
     /// The answer to a peer's `fault`.
     pub(super) forwards: bool,
+    /// The clients to which a peer has no route, while this host has one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) routed_clients: Vec<IpAddr>,
     /// The frontends that each run of `doctor` wants probed, and the runs for which this host has finished.
     pub(super) requests: Vec<(u32, Vec<Port>)>,
     pub(super) finished: Vec<u32>,

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::judgement::{Effect, Judgement, compare};
+use super::judgement::{Effect, Judgement, compare, reply_through_owner};
 use super::report::{Report, Target};
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
+use crate::config::Protocol;
 use crate::plan::{self, ForwardingPath, Frontend};
 use crate::status::condition::Code;
 use crate::status::{Condition, Severity};
@@ -30,7 +31,9 @@ impl Verdicts {
         reports: impl Iterator<Item = (&'a str, &'a Report)>,
     ) -> Self {
         let (mut merged, mut backends) = (Self::default(), BTreeMap::new());
+        let mut routed_clients = BTreeMap::new();
         for (host, report) in reports {
+            routed_clients.insert(host, &report.routed_clients);
             merged.faulty_nodes.extend(report.fault.clone().map(|fault| (host.to_owned(), fault)));
             merged.has_working_peer |= report.forwards && host != inputs.host();
             for ((port, address), evidence) in &report.verdicts {
@@ -51,6 +54,13 @@ impl Verdicts {
         for (port, judgements) in &mut merged.ports {
             let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
             compare(judgements, may_exclude.then(|| backends[port].len() / 2));
+
+            if inputs.has_service_proxy
+                && !inputs.has_local_policy(*port)
+                && let Some(clients) = routed_clients.get(inputs.entry_host(*port))
+            {
+                reply_through_owner(judgements, &backends[port], clients);
+            }
 
             let refusals = judgements
                 .values()
@@ -107,8 +117,16 @@ impl Verdicts {
     pub(super) fn effects(&self) -> impl PartialEq + use<'_> {
         let judgements = |port| self.ports.get(port).into_iter().flatten();
         let alarms = self.alarms.keys().flat_map(|port| {
-            judgements(port)
-                .map(move |(address, it)| (port, address, it.effect, it.evidence.verdict.failure()))
+            judgements(port).map(move |(address, it)| {
+                let verdict = &it.evidence.verdict;
+                (
+                    port,
+                    address,
+                    it.effect,
+                    verdict.failure(),
+                    matches!(verdict, Verdict::NeedsProxy(_)),
+                )
+            })
         });
         (alarms.collect::<Vec<_>>(), &self.refusing, &self.faulty_nodes, self.has_working_peer)
     }
@@ -124,6 +142,15 @@ impl Verdicts {
                 frontends.insert(port.key(), Arc::new(frontend));
             }
         }
+
+        for port in self.alarms.keys() {
+            if self
+                .of(*port)
+                .any(|(_, verdict)| *verdict == Verdict::NeedsProxy(Fault::NoDefaultRoute))
+            {
+                delegate_other_ports(inputs, *port, &mut frontends);
+            }
+        }
         frontends
     }
 
@@ -134,36 +161,38 @@ impl Verdicts {
         planned: &Frontend,
     ) -> Option<Frontend> {
         let judgements = self.ports.get(&port)?.values();
-        let mut backends = planned.served_by().into_owned();
         let delegated = judgements.clone().find_map(|it| match &it.evidence.verdict {
-            Verdict::NeedsProxy(fault) if it.backend.route == Route::Local => Some(
-                fault.describe(inputs.name(port), port, &it.backend, &it.host).summary().into(),
-            ),
+            Verdict::NeedsProxy(fault)
+                if it.backend.route == Route::Local || it.evidence.unrouted_client.is_some() =>
+            {
+                Some(
+                    fault.describe(inputs.name(port), port, &it.backend, &it.host).summary().into(),
+                )
+            }
             _ => None,
         });
         if delegated.is_some() {
-            backends.values_mut().for_each(|backend| backend.weight = 0);
-            let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
-            backends.insert(port.address(), proxy);
-        } else {
-            if self.refusing.contains(&port) {
-                let reserves = inputs.reserves(port);
-                for (address, backend) in &mut backends {
-                    backend.excluded &= !reserves.contains(address);
-                    backend.excluded |= self.verdict(port, *address).is_some();
-                }
-            } else {
-                judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
-                for (address, backend) in &mut backends {
-                    backend.excluded |= self.is_excluded((port, *address));
-                }
-            }
-
-            // The plan may be newer than the verdicts.
-            backends
-                .values()
-                .find(|it| it.share() > 0 && !matches!(it.way, ForwardingPath::None(_)))?;
+            return Some(Frontend { delegated, ..with_proxy(inputs, port, planned) });
         }
+
+        let mut backends = planned.served_by().into_owned();
+        if self.refusing.contains(&port) {
+            let reserves = inputs.reserves(port);
+            for (address, backend) in &mut backends {
+                backend.excluded &= !reserves.contains(address);
+                backend.excluded |= self.verdict(port, *address).is_some();
+            }
+        } else {
+            judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
+            for (address, backend) in &mut backends {
+                backend.excluded |= self.is_excluded((port, *address));
+            }
+        }
+
+        // The plan may be newer than the verdicts.
+        backends
+            .values()
+            .find(|it| it.share() > 0 && !matches!(it.way, ForwardingPath::None(_)))?;
         Some(Frontend { backends, pods: None, delegated, ..planned.clone() })
     }
 
@@ -209,5 +238,38 @@ impl Verdicts {
             judgement.effect = Effect::None;
         }
         self
+    }
+}
+
+/// The frontend with the service proxy as the only backend for new connections.
+fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
+    let mut backends = planned.served_by().into_owned();
+    for backend in backends.values_mut() {
+        backend.weight = 0;
+    }
+
+    let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
+    backends.insert(port.address(), proxy);
+    Frontend { backends, pods: None, ..planned.clone() }
+}
+
+/// A missing route affects all ports of a Service, so their clients need not fail first.
+fn delegate_other_ports(inputs: &Inputs, port: Port, frontends: &mut Frontends) {
+    let delegated = frontends.get(&port.key()).and_then(|frontend| frontend.delegated.clone());
+    if delegated.is_none() {
+        return;
+    }
+
+    let vip = port.address().ip();
+    let on_address = inputs.frontends.starting_at(&(vip, 0, Protocol::Tcp));
+    for (key, planned) in on_address.take_while(|((address, ..), _)| *address == vip) {
+        if let Some(other) = Port::of(key)
+            && planned.delegated.is_none()
+            && inputs.name(other) == inputs.name(port)
+        {
+            let frontend =
+                Frontend { delegated: delegated.clone(), ..with_proxy(inputs, other, planned) };
+            frontends.insert(*key, Arc::new(frontend));
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -301,6 +302,7 @@ impl Task {
         let (requested, finished) = self.serve_requests(&inputs, now);
         self.schedule
             .set_traffic(|(port, it)| self.shared.counts().traffic(&port.backend_address(it)));
+        self.check_routes();
         self.schedule.retry_and_prune(&inputs, now);
         let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
         let mut report = Report {
@@ -308,6 +310,7 @@ impl Task {
             alarms: BTreeSet::from_iter(alarms.map(|(port, _)| port)).into_iter().collect(),
             fault: self.fault.clone(),
             forwards: self.forwards,
+            routed_clients: self.routed_clients(),
             requests: self.own_requests.iter().map(|(id, it)| (*id, it.ports.clone())).collect(),
             finished,
         };
@@ -335,6 +338,27 @@ impl Task {
         report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
         self.send(report, now);
         self.start_probes(&inputs, now);
+    }
+
+    fn check_routes(&mut self) {
+        let Some(counters) = &self.counters else { return };
+        let repaired = self.schedule.check_routes(
+            |backend| counters.waiting_clients(backend.address),
+            forwarding::has_route,
+            Instant::now(),
+        );
+
+        for (port, backend) in repaired {
+            self.shared.counts().end_streak(&port.backend_address(backend));
+        }
+    }
+
+    /// See [`Report::routed_clients`].
+    fn routed_clients(&self) -> Vec<IpAddr> {
+        let verdicts = self.reports.values().flat_map(|(report, _)| &report.verdicts);
+        let clients: BTreeSet<_> =
+            verdicts.filter_map(|(_, evidence)| evidence.unrouted_client).collect();
+        clients.into_iter().filter(|client| forwarding::has_route(*client)).collect()
     }
 
     fn update_no_retry(&mut self, verdicts: &Verdicts, now: Instant) {

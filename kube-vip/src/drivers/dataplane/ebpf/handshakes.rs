@@ -8,7 +8,6 @@ use std::sync::Arc;
 use aya::Ebpf;
 use kube_vip_common::backend::{Backend, IN_USE};
 use kube_vip_common::frontend::FrontendKey;
-use kube_vip_common::growth::Group;
 use kube_vip_common::handshake::Handshakes;
 
 use super::flow_tables::FlowTables;
@@ -23,6 +22,9 @@ use crate::config::{Protocol, TransportAddr};
 pub(super) const NAME: &str = "HANDSHAKES";
 pub(super) const WITHHELD: &str = "WITHHELD";
 pub(super) const NO_RETRY: &str = "NO_RETRY";
+
+/// Takes a flow's client and timestamp.
+type Visitor<'a> = &'a mut dyn FnMut(IpAddr, u32);
 
 pub(crate) struct HandshakeCounters {
     counters: RawMap,
@@ -84,26 +86,53 @@ impl HandshakeCounters {
 
     /// The client of the newest connection that a local backend has accepted. Reads a whole flow table.
     pub(crate) fn last_client(&self, backend: SocketAddr) -> Option<IpAddr> {
+        let mut newest = None;
+        self.visit_clients(backend, true, &mut |client, time| {
+            newest = newest.max(Some((time, client)))
+        });
+        newest.map(|(_, client)| client)
+    }
+
+    /// Some clients of a local backend whose flows are not established. Reads a whole flow table.
+    pub(crate) fn waiting_clients(&self, backend: SocketAddr) -> BTreeSet<IpAddr> {
+        const MAX_CLIENTS: usize = 256;
+
+        let mut clients = BTreeSet::new();
+        self.visit_clients(backend, false, &mut |client, _| {
+            if clients.len() < MAX_CLIENTS {
+                clients.insert(client);
+            }
+        });
+        clients
+    }
+
+    fn visit_clients(&self, backend: SocketAddr, established: bool, visit: Visitor<'_>) {
         match backend {
-            SocketAddr::V4(_) => self.last_client_in::<V4>(Group::Flows4, backend),
-            SocketAddr::V6(_) => self.last_client_in::<V6>(Group::Flows6, backend),
+            SocketAddr::V4(_) => self.visit_clients_in::<V4>(backend, established, visit),
+            SocketAddr::V6(_) => self.visit_clients_in::<V6>(backend, established, visit),
         }
     }
 
-    fn last_client_in<V: Version>(&self, group: Group, backend: SocketAddr) -> Option<IpAddr> {
+    fn visit_clients_in<V: Version>(
+        &self,
+        backend: SocketAddr,
+        established: bool,
+        visit: Visitor<'_>,
+    ) {
+        let table =
+            if established { self.flows.established::<V>() } else { self.flows.half_open::<V>() };
         let servers = Servers::new(&self.backends);
-        let mut newest = None;
-        let visit = |flows: &[V::Tuple], endpoints: &[V::Endpoint]| {
+
+        // Callers want only a sample, so a partial read will do.
+        let _ = table.read_batches(|flows: &[V::Tuple], endpoints: &[V::Endpoint]| {
             for (flow, endpoint) in flows.iter().zip(endpoints) {
                 if let Some((server, time)) = servers.of::<V>(endpoint)
                     && server == backend
                 {
-                    newest = newest.max(Some((time, V::parts(flow).0.ip())));
+                    visit(V::parts(flow).0.ip(), time);
                 }
             }
-        };
-        self.flows.of(group).first()?.read_batches(visit).ok()?;
-        newest.map(|(_, client)| client)
+        });
     }
 }
 
