@@ -1,5 +1,6 @@
 //! `kube-vip manager` on three nodes, with the settings of Go kube-vip's manifests and a real API server.
 
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -77,6 +78,9 @@ fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
             Ok(())
         };
         everywhere(cluster)?;
+        a_ban_on_the_vip_holds(cluster)?;
+        everywhere(cluster)?;
+
         let gone = change(cluster, |agent| {
             ensure!(agent.stop()?.success(), "the agent exited with an error");
             Ok(())
@@ -84,6 +88,34 @@ fn the_vip_reaches_the_api_server_on_any_node() -> Result<()> {
         println!("ended: outage of {gone:?}");
         everywhere(cluster)
     })
+}
+
+/// The fast path would show the rule only the API server's address.
+fn a_ban_on_the_vip_holds(cluster: &Kubernetes) -> Result<()> {
+    const BANNED: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 66);
+
+    let client = cluster.lab.host("c1");
+    client.shell(&format!("ip address add {BANNED}/32 dev eth0"))?;
+    let request =
+        format!("curl -sSk -m 1 --noproxy '*' --interface {BANNED} https://{}:6443/livez", VIPS[0]);
+    eventually(TIMEOUT, "an answer before the ban", || client.shell(&request))?;
+
+    let ban = format!(
+        "table ip site {{ chain early {{ type filter hook prerouting priority -200; \
+         ip saddr {BANNED} ip daddr {} drop; }}; }}",
+        VIPS[0]
+    );
+    for agent in &cluster.agents {
+        agent.host().run(&["nft", &ban])?;
+        eventually(TIMEOUT, "delivery through netfilter", || {
+            let paths = agent.status()?["kubernetes"]["datapaths"].to_string();
+            ensure!(paths.contains("netfilter"), "{paths}");
+            Ok(())
+        })?;
+    }
+
+    ensure!(client.shell(&request).is_err(), "{BANNED} has reached the API server");
+    Ok(())
 }
 
 #[test]

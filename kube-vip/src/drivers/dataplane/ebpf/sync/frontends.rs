@@ -432,6 +432,32 @@ impl MapSync {
         Ok(PreviousTable::read(&lines, size.slots(), node_of))
     }
 
+    /// Switches frontends to netfilter ahead of their tables, whose new backends would otherwise skip the firewall.
+    pub(super) fn leave_fast_path(
+        &mut self,
+        maps: &mut Maps,
+        delta: &Delta,
+    ) -> Result<(), SyncError> {
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
+        for (port, _) in &delta.changed {
+            if let Some(old) = self.ports.get(port)
+                && old.flags & THROUGH_NETFILTER == 0
+                && self.uses_netfilter(port)
+            {
+                keys.push(key(port));
+                values.push(Frontend { flags: old.flags | THROUGH_NETFILTER, ..*old });
+            }
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+
+        sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
+        self.ports.extend(keys.iter().map(port).zip(values));
+        self.update_cache(maps, &keys, &[])
+    }
+
     /// Updates `FRONTENDS` and its cache. Returns the number of changed entries.
     pub(super) fn switch_frontends(
         &mut self,

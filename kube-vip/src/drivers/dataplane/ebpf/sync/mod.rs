@@ -457,6 +457,7 @@ impl MapSync {
             udp_flows::retain_hosts(maps, &kept)?;
         }
 
+        self.leave_fast_path(maps, delta)?;
         let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &kept)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
