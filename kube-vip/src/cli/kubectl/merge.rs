@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::cli::doctor::Report;
+use crate::features;
 use crate::status::columns::{Cell, Table, not_ready, ready};
 use crate::status::{Code, Condition, DataPlaneKind, Status, Style};
 use crate::text::words::abridge;
@@ -69,6 +70,24 @@ pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item 
     })
 }
 
+/// For each Service, the datapaths that its nodes use.
+fn datapaths(statuses: &Statuses) -> BTreeMap<String, Vec<String>> {
+    let mut gauges = features::ALL.iter().flat_map(|feature| (feature.gauges)());
+    let Some(gauge) = gauges.find(|gauge| gauge.name == "kube_vip_service_datapath") else {
+        return BTreeMap::new();
+    };
+
+    let mut datapaths: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (labels, _) in statuses.values().flat_map(gauge.series) {
+        let [namespace, name, path] = &labels[..] else { continue };
+        let paths = datapaths.entry(format!("{namespace}/{name}")).or_default();
+        if !paths.contains(path) {
+            paths.push(path.clone());
+        }
+    }
+    datapaths
+}
+
 pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
     let mut agents = Table::new(&["NODE/POD", "VERSION", "STATE", "DATA PLANE", "OWNED VIPS"]);
     let mut services = BTreeMap::new();
@@ -87,15 +106,19 @@ pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
             status.services.iter().flat_map(|it| it.addresses.iter().map(move |vip| (*vip, it))),
         );
     }
-    let mut vips = Table::new(&["VIP", "OWNER", "SERVICE"]);
+
+    let datapaths = datapaths(statuses);
+    let mut vips = Table::new(&["VIP", "OWNER", "SERVICE", "DATAPATH"]);
     for (vip, owners) in views(statuses) {
-        let service =
-            services.get(&vip).map_or("-".to_owned(), |it| format!("{}/{}", it.namespace, it.name));
-        vips.row(
-            [vip.to_string(), owners.into_keys().collect::<Vec<_>>().join(" or "), service]
-                .map(Cell::plain),
-        );
+        let owners = Vec::from_iter(owners.into_keys()).join(" or ");
+        let service = match services.get(&vip) {
+            Some(service) => format!("{}/{}", service.namespace, service.name),
+            None => "-".to_owned(),
+        };
+        let paths = datapaths.get(&service).map_or("-".to_owned(), |paths| paths.join(", "));
+        vips.row([vip.to_string(), owners, service, paths].map(Cell::plain));
     }
+
     let mut text = String::new();
     agents.print(&mut text, style);
     vips.print(&mut text, style);
@@ -105,6 +128,23 @@ pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_vip_shows_the_datapath_of_its_service() {
+        let vips = serde_json::json!([{ "address": "10.0.0.1", "owned": true, "held": true, "interface": "eth0" }]);
+        let services = serde_json::json!([{
+            "namespace": "default", "name": "web", "addresses": ["10.0.0.1"], "ports": [],
+            "policy": "Cluster", "pods": {}, "packets": 0, "troubles": [],
+        }]);
+        let status = Status {
+            vips: serde_json::from_value(vips).unwrap(),
+            services: serde_json::from_value(services).unwrap(),
+            ..Status::default()
+        };
+
+        let text = tables(&[("a".to_owned(), status)].into(), Style::default());
+        assert!(text.contains("DATAPATH") && text.contains("proxy"), "{text}");
+    }
 
     #[test]
     fn an_unready_agent_is_an_error() {
