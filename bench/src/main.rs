@@ -89,7 +89,7 @@ struct Arguments {
 }
 
 /// Section names, in execution order.
-const SECTIONS: [&str; 23] = [
+const SECTIONS: [&str; 24] = [
     "packets",
     "profile",
     "verifier",
@@ -103,6 +103,7 @@ const SECTIONS: [&str; 23] = [
     "services",
     "changes",
     "kubeProxy",
+    "datapaths",
     "scaling",
     "refusals",
     "egress",
@@ -116,12 +117,13 @@ const SECTIONS: [&str; 23] = [
 ];
 
 /// Slow sections, which run only when named.
-const LONG: [&str; 14] = [
+const LONG: [&str; 15] = [
     "egress",
     "failover",
     "services",
     "changes",
     "kubeProxy",
+    "datapaths",
     "scaling",
     "refusals",
     "routers",
@@ -187,7 +189,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 23] = [
+    let sections: [(&str, &dyn Fn() -> Section); 24] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -204,6 +206,11 @@ fn measure(arguments: &Arguments) {
             key: "kubeProxy",
             title: "nginx under wrk, beside kube-proxy".to_owned(),
             rows: reason(kube_proxy::speed(quick)),
+        }),
+        ("datapaths", &|| Section {
+            key: "datapaths",
+            title: "nginx under wrk, on both datapaths".to_owned(),
+            rows: reason(kube_proxy::datapaths(quick)),
         }),
         ("scaling", &|| Section {
             key: "scaling",

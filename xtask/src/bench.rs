@@ -40,12 +40,13 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 11] = [
+const WITH_KUBERNETES: [&str; 12] = [
     "--kubernetes",
     "changes",
     "egress",
     "idle",
     "kubeProxy",
+    "datapaths",
     "memory",
     "metallb",
     "refusals",

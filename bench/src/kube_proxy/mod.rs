@@ -51,6 +51,25 @@ pub(crate) fn speed(quick: bool) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// The speed of delivery through netfilter to a Pod on the owner, where delivery has its largest share of the work.
+pub(crate) fn datapaths(quick: bool) -> Result<Vec<Row>> {
+    let rounds = if quick { 1 } else { 9 };
+    let mut fast = Site::start(Balancer::KubeVip, 1)?;
+    let mut netfilter = Site::start(Balancer::KubeVip, 1)?;
+    for (site, path) in [(&mut fast, "fast"), (&mut netfilter, "netfilter")] {
+        site.add_pod("n1")?;
+        site.set_datapath(path)?;
+    }
+
+    let mut rows = Vec::new();
+    for (name, workload) in WORKLOADS {
+        let what = format!("{name}: netfilter ÷ fast");
+        progress(&what);
+        rows.push(Row::of(what, "×", &ratios(&netfilter, &fast, workload, rounds)?));
+    }
+    Ok(rows)
+}
+
 fn ratios(ours: &Site, theirs: &Site, workload: Workload, rounds: u32) -> Result<Samples> {
     let mut ratios = Samples::default();
     for round in 0..rounds {

@@ -51,6 +51,19 @@ impl Site {
         Ok(Self { servers: Vec::new(), _proxies, cluster })
     }
 
+    pub(super) fn set_datapath(&self, path: &str) -> Result<()> {
+        let change = json!({ "metadata": { "annotations": { "kube-vip.io/datapath": path } } });
+        self.cluster.admin.merge("/api/v1/namespaces/default/services/web", &change)?;
+
+        for agent in &self.cluster.agents {
+            eventually(TIMEOUT, "the new datapath", || {
+                ensure!(agent.status()?["kubernetes"]["datapaths"]["default/web"]["path"] == path);
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
     /// Limits what each node sends.
     pub(super) fn limit_links(&self, mbits: f64) -> Result<()> {
         for node in self.cluster.lab.nodes() {
