@@ -13,9 +13,12 @@
 //!
 //! Notifications ([`Kind::Hello`], [`Kind::Goodbye`] and [`Kind::Serves`]) reuse three fields. The nonce holds a
 //! token for the receiver to echo, and the digest echoes the receiver's token (0 for none). The age holds the flags
-//! [`REPORTED`], [`NEEDS_TUNNEL`] and [`REPLIES_BLOCKED`].
+//! [`REPORTED`], [`NEEDS_TUNNEL`], [`REPLIES_BLOCKED`] and [`NEEDS_SYMMETRIC_TCP`].
 //!
 //! A [`Kind::PathProbe`] carries the receiver's digest and is followed by the sender's address (4 or 16 bytes).
+//!
+//! A [`Kind::Question`] may also be the data of a TCP segment without options, sent to the same port. It then carries
+//! the receiver's digest. Its age holds the UDP port for the answer, or [`SEND_SYN_ACK`].
 
 /// The sender has results of path probes, so the other flags are valid.
 pub const REPORTED: u32 = 1;
@@ -23,6 +26,11 @@ pub const REPORTED: u32 = 1;
 pub const NEEDS_TUNNEL: u32 = 2;
 /// The network drops the sender's packets from a VIP.
 pub const REPLIES_BLOCKED: u32 = 4;
+/// The network drops the sender's TCP connections if their replies take another way. Valid without [`REPORTED`].
+pub const NEEDS_SYMMETRIC_TCP: u32 = 8;
+
+/// In place of a port, it asks for a SYN-ACK that leaves the receiver, but never reaches the sender.
+pub const SEND_SYN_ACK: u32 = 0;
 
 /// Message length in 32-bit words.
 pub const WORDS: usize = 8;

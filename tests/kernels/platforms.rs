@@ -1,8 +1,8 @@
 //! Kernels that lack a module or a privilege. Only node n1 is emulated.
 
 use std::fs;
-use std::io::ErrorKind;
-use std::net::{SocketAddr, UdpSocket};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -15,6 +15,56 @@ use lab::{
 use super::host::{MODULES, TIMEOUT, VM_TIMEOUT};
 
 const START: &str = "kube-vip start -c /config.yaml >/agent.log 2>&1 &";
+
+#[test]
+#[ignore = "takes minutes"]
+fn a_virtio_guest_gets_its_offloads_back_without_a_link_reset() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(2, 1)?.untouched())?;
+    let node = lab.host("n1");
+    let web = Balancer::new("web", Transport::Tcp, 80, backends([lab.host("n2")], BACKEND_PORT));
+    let config =
+        Config { remotes: Vec::new(), xdp_mode: "native", ..Config::of(&lab, node, &[web]) };
+
+    let mut machine = machine("6.12", &MODULES)?;
+    machine.file("/config.yaml", config.to_string().as_bytes());
+    let busybox = fetched("busybox-amd64")?.join("usr/bin/busybox");
+    let guest = Guest::boot_with_tap(machine, &busybox, &lab, node, "vnet_hdr=on")?;
+
+    let without_agent = frames_per_megabyte(&guest, &lab)?;
+    guest.shell(START)?;
+    expect_output(&guest, "cat /agent.log", "native XDP")?;
+    let with_xdp = frames_per_megabyte(&guest, &lab)?;
+
+    let resets = || guest.shell("cat /sys/class/net/eth0/carrier_changes");
+    let resets_before = resets()?;
+    guest.shell("kill -9 $(pidof kube-vip); sleep 2; sed -i s/native/auto/ /config.yaml")?;
+    guest.shell(START)?;
+    expect_output(&guest, "kube-vip status", "receive offloads")?;
+    let by_default = frames_per_megabyte(&guest, &lab)?;
+
+    println!("frames per MB: {without_agent} without agent, {with_xdp} native, {by_default} auto");
+    ensure!(4 * by_default < with_xdp, "the offloads are still off");
+    ensure!(resets()? == resets_before, "the link was reset");
+    Ok(())
+}
+
+/// Of an upload to the guest's own address.
+fn frames_per_megabyte(guest: &Guest, lab: &Lab) -> Result<usize> {
+    const MEGABYTES: usize = 10;
+    const COUNTER: &str = "cat /sys/class/net/eth0/statistics/rx_packets";
+
+    guest.shell("nc -l -p 9 -e dd of=/dev/null bs=64k 2>/dev/null & sleep 2")?;
+    let before: usize = guest.shell(COUNTER)?.parse()?;
+    lab.host("c1").in_net(|| {
+        let mut stream = TcpStream::connect((lab.host("n1").v4(), 9))?;
+        stream.write_all(&vec![0; MEGABYTES * 1_000_000])?;
+        stream.shutdown(Shutdown::Write)?;
+        Ok(stream.read_to_end(&mut Vec::new())?)
+    })?;
+
+    let after: usize = guest.shell(COUNTER)?.parse()?;
+    Ok((after - before) / MEGABYTES)
+}
 
 #[test]
 #[ignore = "takes minutes"]

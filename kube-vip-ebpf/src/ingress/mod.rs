@@ -92,6 +92,7 @@ pub mod second_chance;
 pub mod slow_path;
 mod source_ranges;
 pub mod stray;
+mod syn_ack;
 mod trace;
 pub(crate) mod transport;
 pub mod tunnel;

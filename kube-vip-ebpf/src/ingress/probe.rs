@@ -1,19 +1,20 @@
 //! Answers peers' liveness probes in the data plane, without involving the agent.
 //!
 //! A path probe has a foreign source address and may come out of a tunnel, so its answer goes to the peer that it
-//! names, by the next hop in `NODES`.
+//! names, by the next hop in `NODES`. A probe in a TCP segment is answered by UDP, so that no firewall sees a reply.
 
 use kube_vip_common::address::Address;
 use kube_vip_common::checksum::{self, Sum};
 use kube_vip_common::hash::HASH_VERSION;
 use kube_vip_common::node::LINKED;
-use kube_vip_common::probe::{Kind, Message, VERSION, WORDS};
+use kube_vip_common::probe::{Kind, Message, SEND_SYN_ACK, VERSION, WORDS};
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
+use network_types::tcp::TcpHdr;
 use network_types::udp::UdpHdr;
 
-use super::{Action, Verdict, forward, turn};
-use crate::family::{Family, Payload, protocol};
+use super::{Action, Verdict, forward, syn_ack, turn};
+use crate::family::{Family, protocol};
 use crate::frame::{Cursor, Word};
 use crate::hook::Hook;
 use crate::maps::{self, CLOCK, NODES, SETTINGS};
@@ -39,18 +40,30 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    let is_udp = F::payload(ctx, ip, &mut cursor) == Payload::Protocol(protocol::UDP);
     // Agents send no options and no extension headers.
-    if !is_udp || cursor.offset(ctx) != size_of::<EthHdr>() + size_of::<F::Header>() {
+    let number = F::bare(ip)?;
+    let is_tcp = number == protocol::TCP;
+
+    // TCP has its ports in the same place.
+    let mut udp = *cursor.take::<UdpHdr>()?;
+    if is_tcp {
+        cursor.skip(size_of::<TcpHdr>() - size_of::<UdpHdr>());
+    } else if number != protocol::UDP {
         return None;
     }
 
-    let udp = *cursor.take::<UdpHdr>()?;
     let request = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
     let own = F::destination(ip);
     let claimed = F::length(ip);
     let settings = SETTINGS.get(0)?;
     let clock = CLOCK.get(0)?;
+
+    if is_tcp {
+        if request.kind != Kind::Question || request.digest != settings.digest {
+            return None;
+        }
+        udp.src = (request.age as u16).to_be_bytes();
+    }
 
     let requester = match request.kind {
         Kind::Question => F::source(ip),
@@ -63,6 +76,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     };
 
     let peer = maps::peer_at(&F::address(requester))? & !LINKED;
+    if is_tcp && request.age == SEND_SYN_ACK {
+        return Some(Verdict::done(syn_ack::send_astray::<F>(packet).unwrap_or(Action::Drop)));
+    }
+
     let hop = match request.kind {
         Kind::PathProbe => Some(NODES.get(peer).map(F::hop).filter(|hop| hop.ifindex != 0)?),
         _ => None,

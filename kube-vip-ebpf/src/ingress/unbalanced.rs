@@ -41,12 +41,16 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
 
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     let mut is_direct = false;
+    let mut may_be_tcp_probe = false;
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
         payload.payload().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
     {
-        if vip.flags & OWN != 0 && transport.is_udp() && is_probe(transport.ports.destination) {
-            return Verdict::PROBE;
+        if vip.flags & OWN != 0 && is_probe(transport.ports.destination) {
+            if transport.is_udp() {
+                return Verdict::PROBE;
+            }
+            may_be_tcp_probe = true;
         }
         is_direct = vip.flags & SERVED != 0 && is_backend::<F>(ip, transport.ports.destination);
     }
@@ -62,7 +66,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     }
 
     if vip.flags & (VIRTUAL | GUARDED) == 0 {
-        return if is_direct { Verdict::DIRECT } else { Verdict::done(Action::Next) };
+        if is_direct {
+            return Verdict::DIRECT;
+        }
+        return if may_be_tcp_probe { Verdict::PROBE } else { Verdict::done(Action::Next) };
     }
     if payload.payload() == Payload::Protocol(F::ICMP)
         && let Some(action) = echo::handle::<F>(ctx, ethernet, ip, &mut cursor, vip)

@@ -3,6 +3,8 @@
 mod cluster_ip;
 mod endpoints;
 mod estimate;
+#[doc(hidden)]
+pub mod follow_pods;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 pub mod keepalived_vip;

@@ -10,6 +10,7 @@ use kube_vip_base::Symbol;
 
 use super::features::wireguard;
 use super::frontends::side_networks;
+use super::stateful::BlockedPeers;
 use super::vips::Vips;
 use super::{
     AlternatePath, Backend, ForwardingPath, HopKind, Node, NodePaths, nat, nodes, peers, seed,
@@ -18,8 +19,14 @@ use super::{
 use crate::config::{self, Forwarding, LoadBalancer, Peer};
 use crate::view::{Hop, Mac, View};
 
-/// Path cache key: whether IPv4, the VIP's interface, and whether the client IP must be preserved.
-type PathKey<'a> = (bool, Option<&'a String>, bool);
+/// What the paths of a Service port depend on.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PathKey<'a> {
+    v4: bool,
+    interface: Option<&'a String>,
+    preserves_client_ip: bool,
+    avoids_blocked_peers: bool,
+}
 
 /// The most nodes whose paths the frontends share.
 const MAX_SHARED_PATHS: usize = 64;
@@ -38,6 +45,7 @@ pub(super) struct Topology<'a> {
     pub(super) hosts: HashSet<IpAddr>,
     /// See [`side_networks::of`].
     pub(super) side_networks: Vec<(u32, IpNet)>,
+    pub(super) blocked_peers: BlockedPeers<'a>,
     /// Host ids by MAC address, computed lazily.
     by_mac: OnceCell<BTreeMap<Mac, String>>,
     /// For IPv6 and IPv4, computed lazily.
@@ -63,6 +71,7 @@ impl<'a> Topology<'a> {
             vips,
             hosts,
             side_networks: side_networks::of(view),
+            blocked_peers: BlockedPeers::of(view),
             by_mac: OnceCell::new(),
             is_cut_off: Default::default(),
             path_cache: RefCell::default(),
@@ -97,7 +106,12 @@ impl<'a> Topology<'a> {
             return self.paths_to_nodes(hosts, balancer, vip);
         }
 
-        let key = (vip.is_ipv4(), config.interface_of(&vip), nat::preserves_client_ip(balancer));
+        let key = PathKey {
+            v4: vip.is_ipv4(),
+            interface: config.interface_of(&vip),
+            preserves_client_ip: nat::preserves_client_ip(balancer),
+            avoids_blocked_peers: self.blocked_peers.affect(self.view, balancer),
+        };
         let mut cache = self.path_cache.borrow_mut();
         let paths =
             cache.entry(key).or_insert_with(|| self.paths_to_nodes(config.peers(), balancer, vip));
@@ -127,7 +141,7 @@ impl<'a> Topology<'a> {
             return ForwardingPath::Here;
         }
 
-        let Some(reason) = peers::unusable(self.view, self.seed, host, vip.is_ipv4()) else {
+        let Some(reason) = self.obstacle(balancer, host, vip.is_ipv4()) else {
             return self.to_peer(host, vip);
         };
 
@@ -135,6 +149,17 @@ impl<'a> Topology<'a> {
             return ForwardingPath::None(reason);
         }
         nat::path_to_pods(self.view, host, vip.is_ipv4()).unwrap_or(ForwardingPath::None(reason))
+    }
+
+    /// Why a port's packets cannot be forwarded to a peer's data plane.
+    pub(super) fn obstacle(
+        &self,
+        balancer: &LoadBalancer,
+        peer: &Peer,
+        v4: bool,
+    ) -> Option<String> {
+        peers::unusable_for(self.view, self.seed, balancer, peer, v4)
+            .or_else(|| self.blocked_peers.reason(self.view, balancer, peer, v4))
     }
 
     /// Determines a backend's host and forwarding path.
@@ -238,7 +263,8 @@ impl<'a> Topology<'a> {
             return excluded_by(method, "the peer can only be reached through a tunnel");
         }
 
-        let obstacle = peers::unusable_for(self.view, self.seed, balancer, peer, v4)
+        let obstacle = self
+            .obstacle(balancer, peer, v4)
             .or_else(|| peers::missing_frontend_error(self.view, balancer, peer, vip));
         if let Some(reason) = obstacle {
             return self.nat_fallback(balancer, backend).unwrap_or(ForwardingPath::None(reason));

@@ -7,7 +7,8 @@ use super::changes::Changes;
 use super::vips::Vips;
 use super::{
     BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, features,
-    frontends, mss, nodes, ownership, proxies, reply_devices, routes, seed, silent_hosts, uplinks,
+    frontends, mss, nodes, ownership, proxies, reply_devices, routes, seed, silent_hosts, stranded,
+    uplinks,
 };
 use crate::config::{ChangedPorts, Config, Election, ServicePorts};
 use crate::view::View;
@@ -124,6 +125,11 @@ fn routes_expire(view: &View) -> bool {
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
     let affects_features = features::ALL.iter().any(|feature| feature.lists_backends(view));
     if affects_features || routes::may_change(view, changed) {
+        return false;
+    }
+    if let Some(obstacles) = stranded::Obstacles::of(view)
+        && changed.iter().any(|(port, new)| obstacles.strand(&desired.dataplane, port, new))
+    {
         return false;
     }
     if !follow_frontends(view, desired, changed) {

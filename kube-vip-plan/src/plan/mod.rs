@@ -38,7 +38,9 @@ mod reporter;
 mod routes;
 mod seed;
 mod silent_hosts;
+mod stateful;
 mod statuses;
+mod stranded;
 #[cfg(test)]
 mod tests;
 mod uplinks;
@@ -63,6 +65,8 @@ pub use self::labels::service_labels;
 #[doc(hidden)]
 pub use self::move_costs::{MoveCost, MoveCosts, move_costs};
 pub use self::nat::forwarded;
+#[doc(hidden)]
+pub use self::nat::shares_sessions;
 pub use self::networks::BackendNetworks;
 #[doc(hidden)]
 pub use self::nodes::{have_next_hops, watched_peers};
@@ -80,8 +84,14 @@ pub use self::routes::{
 };
 pub use self::seed::from as seed;
 #[doc(hidden)]
+pub use self::stateful::{may_forward_tcp, path_degradation};
+#[doc(hidden)]
 pub use self::statuses::shared_address;
 pub use self::statuses::{Extras, Status};
+#[doc(hidden)]
+pub use self::stranded::{ports_for_election, stranded_services};
+#[doc(hidden)]
+pub use self::uplinks::NOT_BALANCING;
 pub use desired::{
     AlternatePath, Backend, Clients, DataPlane, Desired, ForwardingPath, Frontend, Grant,
     HeldAddress, HopKind, Mss, NetworkPlan, NextHop, Node, NodePaths, Pods, Proxy, Uplink,

@@ -5,11 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::backend_paths::Topology;
 use super::frontends::Frontends;
 use super::nodes::{mtu, primary_address, unresolved_error};
 use super::peers::unusable;
 use super::{ForwardingPath, HopKind, NextHop, nodes, uplinks};
-use crate::config::{Config, Forwarding, LoadBalancer, NatSource, Peer, is_link_local};
+use crate::config::{Affinity, Config, Forwarding, LoadBalancer, NatSource, Peer, is_link_local};
 use crate::view::{Hop, IpForwarding, Link, View};
 
 /// The key of the source addresses that open flows may use, whichever next hops are known.
@@ -24,6 +25,12 @@ pub(super) fn is_from_node(balancer: &LoadBalancer) -> bool {
 /// Whether the client IP must be preserved, which rules out NAT.
 pub(super) fn preserves_client_ip(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Nobody
+}
+
+/// Whether a client's session covers all ports of the Service. With policy Local and a Pod on each node, kube-proxy
+/// gives all of them to the owner's Pod, and protocols such as FTP depend on that.
+pub fn shares_sessions(balancer: &LoadBalancer) -> bool {
+    preserves_client_ip(balancer) && balancer.affinity == Affinity::ClientIp
 }
 
 /// The NAT path to a backend; `node` is its host, if known.
@@ -200,9 +207,9 @@ fn name(hop: &NextHop) -> String {
     format!(" {} on {}", hop.mac, hop.interface)
 }
 
-/// The NAT next hops in use, plus those to nodes without a usable agent, where Pods may start at any time. `digest`
-/// is this host's.
-pub(super) fn hops(frontends: &Frontends, view: &View, digest: u64) -> BTreeMap<String, NextHop> {
+/// The NAT next hops in use, plus those to nodes without a usable agent, where Pods may start at any time.
+pub(super) fn hops(frontends: &Frontends, topology: &Topology<'_>) -> BTreeMap<String, NextHop> {
+    let view = topology.view;
     let mut hops = Vec::new();
     for (address, backend) in frontends.values().flat_map(|frontend| &frontend.backends) {
         if matches!(backend.way, ForwardingPath::Nat(_))
@@ -215,9 +222,9 @@ pub(super) fn hops(frontends: &Frontends, view: &View, digest: u64) -> BTreeMap<
     if !view.ports.is_empty() {
         for peer in nodes::watched_peers(view) {
             for v4 in [true, false] {
-                if unusable(view, digest, peer, v4).is_some()
-                    && let Ok(hop) = hop_to_pods(view, peer, v4)
-                {
+                let needs_nat = unusable(view, topology.seed, peer, v4).is_some()
+                    || topology.blocked_peers.contains(&peer.id, v4);
+                if needs_nat && let Ok(hop) = hop_to_pods(view, peer, v4) {
                     hops.push(hop);
                 }
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::nodes::{link, link_addresses, primary_address};
 use super::{DataPlane, ForwardingPath, NextHop, nat, vips};
 use crate::config::{Forwarding, LoadBalancer, Peer, Protocol};
-use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, Probes, View};
+use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, ProbeReply, Probes, View};
 
 /// Maximum VIPs probed per IP family, separately for configured and Service VIPs.
 const MAX_VIPS: usize = 4;
@@ -46,7 +46,7 @@ impl Blockage {
         match self {
             Self::Replies => format!(
                 "the network drops packets that {id} sends from a VIP; allow the VIPs as source \
-                 addresses on its port"
+                 addresses on its port, and in security groups for the agents' UDP port"
             ),
             Self::Tunnel => format!(
                 "neither direct nor tunnelled packets reach {id}; allow IP protocol {protocol} \
@@ -71,6 +71,15 @@ pub(super) fn blockage(probes: &Probes, peer: &Peer, v4: bool) -> Option<Blockag
     } else {
         None
     }
+}
+
+/// Whether the network rules out even the tunnel to some peer.
+pub(super) fn is_any_blocked(probes: &Probes) -> bool {
+    probes.values().any(|probe| {
+        let Probe::Answered(ProbeReply { paths, .. }) = probe else { return false };
+        paths.tunnel == PathState::Blocked
+            || paths.report.is_some_and(|report| report.replies_blocked)
+    })
 }
 
 /// Describes the fallback path to a peer, if any, with cause and remedy.

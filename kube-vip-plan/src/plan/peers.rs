@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use kube_vip_common::hash::HASH_VERSION;
 
 use super::nodes::primary_address;
-use super::{DataPlane, HopKind, Node, nat, paths};
+use super::{DataPlane, HopKind, Node, paths};
 use crate::config::{Affinity, Config, LoadBalancer, Peer};
 use crate::view::{Probe, Probes, Served, Target, Targets, View};
 
@@ -79,10 +79,9 @@ pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Optio
 }
 
 /// Whether a port keeps using a data plane without an agent, for as long as this host knows which changes that has
-/// missed. The service proxy would give every client with session affinity a new Pod, and with policy Local it reaches
-/// no Pod on another node.
-pub(super) fn outlasts_agents(balancer: &LoadBalancer) -> bool {
-    balancer.affinity == Affinity::ClientIp || nat::preserves_client_ip(balancer)
+/// missed. The service proxy would hide the clients' addresses, and give those with session affinity a new Pod.
+fn outlasts_agents(view: &View, balancer: &LoadBalancer) -> bool {
+    balancer.affinity == Affinity::ClientIp || !view.config.load_balancers.contains(balancer)
 }
 
 /// Like [`unusable`], for one load balancer.
@@ -93,7 +92,7 @@ pub(super) fn unusable_for(
     peer: &Peer,
     v4: bool,
 ) -> Option<String> {
-    if !outlasts_agents(balancer) || !view.outdated_ports().contains_key(&peer.id) {
+    if !view.outdated_ports().contains_key(&peer.id) || !outlasts_agents(view, balancer) {
         return unusable(view, digest, peer, v4);
     }
 

@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use super::backend_paths::Topology;
 use super::frontends::side_networks;
-use super::{Desired, Frontend, peers};
+use super::stateful::BlockedPeers;
+use super::{Desired, Frontend, delivery, peers};
 use crate::config::{Config, LoadBalancer, TransportAddr};
 use crate::view::View;
+use crate::view::firewall::Rule;
 
 /// The previous plan and the view that it was computed from.
 #[derive(Clone, Copy)]
@@ -28,6 +30,7 @@ impl<'a> PreviousPlan<'a> {
             && dataplane.detours == *alternate_paths
             && has_same_observations(self.view, view)
             && side_networks::of(self.view) == topology.side_networks
+            && BlockedPeers::of(self.view) == topology.blocked_peers
             && peer_obstacles(self.view, seed) == peer_obstacles(view, seed)
     }
 
@@ -105,9 +108,17 @@ fn has_same_observations(old: &View, new: &View) -> bool {
         && old.silent_hosts() == new.silent_hosts()
         && old.outdated_ports() == new.outdated_ports()
         && old.proxy_ports() == new.proxy_ports()
+        && old.stateful_paths() == new.stateful_paths()
+        && delivery::requests(old) == delivery::requests(new)
+        && forward_filters(old).eq(forward_filters(new))
         && old.dead_links() == new.dead_links()
         && links(old) == links(new)
         && assigned_local_addresses(old) == assigned_local_addresses(new)
+}
+
+fn forward_filters(view: &View) -> impl Iterator<Item = &Rule> {
+    let rules = view.firewall().into_iter().flat_map(|firewall| &firewall.rules);
+    rules.filter(|rule| rule.filters_forwarded_clients())
 }
 
 /// For each peer and IP family, the reason if it is unusable.

@@ -33,11 +33,16 @@ pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
 /// The silent host of a backend, if this host has forwarded to it until then.
 pub(super) fn former_peer<'a>(
     topology: &Topology<'a>,
+    balancer: &LoadBalancer,
     backend: &Backend,
     vip: IpAddr,
 ) -> Option<(&'a Peer, Silence)> {
     let host = host_of(topology.view, backend)?;
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
+
+    if topology.blocked_peers.reason(topology.view, balancer, peer, vip.is_ipv4()).is_some() {
+        return None;
+    }
 
     let obstacle = peers::obstacle(topology.seed, &host.probes, peer, vip.is_ipv4());
     (host.had_data_plane() && obstacle.is_none()).then_some((peer, host.silence))
@@ -86,7 +91,7 @@ pub(super) fn restore_paths(
                 backend.weight = 0;
             }
         } else if is_direct
-            && let Some((peer, Silence::Brief)) = former_peer(topology, backend, vip)
+            && let Some((peer, Silence::Brief)) = former_peer(topology, balancer, backend, vip)
         {
             backend.way = topology.to_peer(peer, vip);
         } else if !has_other {

@@ -1,19 +1,26 @@
 //! Plans the uplinks, which get the balancer and the egress program.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::features::wireguard;
 use super::{Uplink, choose_hooks};
-use crate::config::{Config, XdpMode};
+use crate::config::{Config, Forwarding, XdpMode};
 use crate::view::{Link, Mac, View};
 
 /// Bridge ports that get a program. With the reply devices they must fit into `DEVICES`.
 const MAX_BRIDGE_PORTS: usize = 128;
 
+pub const NOT_BALANCING: &str = "this host balances nothing, so XDP would gain nothing";
+
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
     let names = config.interfaces().chain(wireguard::uplinks(view));
     let mut uplinks = choose_hooks(config.xdp_mode, names, &view.links);
+
+    if !forwards_packets(view) {
+        avoid_native(&mut uplinks);
+    }
 
     add_macvlan_vips(view, &mut uplinks);
     add_virtual_macs(config, &mut uplinks);
@@ -24,6 +31,21 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
         add_bridge_ports(view, &mut uplinks);
     }
     uplinks
+}
+
+fn forwards_packets(view: &View) -> bool {
+    let of_services = view.ports.values().map(Arc::as_ref);
+    let mut balancers = view.config.load_balancers.iter().chain(of_services);
+    view.expects_services() || balancers.any(|balancer| balancer.forwarding != Forwarding::Bypass)
+}
+
+/// A program that is already attached stays, because ice resets its link to detach one.
+fn avoid_native(uplinks: &mut BTreeMap<String, Uplink>) {
+    for uplink in uplinks.values_mut().filter(|uplink| uplink.xdp == XdpMode::Auto) {
+        uplink.xdp = XdpMode::Tc;
+        uplink.keeps_native = true;
+        uplink.reason = Some(NOT_BALANCING.to_owned());
+    }
 }
 
 /// Lists the VIPs of each macvlan that is stacked on another uplink.

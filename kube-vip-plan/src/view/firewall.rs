@@ -174,6 +174,19 @@ impl Rule {
         self.position.stage == Stage::BeforeNat || self.selector.reads_original
     }
 
+    /// Whether it may keep some of kube-proxy's clients from being forwarded.
+    pub(crate) fn filters_forwarded_clients(&self) -> bool {
+        let selector = &self.selector;
+        let selects_clients = match selector.action {
+            Action::Deny => selector.sources != Sources::All || selector.names_port(),
+            Action::Branch => selector.sources != Sources::All,
+            // An allow list, unless it only admits a network such as the Pods'.
+            Action::Accept => selector.sources != Sources::All && selector.names_port(),
+            _ => false,
+        };
+        selects_clients && self.position.stage == Stage::Forward && self.position.shortcut.is_none()
+    }
+
     /// Whether it drops all forwarded packets that neither kube-proxy nor another rule has accepted.
     pub fn closes_forwarding(&self) -> bool {
         self.position.shortcut == Some(Shortcut::ProxyMark)

@@ -7,6 +7,7 @@ pub mod firewall;
 mod paths;
 pub mod served;
 mod service_proxy;
+mod stateful_paths;
 mod transient;
 mod unreachable;
 
@@ -25,6 +26,8 @@ pub use self::egress::{Blocks, EgressPod, EgressPods, EgressPorts, PortClaim};
 pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 pub use self::served::Served;
 pub use self::service_proxy::ProxyPorts;
+#[doc(hidden)]
+pub use self::stateful_paths::{StatefulPaths, StatefulSides};
 pub use self::transient::{OutdatedPorts, Silence, SilentHost, SilentHosts};
 use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
 

@@ -11,7 +11,22 @@ pub type ProxyPorts = BTreeMap<TransportAddr, String>;
 #[derive(Debug, Default, PartialEq, Eq)]
 struct RedirectsPods(bool);
 
+#[derive(Debug, Default, PartialEq, Eq)]
+struct ExpectsServices(bool);
+
 impl View {
+    /// Whether this node will balance new Services, instead of leaving them all to the proxy.
+    pub(crate) fn expects_services(&self) -> bool {
+        self.config.features.data.get() == Some(&ExpectsServices(true))
+    }
+
+    #[doc(hidden)]
+    pub fn set_expects_services(&mut self, expects: bool) {
+        if expects != self.expects_services() {
+            self.set_observation(ExpectsServices(expects));
+        }
+    }
+
     pub fn proxy_ports(&self) -> &ProxyPorts {
         static NONE: ProxyPorts = ProxyPorts::new();
         self.config.features.data.get().unwrap_or(&NONE)

@@ -29,6 +29,7 @@ pub(super) const TABLE: &[(&str, Kind)] = &[
     ("egress-strict", Switch),
     ("failback-seconds", Text),
     ("flush-conntrack", Switch),
+    ("follow-pods", Switch),
     ("forcePerServiceElection", Switch),
     ("forwardUPNP", Switch),
     ("hwaddr", Text),

@@ -68,7 +68,7 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     let instance = instance::file_name(&manager.instance);
 
     let mut preload = tokio::select! {
-        preload = Preload::new(&instance) => preload,
+        preload = Preload::new(&instance, &manager) => preload,
         _ = signals.end() => return Ok(()),
     };
 

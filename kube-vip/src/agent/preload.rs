@@ -8,8 +8,9 @@ use tracing::{info, warn};
 
 use crate::config::{Limits, XdpMode};
 use crate::drivers::dataplane::{Hook, PreloadTask, PreloadedPrograms};
-use crate::linux::run_dir;
+use crate::linux::{offloads, run_dir};
 use crate::plan::choose_hooks;
+use crate::settings::Manager;
 use crate::sources::links::{self, Links};
 use crate::status::{InstanceLock, LockError};
 
@@ -27,12 +28,17 @@ pub(super) struct Preload {
 impl Preload {
     /// Waits for the instance lock. A replacement Pod may start before the old one exits, and
     /// failing would put it into the kubelet's restart backoff for minutes.
-    pub(super) async fn new(instance: &str) -> Self {
+    pub(super) async fn new(instance: &str, manager: &Manager) -> Self {
         let lock = wait_for_lock(&run_dir(), instance).await;
+
+        let control_plane = manager.control_plane.as_ref();
+        let balances = balances_services(manager)
+            || control_plane.is_some_and(|plane| plane.balancer.is_some());
 
         // The uplink is not known yet.
         let links = links::snapshot().await.unwrap_or_default();
-        let mut hooks = links.keys().map(|name| likely_hook(XdpMode::Auto, [name], &links));
+        let mut hooks =
+            links.keys().map(|name| likely_hook(XdpMode::Auto, balances, [name], &links));
         let hook = hooks.find(|hook| *hook == Hook::Xdp).unwrap_or(Hook::Tc);
 
         let pending = lock.is_some().then(|| (instance.to_owned(), hook));
@@ -68,13 +74,21 @@ impl Preload {
     }
 }
 
+pub(super) fn balances_services(manager: &Manager) -> bool {
+    manager.services.as_ref().is_some_and(|services| !services.announce_only)
+}
+
 /// The hook that these uplinks will use, unless attaching fails.
 pub(super) fn likely_hook<'a>(
     mode: XdpMode,
+    balances: bool,
     uplinks: impl IntoIterator<Item = &'a String>,
     links: &Links,
 ) -> Hook {
-    let is_tc = choose_hooks(mode, uplinks, links).values().all(|hooks| hooks.xdp == XdpMode::Tc);
+    let is_tc = choose_hooks(mode, uplinks, links).iter().all(|(name, uplink)| match uplink.xdp {
+        XdpMode::Auto => !balances || offloads::are_lost_under_xdp(name),
+        mode => mode == XdpMode::Tc,
+    });
     if is_tc { Hook::Tc } else { Hook::Xdp }
 }
 

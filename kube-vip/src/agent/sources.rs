@@ -21,10 +21,11 @@ use crate::sources::health::saved::{SavedVerdicts, Verdicts};
 use crate::sources::health::{Checks, Healths};
 use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
+use crate::sources::probes::saved::SavedPaths;
 use crate::sources::probes::{self, Notifier};
 use crate::sources::service_proxy;
 use crate::view::firewall::Firewall;
-use crate::view::{DeadLinks, Hop, Probe, Probes, Targets, View};
+use crate::view::{DeadLinks, Hop, Probe, Probes, StatefulPaths, Targets, View};
 
 /// Time allowed for the kernel to resolve reachable peers.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -41,6 +42,10 @@ pub(super) struct Sources {
     pub(super) hops: watch::Receiver<Hops>,
     destinations: watch::Sender<BTreeSet<IpAddr>>,
     pub(super) probes: watch::Receiver<Probes>,
+    pub(super) stateful_paths: watch::Receiver<StatefulPaths>,
+    saved_paths: SavedPaths,
+    /// Paths are tested before the first Service needs them.
+    pub(super) expects_services: bool,
     targets: watch::Sender<Targets>,
     pub(super) detector: probes::Inputs,
     pub(super) notifier: Notifier,
@@ -75,8 +80,12 @@ impl Sources {
         let balanced = watch::Sender::default();
 
         let targets = watch::Sender::default();
-        let detector = probes::Inputs::new(targets.subscribe());
+        let saved_paths = SavedPaths::read(&config.instance);
+        let mut detector = probes::Inputs::new(targets.subscribe());
+        detector.inherited.clone_from(saved_paths.blockages());
+
         let results = probes::Results::default();
+        let stateful_paths = results.stateful_paths.subscribe();
         let liveness = results.liveness.subscribe();
         let down = results.down.subscribe();
 
@@ -93,6 +102,9 @@ impl Sources {
             dead_links: watch::Sender::default().subscribe(),
             destinations,
             probes,
+            stateful_paths,
+            saved_paths,
+            expects_services: false,
             targets,
             detector,
             notifier,
@@ -148,6 +160,11 @@ impl Sources {
             targets.from.clone_from(&config.local_peer.addresses);
             targets.port = port;
         }
+
+        let may_forward = self.expects_services
+            || plan::may_forward_tcp(config)
+            || (!config.services.is_empty() && !targets.paths.is_empty());
+        update(&self.detector.tests_tcp, may_forward && config.wireguard.is_none());
         update(&self.targets, targets);
     }
 
@@ -257,6 +274,7 @@ impl Sources {
 
     pub(super) fn save_verdicts(&mut self) {
         self.saved_verdicts.update(&self.health.borrow());
+        self.saved_paths.update(&self.probes.borrow(), &self.stateful_paths.borrow());
     }
 
     /// Waits a moment for the next hops to these peers.
@@ -273,6 +291,7 @@ impl Sources {
             Ok(()) = self.links.changed() => {}
             Ok(()) = self.hops.changed() => {}
             Ok(()) = self.probes.changed() => {}
+            Ok(()) = self.stateful_paths.changed() => {}
             Ok(()) = self.down.changed() => {}
             Ok(()) = self.dead_links.changed() => {}
             Ok(()) = self.health.changed() => {}
@@ -290,6 +309,7 @@ impl Sources {
         self.links.mark_unchanged();
         self.hops.mark_unchanged();
         self.probes.mark_unchanged();
+        self.stateful_paths.mark_unchanged();
         self.health.mark_unchanged();
         self.has_service_proxy.mark_unchanged();
         self.firewall.mark_unchanged();

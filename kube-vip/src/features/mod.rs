@@ -4,6 +4,7 @@ mod datapath;
 pub mod dhcp;
 pub mod egress;
 mod events;
+mod follow_pods;
 mod interface;
 pub mod mirror;
 mod pod_redirects;

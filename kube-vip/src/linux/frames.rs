@@ -26,6 +26,7 @@ pub(crate) const UDP: u8 = 17;
 /// TCP flags.
 pub(crate) const SYN: u8 = 2;
 pub(crate) const RST: u8 = 4;
+pub(crate) const ACK: u8 = 16;
 
 /// The frames of one announcement: a neighbour advertisement, or both forms of gratuitous ARP, because some devices
 /// accept only one of them.
@@ -211,17 +212,39 @@ pub(crate) fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     [&header[..], &checksum::udp(sum).to_ne_bytes(), payload].concat()
 }
 
-/// Builds a TCP segment without options or data (RFC 9293 §3.1).
+#[derive(Clone, Copy)]
+pub(crate) struct TcpHeader {
+    pub(crate) sequence: u32,
+    pub(crate) acknowledgement: u32,
+    pub(crate) flags: u8,
+}
+
+/// Builds a TCP segment without options or data.
 pub(crate) fn tcp(from: SocketAddr, to: SocketAddr, sequence: u32, flags: u8) -> Vec<u8> {
-    const LENGTH: u8 = 20;
-    let mut header = [from.port(), to.port()].map(u16::to_be_bytes).concat();
-    header.put_u32(sequence);
-    header.put_u32(0);
-    header.put_slice(&[(LENGTH / 4) << 4, flags, 0xff, 0xff]);
-    let pseudo = [0, TCP, 0, LENGTH];
-    header.put_u16_ne(internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &header]));
-    header.put_u16(0);
-    header
+    tcp_with_data(from, to, TcpHeader { sequence, acknowledgement: 0, flags }, &[])
+}
+
+/// Builds a TCP segment without options (RFC 9293 §3.1).
+pub(crate) fn tcp_with_data(
+    from: SocketAddr,
+    to: SocketAddr,
+    header: TcpHeader,
+    data: &[u8],
+) -> Vec<u8> {
+    const WORDS: u8 = 5;
+    let mut segment = [from.port(), to.port()].map(u16::to_be_bytes).concat();
+    segment.put_u32(header.sequence);
+    segment.put_u32(header.acknowledgement);
+    segment.put_slice(&[WORDS << 4, header.flags, 0xff, 0xff]);
+
+    let length = u16::from(WORDS) * 4 + data.len() as u16;
+    let pseudo = [[0, TCP], length.to_be_bytes()].concat();
+    let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &segment, data]);
+
+    segment.put_u16_ne(sum);
+    segment.put_u16(0);
+    segment.put_slice(data);
+    segment
 }
 
 pub(crate) fn octets(address: IpAddr) -> Vec<u8> {

@@ -24,6 +24,23 @@ pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
     std::iter::once(device.to_owned()).chain(lower.flatten()).collect()
 }
 
+/// Whether an XDP program would turn off the hypervisor's offloads for all that the device receives. `ethtool -k` does
+/// not show that (Linux drivers/net/virtio_net.c, `virtnet_clear_guest_offloads`).
+pub(crate) fn are_lost_under_xdp(device: &str) -> bool {
+    /// `VIRTIO_NET_F_GUEST_CSUM`, which all other receive offloads require (virtio 1.2 §5.1.3.1).
+    const GUEST_CSUM: usize = 1;
+
+    with_lower_devices(device).iter().any(|name| {
+        let device = Path::new("/sys/class/net").join(name).join("device");
+        let is_virtio =
+            fs::read_link(device.join("driver")).is_ok_and(|driver| driver.ends_with("virtio_net"));
+
+        // One digit for each negotiated feature.
+        let features = fs::read(device.join("features")).unwrap_or_default();
+        is_virtio && features.get(GUEST_CSUM) != Some(&b'0')
+    })
+}
+
 pub(crate) fn is_on(device: &str, feature: &str) -> io::Result<bool> {
     let (bit, blocks) = locate(device, feature)?;
     // A block has the words `available`, `requested`, `active` and `never_changed`.

@@ -28,7 +28,19 @@ pub struct Guest {
 
 impl Guest {
     /// Boots `machine` with a static `busybox`, and gives it the name, bridge port and addresses of `host`.
-    pub fn boot(mut machine: Machine, busybox: &Path, lab: &Lab, host: &Host) -> Result<Self> {
+    pub fn boot(machine: Machine, busybox: &Path, lab: &Lab, host: &Host) -> Result<Self> {
+        // Without the virtio header there are no offloads, which would rule out native XDP.
+        Self::boot_with_tap(machine, busybox, lab, host, "vnet_hdr=off")
+    }
+
+    /// Like [`Self::boot`], with these options of qemu's tap device.
+    pub fn boot_with_tap(
+        mut machine: Machine,
+        busybox: &Path,
+        lab: &Lab,
+        host: &Host,
+        options: &str,
+    ) -> Result<Self> {
         let (name, mac, v4, v6) = (host.name(), host.mac(), host.v4(), host.v6());
         lab.wire().shell(&format!(
             "ip link del {name}; ip tuntap add {name} mode tap; ip link set {name} master br0 up"
@@ -36,8 +48,7 @@ impl Guest {
         let shell = fs::read(busybox).with_context(|| busybox.display().to_string())?;
         machine.file("/bin/busybox", &shell);
         machine.file(PROGRAM, INIT.as_bytes());
-        // Without the virtio header there are no offloads, which would rule out native XDP.
-        let tap = format!("tap,id=lab,ifname={name},script=no,downscript=no,vnet_hdr=off");
+        let tap = format!("tap,id=lab,ifname={name},script=no,downscript=no,{options}");
         let card = format!("virtio-net-pci,netdev=lab,mac={mac},romfile=");
         machine.hardware(&["-netdev", &tap, "-device", &card]);
 

@@ -165,6 +165,64 @@ fn a_path_degrades_step_by_step_and_recovers() -> Result<()> {
 }
 
 #[test]
+fn stateful_firewalls_get_nat_only_where_connections_would_fail() -> Result<()> {
+    let lab = Lab::bridge(2, 1)?;
+    let hypervisors = lab.hypervisors()?;
+    let balancers = web(&lab);
+    Cluster::start(lab, &balancers)?.explain(|cluster| {
+        let await_firewall = |agent: &mut Agent, host: &str| {
+            let cause = format!("a stateful firewall in front of {host}");
+            agent.wait_until(&cause, |status| {
+                status["peers"].to_string().matches(&cause).count() == 2
+            })
+        };
+        await_firewall(cluster.agents.on("n1"), "n1")?;
+        expect_served(cluster, &["n1", "n2"], false)?;
+        let mut held = connections_to(cluster, "n2")?;
+
+        // On the direct path, the backend's firewall sees both directions.
+        hypervisors[0].set_filtering(false)?;
+        await_path(cluster.agents.on("n1"), &["n2"], "link")?;
+        expect_served(cluster, &["n1", "n2"], true)?;
+
+        // Through a tunnel, the backend's firewall misses the SYN.
+        secure_port(&cluster.lab, "n1", &VIPS)?;
+        await_firewall(cluster.agents.on("n1"), "n2")?;
+        expect_served(cluster, &["n1", "n2"], false)?;
+
+        cluster.agents.on("n1").process().kill()?;
+        cluster.agents.on("n1").restart()?;
+        cluster.agents.on("n1").wait_ready()?;
+        expect_served(cluster, &["n1", "n2"], false)?;
+        held.iter_mut().try_for_each(|connection| connection.echo("after all changes"))
+    })
+}
+
+#[test]
+fn one_stateful_firewall_for_all_hosts_degrades_nothing() -> Result<()> {
+    const INVALID: &str = "table inet shared { chain forward { \
+                           type filter hook forward priority 0; ct state invalid counter drop; }; }";
+
+    let lab = Lab::native(2, 1)?;
+    lab.wire().sysctl(&[
+        ("net.bridge.bridge-nf-call-iptables", "1"),
+        ("net.bridge.bridge-nf-call-ip6tables", "1"),
+    ])?;
+    lab.wire().run(&["nft", INVALID])?;
+
+    let balancers = web(&lab);
+    Cluster::start(lab, &balancers)?.explain(|cluster| {
+        await_path(cluster.agents.on("n1"), &["n2"], "link")?;
+        expect_served(cluster, &["n1", "n2"], true)?;
+
+        let rules = cluster.lab.wire().shell("nft list table inet shared")?;
+        ensure!(!rules.contains("packets 0 "), "the firewall has met no probe");
+        ensure!(!cluster.agents.logs().contains("stateful"), "a path was degraded");
+        Ok(())
+    })
+}
+
+#[test]
 fn firewalls_rp_filter_and_a_frozen_agent_degrade_nothing() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     for node in lab.nodes() {

@@ -11,7 +11,7 @@ use super::{
     COUNT, TIMEOUT, VIP4, VIP6, annotate, expect_path, expect_served, on_all_nodes, serve,
 };
 
-fn open(cluster: &Services) -> Result<Vec<Connection>> {
+pub(super) fn open(cluster: &Services) -> Result<Vec<Connection>> {
     let mut connections = Vec::new();
     for vip in [VIP4, VIP6] {
         let report = cluster.client.connect(Burst::new((vip, 80), COUNT).hold())?;
@@ -21,7 +21,7 @@ fn open(cluster: &Services) -> Result<Vec<Connection>> {
     Ok(connections)
 }
 
-fn expect_open(connections: &mut [Connection]) -> Result<()> {
+pub(super) fn expect_open(connections: &mut [Connection]) -> Result<()> {
     for connection in connections {
         connection.upload(20_000)?;
         connection.download(20_000)?;

@@ -2,6 +2,8 @@
 
 mod delivery;
 mod generated;
+mod hypervisors;
+mod networks;
 mod rules;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -33,6 +35,24 @@ fn rules_keep_their_effect() -> Result<()> {
         ("Cilium's deny list", rules::deny_list_of_cilium),
         ("a full queue", rules::full_queue),
         ("generated rulesets", |cluster| generated::compare(cluster, 6)),
+    ])
+}
+
+#[test]
+fn services_work_behind_hypervisors_and_in_other_networks() -> Result<()> {
+    let lab = two_nodes()?;
+    let hypervisors = lab.hypervisors()?;
+    let (mut cluster, _proxies) = start_in(lab, &[])?;
+
+    let result = hypervisors::check(&mut cluster, &hypervisors);
+    result.map_err(|error| cluster.explanation(&error))?;
+    cluster.clear()?;
+
+    cluster.cases(&[
+        ("a node without a route to the clients", networks::missing_route),
+        ("a fabric that learns from packets", networks::learning_fabric),
+        ("a session on several ports", networks::session_on_several_ports),
+        ("an absent standby", networks::absent_standby),
     ])
 }
 
@@ -71,9 +91,16 @@ fn check_delivery(settings: &[(&str, &str)]) -> Result<()> {
     ])
 }
 
-/// Two nodes with kube-proxy in its default mode.
+fn two_nodes() -> Result<Lab> {
+    Lab::new(&Topology::bridge(2, 1)?.and("x1")?)
+}
+
 fn start(settings: &[(&str, &str)]) -> Result<(Services, Vec<Process>)> {
-    let lab = Lab::new(&Topology::bridge(2, 1)?.and("x1")?)?;
+    start_in(two_nodes()?, settings)
+}
+
+/// With kube-proxy in its default mode.
+fn start_in(lab: Lab, settings: &[(&str, &str)]) -> Result<(Services, Vec<Process>)> {
     let settings = [settings, &[("vip_keeponexit", "true")]].concat();
     let cluster = Services::launch(lab, &settings, |launch| launch)?;
     cluster.lab.host("c1").shell(&format!(
@@ -101,10 +128,31 @@ fn serve(cluster: &mut Services, nodes: &[&str]) -> Result<()> {
         cluster.run_pod(node, "web")?;
     }
 
-    let addresses = format!("annotations: {{kube-vip.io/loadbalancerIPs: '{VIP4},{VIP6}'}}");
-    cluster.serve("web", "web", &addresses)?;
+    cluster.serve("web", "web", &addresses())?;
     cluster.expect_all_pods(VIP4)?;
     cluster.expect_all_pods(VIP6)
+}
+
+fn addresses() -> String {
+    format!("annotations: {{kube-vip.io/loadbalancerIPs: '{VIP4},{VIP6}'}}")
+}
+
+/// The holder of the shared Lease, and the other node.
+fn owner_and_standby(cluster: &Services) -> Result<[&'static str; 2]> {
+    let owner = eventually(TIMEOUT, "an owner", || {
+        cluster.server.holder("plndr-svcs-lock")?.context("no holder")
+    })?;
+    Ok(if owner == "n1" { ["n1", "n2"] } else { ["n2", "n1"] })
+}
+
+/// Waits until kube-proxy has rules for the Pods behind both addresses, without sending a client.
+fn await_kube_proxy(cluster: &Services) -> Result<()> {
+    let rules = format!(
+        "iptables -t nat -S KUBE-SERVICES | grep {VIP4} && ip6tables -t nat -S KUBE-SERVICES | grep {VIP6}"
+    );
+    eventually(TIMEOUT, "the Service's rules", || on_all_nodes(cluster, &rules))?;
+    cluster.expect_owner(&VIP4.to_string())?;
+    cluster.expect_owner(&VIP6.to_string())
 }
 
 fn annotate(cluster: &Services, name: &str, value: &str) -> Result<()> {

@@ -72,7 +72,7 @@ impl DeliveryPolicy {
 
         let mut policy = Self {
             setting: view.datapath(),
-            requests: view.config.features.data.get().cloned().unwrap_or_default(),
+            requests: requests(view).cloned().unwrap_or_default(),
             ..Self::default()
         };
         if let Some(firewall) = view.firewall() {
@@ -157,6 +157,17 @@ impl DeliveryPolicy {
         }
         routes
     }
+}
+
+/// The datapath that the user has chosen for the port with this name.
+pub(super) fn requested(view: &View, port_name: &str) -> Datapath {
+    let service = port_name.split(':').next().unwrap_or_default();
+    let annotated = requests(view).and_then(|Requests(all)| all.get(service));
+    annotated.copied().unwrap_or(view.datapath())
+}
+
+pub(super) fn requests(view: &View) -> Option<&Requests> {
+    view.config.features.data.get()
 }
 
 /// `NAMESPACE/NAME`; `None` for the control plane.

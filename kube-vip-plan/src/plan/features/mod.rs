@@ -31,7 +31,7 @@ macro_rules! all_features {
     ($register:ident) => {
         $register! {
             planned: [sublinks, wireguard, mirror, egress, dhcp, upnp, datapath],
-            others: [pools, vip_routes, slow_start, pod_redirects]
+            others: [pools, vip_routes, slow_start, pod_redirects, follow_pods]
         }
     };
 }

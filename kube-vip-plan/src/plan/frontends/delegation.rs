@@ -9,10 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use super::side_networks;
+use kube_vip_config::settings::Datapath;
+
+use super::{backends_for, side_networks};
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
-use crate::plan::delivery::CALICO_EBPF_DEVICE;
+use crate::plan::delivery::{self, CALICO_EBPF_DEVICE};
 use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
 use crate::view::{Hop, Probe, Silence, View};
 
@@ -32,7 +34,7 @@ pub(super) fn apply(
     if !view.has_service_proxy {
         return;
     }
-    let Some(reason) = missing_path_reason(topology, balancer, frontend) else { return };
+    let Some(reason) = missing_path_reason(topology, balancer, vip, frontend) else { return };
     if !bypass_dead_pods(topology, balancer, frontend) {
         delegate(view, balancer, vip, frontend, reason);
     }
@@ -75,7 +77,39 @@ fn unconditional_reason(
         );
     }
     if topology.view.has_service_proxy && !nat::preserves_client_ip(balancer) {
-        return side_networks::missing_on_peer(topology, vip, frontend);
+        return side_networks::missing_on_peer(topology, vip, frontend)
+            .or_else(|| skipped_forward_rule(topology, balancer, vip));
+    }
+    None
+}
+
+/// A Pod in another node's host network is behind no forward chain there. kube-proxy passes this node's.
+fn skipped_forward_rule(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+) -> Option<String> {
+    let view = topology.view;
+    let firewall = view.firewall().filter(|firewall| !firewall.rules.is_empty())?;
+    if delivery::requested(view, &balancer.name) == Datapath::Fast {
+        return None;
+    }
+
+    for pod in backends_for(balancer, vip) {
+        if view.is_local_pod(pod) || !topology.hosts.contains(&pod.address) {
+            continue;
+        }
+
+        let destination = (pod.address, pod.port, balancer.protocol);
+        let frontend = (vip, balancer.port, balancer.protocol);
+        for rule in firewall.rules.iter().filter(|rule| rule.filters_forwarded_clients()) {
+            if rule.matches(if rule.sees_vip() { &frontend } else { &destination }) {
+                return Some(format!(
+                    "chain `{}` would not see the clients of {}, which is in the host's network",
+                    rule.chain, pod.address
+                ));
+            }
+        }
     }
     None
 }
@@ -176,6 +210,7 @@ fn has_lost_programs(view: &View, peer: &Peer) -> bool {
 fn missing_path_reason(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
+    vip: IpAddr,
     frontend: &Frontend,
 ) -> Option<String> {
     let backends = frontend.served_by();
@@ -191,22 +226,29 @@ fn missing_path_reason(
 
     for (address, backend) in ready {
         let address = address.ip();
-        if has_path(backend) || is_on_silent_peer(topology, address, backend) {
+        if has_path(backend) || is_on_silent_peer(topology, balancer, address, backend) {
             continue;
         }
         if reaches_any && is_offline(topology.view, address, backend) {
             continue;
         }
 
-        let cause = missing_path_cause(topology, address, backend);
+        let cause = missing_path_cause(topology, balancer, vip, backend);
         return Some(format!("no direct path to endpoint {address}: {cause}"));
     }
     None
 }
 
-fn missing_path_cause(topology: &Topology<'_>, address: IpAddr, backend: &Backend) -> String {
+fn missing_path_cause(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+    backend: &Backend,
+) -> String {
     if let Some(peer) = node_of(topology.view, backend)
-        && let Some(cause) = peers::unusable(topology.view, topology.seed, peer, address.is_ipv4())
+        && let Some(cause) = topology
+            .obstacle(balancer, peer, vip.is_ipv4())
+            .or_else(|| peers::missing_frontend_error(topology.view, balancer, peer, vip))
     {
         return cause;
     }
@@ -218,8 +260,13 @@ fn missing_path_cause(topology: &Topology<'_>, address: IpAddr, backend: &Backen
 }
 
 /// The proxy cannot reach a silent peer either, and would keep its clients from being reset.
-fn is_on_silent_peer(topology: &Topology<'_>, address: IpAddr, backend: &Backend) -> bool {
-    let peer = silent_hosts::former_peer(topology, backend, address);
+fn is_on_silent_peer(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    address: IpAddr,
+    backend: &Backend,
+) -> bool {
+    let peer = silent_hosts::former_peer(topology, balancer, backend, address);
     peer.is_some_and(|(_, silence)| silence != Silence::Rebooted)
 }
 

@@ -18,7 +18,7 @@ use super::changes::Changes;
 use super::vips::{Vips, host_addresses, is_owned};
 use super::{
     Backend, DataPlane, ForwardingPath, Frontend, NextHop, NodePaths, Pods, PreviousPlan, backups,
-    checks, nat, peers, silent_hosts,
+    checks, nat, silent_hosts,
 };
 use crate::config::{self, AllDown, Config, Forwarding, LoadBalancer, NoBackend, TransportAddr};
 use crate::view::{Health, View};
@@ -66,7 +66,7 @@ pub(super) fn plan(
     };
     frontends.extend(of_config(topology));
 
-    let hops = nat::hops(&frontends, view, topology.seed);
+    let hops = nat::hops(&frontends, topology);
     (frontends, hops)
 }
 
@@ -137,11 +137,7 @@ fn replan(
         frontends.set(port, new.cloned());
     }
 
-    let hops = if has_same_hops {
-        hops.clone()
-    } else {
-        nat::hops(&frontends, topology.view, topology.seed)
-    };
+    let hops = if has_same_hops { hops.clone() } else { nat::hops(&frontends, topology) };
     (frontends, hops)
 }
 
@@ -341,10 +337,7 @@ fn uses_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
         && !nat::is_from_node(balancer);
 
     let port = port_on(balancer, vip);
-    let has_own_paths = view
-        .outdated_ports()
-        .values()
-        .any(|ports| ports.contains(&port) || peers::outlasts_agents(balancer));
+    let has_own_paths = view.outdated_ports().values().any(|ports| ports.contains(&port));
 
     is_plain && !has_own_paths
 }

@@ -65,3 +65,21 @@ fn only_hosts_that_reply_from_a_vip_probe_from_it() {
     Arc::make_mut(&mut follower.config).load_balancers[0].forwarding = Forwarding::Masquerade;
     assert_eq!(vips(&follower), None);
 }
+
+#[test]
+fn only_a_host_that_balances_attaches_native_xdp() {
+    let mut view = view(1, &[1, 2], &[(1, 80)], true);
+    Arc::make_mut(&mut view.config).xdp_mode = config::XdpMode::Auto;
+    for link in view.links.values_mut() {
+        link.kind.clear();
+        link.driver = "ice".to_owned();
+    }
+    assert_eq!(plan(&view).dataplane.uplinks["eth0"].xdp, config::XdpMode::Auto);
+
+    Arc::make_mut(&mut view.config).load_balancers.clear();
+    let uplink = &plan(&view).dataplane.uplinks["eth0"];
+    assert!(uplink.xdp == config::XdpMode::Tc && uplink.keeps_native, "{uplink:?}");
+
+    view.set_expects_services(true);
+    assert_eq!(plan(&view).dataplane.uplinks["eth0"].xdp, config::XdpMode::Auto);
+}

@@ -1,7 +1,6 @@
 //! Finds the Service ports that have changed on a peer since its agent stopped. Performs no I/O.
 //!
-//! That peer's data plane delivers to Pods that are gone, and not to new ones. For all other ports it is used for 30 s,
-//! which covers a restart, and with session affinity or policy Local for longer.
+//! That peer's data plane delivers to Pods that are gone, and not to new ones. All other ports keep using it.
 //!
 //! An agent confirms the changes that it has applied with a digest of its endpoints. If that matches none of this
 //! host's, or it is an earlier release, a change counts as applied once the agent has outlived it.

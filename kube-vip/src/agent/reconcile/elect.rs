@@ -65,7 +65,7 @@ impl Agent {
         peers.retain(|name| !verdicts.faulty_nodes.contains_key(name));
 
         self.election.set_placement(Placement {
-            ports: view.ports.clone(),
+            ports: plan::ports_for_election(view),
             peers,
             forwards: state.has_programs(),
         });

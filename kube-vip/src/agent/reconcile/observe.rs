@@ -122,6 +122,7 @@ impl Agent {
             Phase::Leaving => state.view.probes.clone(),
             Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
         };
+        view.set_stateful_paths(&self.sources.stateful_paths.borrow());
         view.health.clone_from(&self.sources.health.borrow());
         view.set_unreachable(&self.sources.checks.unreachable());
         view.has_service_proxy = *self.sources.has_service_proxy.borrow();
@@ -129,6 +130,7 @@ impl Agent {
         view.drained = should_withdraw_routes(state);
 
         if let Some(cluster) = &state.cluster {
+            view.set_expects_services(self.sources.expects_services);
             view.set_redirects_pods(cluster.options.redirects_pods);
             view.set_datapath(cluster.options.datapath);
             view.set_firewall(&self.sources.firewall_rules.borrow());

@@ -49,7 +49,8 @@ impl FencedHost {
             drop(preloaded);
             Driver::without_ebpf(&config.instance, reason)
         } else {
-            let hook = likely_hook(config.xdp_mode, config.interfaces(), links);
+            let balances = !config.load_balancers.is_empty() || !config.services.is_empty();
+            let hook = likely_hook(config.xdp_mode, balances, config.interfaces(), links);
             Driver::open_for(hook, &config.instance, &config.limits, preloaded)
         };
         let mut dataplane = Rollback::new(driver, &config.vips, links);

@@ -27,7 +27,7 @@ use super::kubernetes::{Cluster, saved};
 use super::local_connections::LocalConnections;
 use super::main_loop::Events;
 use super::peers::{self, PeerVerdicts};
-use super::preload::Preload;
+use super::preload::{self, Preload};
 use super::reconcile::Planner;
 use super::rollback::RunDir;
 use super::signals::Signals;
@@ -220,6 +220,8 @@ async fn start_sources(
     is_inherited: bool,
 ) -> anyhow::Result<Sources> {
     let mut sources = Sources::start(&view.config, &view.ports).await?;
+    sources.expects_services =
+        cluster.is_some_and(|cluster| preload::balances_services(&cluster.manager));
 
     // A plain host keeps the fast path, for which its rules were written.
     let balances_in_cluster = cluster.is_some_and(|Cluster { manager, .. }| {

@@ -53,7 +53,8 @@ fn peer_status(
         },
         mtu: hop.map(|hop| hop.mtu),
         verified: planned.get(&address).is_some_and(has_verified_path),
-        degraded: peer.and_then(|peer| plan::degradation(planned, peer, address.is_ipv4())),
+        degraded: peer
+            .and_then(|peer| plan::path_degradation(&state.view, peer, address.is_ipv4())),
         reason: unusable_reason(state, probes, id, address, obstacle),
         version: answer.map(|answer| format_version(answer.version)),
         answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
@@ -144,7 +145,9 @@ pub(super) fn agentless_warning(state: &State) -> Option<String> {
 pub(in crate::agent) fn blocked_replies(
     snapshot: &Snapshot,
 ) -> impl Iterator<Item = (IpAddr, Condition)> {
-    let blocked = blocked_hosts(snapshot);
+    // Security groups may keep the probes from the peers while replies reach the clients. The paths have a warning.
+    let may_have_security_groups = !snapshot.view.stateful_paths().is_empty();
+    let blocked = if may_have_security_groups { BTreeSet::new() } else { blocked_hosts(snapshot) };
 
     snapshot.desired.dataplane.vips.iter().filter_map(move |(address, vip)| {
         let (owner, _) = blocked.get(&(vip.owner.as_deref()?, address.is_ipv4()))?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kube_vip_kubernetes::services::{IngressPort, Name};
+use kube_vip_kubernetes::services::IngressPort;
 
 use super::{Snapshot, routing};
 use crate::config::{
@@ -50,7 +50,7 @@ fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &confi
     status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
     status.troubles.extend(no_proxy_endpoints(snapshot, service, status));
     status.troubles.extend(no_live_node(snapshot, status));
-    status.troubles.extend(no_local_pod(snapshot, &service.name, status));
+    status.troubles.extend(no_local_pod(snapshot, service, status));
 
     let probed_ports = ports(service).filter_map(|port| Port::of(&port));
     if let Some((reason, text)) = snapshot.connections.verdicts().condition(&inputs, probed_ports) {
@@ -124,7 +124,7 @@ fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServicePr
 /// With policy Local, the service proxy and tunnels drop traffic on a node without a Pod.
 fn no_local_pod(
     snapshot: &Snapshot,
-    name: &Name,
+    configured: &config::Service,
     service: &ServiceStatus,
 ) -> Option<ServiceProblem> {
     let config = &snapshot.config;
@@ -138,7 +138,9 @@ fn no_local_pod(
         return None;
     }
 
-    let is_proxied = !snapshot.has_programs || has_problem(service, ServiceCondition::DELEGATED);
+    let is_proxied = !snapshot.has_programs
+        || has_problem(service, ServiceCondition::DELEGATED)
+        || ports(configured).any(|port| snapshot.view.proxy_ports().contains_key(&port));
     let is_tunnelled = !service.pods.is_empty()
         && service.addresses.iter().any(|vip| config.tunnel(vip).is_some());
     if !is_proxied && !is_tunnelled {
@@ -149,7 +151,7 @@ fn no_local_pod(
         Some(_) => "run a Pod on a node with an agent",
         None => "set svc_election=true",
     };
-    let text = shared_address(config, name).unwrap_or_else(|| {
+    let text = shared_address(config, &configured.name).unwrap_or_else(|| {
         format!("owner {node} has no Pod, so policy Local drops the traffic; {remedy}")
     });
     Some(ServiceProblem { reason: Code::NoLocalEndpoints.name().to_owned(), text })

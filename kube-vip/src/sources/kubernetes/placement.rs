@@ -28,7 +28,8 @@ pub(super) fn own_lease(rules: &Services, name: &Name, service: &Service) -> Opt
 pub(super) fn has_own_election(rules: &Services, service: &Service) -> bool {
     let is_requested =
         rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");
-    rules.elect_each || is_requested
+    let follows_pods = service.policy == "Local" && service.annotations.is_on("follow-pods");
+    rules.elect_each || is_requested || follows_pods
 }
 
 /// The Lease in the Service's `leaseName` annotation, if that is valid.

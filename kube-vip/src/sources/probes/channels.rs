@@ -17,7 +17,7 @@ use super::solicitor::Solicitor;
 use crate::linux::boot_time;
 use crate::sources::links::Links;
 use crate::sources::neighbours::Hops;
-use crate::view::Hop;
+use crate::view::{Hop, ProbeHop};
 
 pub(super) struct Channels {
     links: watch::Receiver<Links>,
@@ -87,6 +87,19 @@ impl Channels {
         let links = self.links.borrow();
         let link = links.values().find(|link| link.index == interface);
         link.is_some_and(|link| self.solicitor.ask(link, address, mac, now))
+    }
+
+    /// The addresses of a frame to a host, or to its router.
+    pub(super) fn next_hop(&self, address: IpAddr) -> Option<ProbeHop> {
+        let (Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) =
+            *self.hops.borrow().get(&address)?
+        else {
+            return None;
+        };
+
+        let links = self.links.borrow();
+        let link = links.values().find(|link| link.index == interface && !link.lacks_ethernet)?;
+        Some(ProbeHop { interface, source: link.mac, destination: mac })
     }
 
     /// The neighbours that have answered from their known MAC address.

@@ -23,6 +23,11 @@ pub(super) struct Hysteresis {
 }
 
 impl Hysteresis {
+    /// A path that an earlier agent has found blocked. One success reopens it.
+    pub(super) fn blocked() -> Self {
+        Self { state: PathState::Blocked, ..Self::default() }
+    }
+
     pub(super) fn state(&self) -> PathState {
         self.state
     }
@@ -55,7 +60,8 @@ impl Hysteresis {
         }
         if self.losses >= limit && self.state != PathState::Blocked {
             let is_relapse = self.reopened.is_some_and(|at| now - at < MAX_HOLD);
-            self.hold = if is_relapse { MAX_HOLD.min(self.hold * 2) } else { MIN_HOLD };
+            self.hold =
+                if is_relapse { (self.hold * 2).clamp(MIN_HOLD, MAX_HOLD) } else { MIN_HOLD };
             self.state = PathState::Blocked;
         }
     }

@@ -5,8 +5,9 @@
 //! | Does the host live? | every beat, in Kubernetes | [`heartbeat`] |
 //! | Does its data plane work, and has it an agent? | every round | [`peer_state`] |
 //! | Does the network carry forwarded packets? | every second round | [`verifier`] |
+//! | Does it carry TCP without the replies? | every fifth round | [`tcp`] |
 //!
-//! The peer's kernel answers all three, however busy its agent is. A large cluster has a slower [`Pace`].
+//! The peer's kernel answers them all, however busy its agent is. A large cluster has a slower [`Pace`].
 
 mod channels;
 mod echo;
@@ -16,13 +17,16 @@ mod inbox;
 mod path_wire;
 mod payload;
 mod peer_state;
+pub(crate) mod saved;
 mod scheduler;
 mod sockets;
 mod solicitor;
 mod table;
+mod tcp;
 mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 
 use kube_vip_common::hash::HASH_VERSION;
@@ -35,12 +39,13 @@ use self::channels::Channels;
 pub(crate) use self::inbox::Datagrams;
 use self::inbox::Inbox;
 use self::payload::EndpointDigests;
+use self::saved::Blockages;
 use self::scheduler::Scheduler;
 use self::sockets::Sockets;
 use super::links::Links;
 use super::neighbours::Hops;
 use crate::plan::Pace;
-use crate::view::{Probes, Targets};
+use crate::view::{Probes, StatefulPaths, Targets};
 
 /// The addresses of hosts whose kernel answers again, each with a time at which it was silent.
 pub(crate) type Returned = BTreeMap<IpAddr, Instant>;
@@ -57,6 +62,9 @@ pub(crate) struct Inputs {
     pub(crate) returned: watch::Sender<Returned>,
     pub(crate) messages: Messages,
     pub(crate) digests: EndpointDigests,
+    pub(crate) tests_tcp: watch::Sender<bool>,
+    /// The previous agent's results, for peers that this one has not probed yet.
+    pub(crate) inherited: Blockages,
 }
 
 /// The hosts that get heartbeats.
@@ -72,6 +80,7 @@ pub(crate) struct WantedHeartbeats {
 #[derive(Clone, Default)]
 pub(crate) struct Results {
     pub(crate) probes: watch::Sender<Probes>,
+    pub(crate) stateful_paths: watch::Sender<StatefulPaths>,
     pub(crate) liveness: watch::Sender<BTreeMap<IpAddr, Liveness>>,
     /// The hosts that have stopped answering, and since when. Unlike `liveness`, it ignores packet loss.
     pub(crate) down: watch::Sender<BTreeMap<IpAddr, Instant>>,
@@ -86,6 +95,8 @@ impl Inputs {
             returned: watch::Sender::default(),
             messages: Messages::default(),
             digests: EndpointDigests::default(),
+            tests_tcp: watch::Sender::default(),
+            inherited: Blockages::new(),
         }
     }
 }
@@ -147,6 +158,10 @@ pub(crate) fn start(
 
 fn message(kind: Kind, nonce: u64) -> Message {
     Message { kind, hash: HASH_VERSION, nonce, digest: 0, age: 0, version: VERSION }
+}
+
+fn random() -> u64 {
+    RandomState::new().hash_one(())
 }
 
 #[cfg(test)]

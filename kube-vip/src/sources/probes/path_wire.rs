@@ -24,18 +24,11 @@ pub(super) struct PathSocket {
 }
 
 impl PathSocket {
-    pub(super) fn send(
-        &mut self,
-        probe: &PathProbe,
-        from: SocketAddr,
-        to: SocketAddr,
-        message: &Message,
-    ) {
+    pub(super) fn send(&mut self, interface: u32, frame: &[u8]) {
         match self.socket.take().map_or_else(PacketSocket::open, Ok) {
             Ok(socket) => {
-                let frame = frame(probe, from, to, message);
-                if let Err(error) = self.socket.insert(socket).send(probe.hop.interface, &frame) {
-                    debug!(%to, %error, "failed to send a path probe");
+                if let Err(error) = self.socket.insert(socket).send(interface, frame) {
+                    debug!(interface, %error, "failed to send a path probe");
                 }
             }
             Err(error) if !self.warned => {
@@ -47,7 +40,12 @@ impl PathSocket {
     }
 }
 
-fn frame(probe: &PathProbe, from: SocketAddr, to: SocketAddr, message: &Message) -> Vec<u8> {
+pub(super) fn frame(
+    probe: &PathProbe,
+    from: SocketAddr,
+    to: SocketAddr,
+    message: &Message,
+) -> Vec<u8> {
     let (client, encapsulation) = if to.is_ipv4() { (CLIENT4, 4) } else { (CLIENT6, 41) };
     let (source, ttl) = match probe.shape {
         Shape::Control => (from.ip(), DEFAULT_TTL),

@@ -8,9 +8,11 @@ use kube_vip_base::cadence::{LAPSE, ROUND, rounds};
 use kube_vip_common::probe::Message;
 use tokio::time::Instant;
 
+use super::saved::Blockage;
+use super::tcp::{Segment, TcpTest};
 use super::verifier::Verifier;
 use crate::linux::beat;
-use crate::view::{Paths, Probe, ProbeReply, Served};
+use crate::view::{Paths, Probe, ProbeReply, Served, StatefulSides};
 
 /// The probe interval for a new peer, so that a starting cluster converges quickly.
 const FAST_INTERVAL: Duration = rounds(0.1);
@@ -36,6 +38,10 @@ const CHALLENGE_INTERVAL: Duration = rounds(2.0);
 /// The probe state of one peer address.
 pub(super) struct PeerState {
     pub(super) verifier: Verifier,
+    /// `None` on a host that forwards nothing.
+    pub(super) tcp: Option<TcpTest>,
+    /// What [`Self::probe`] keeps saying until the first TCP test has ended.
+    before_answer: Option<Probe>,
     /// When the peer appeared or returned.
     since: Instant,
     due: Instant,
@@ -92,6 +98,8 @@ impl PeerState {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             verifier: Verifier::new(now),
+            tcp: None,
+            before_answer: None,
             since: now,
             due: now,
             factor: 1,
@@ -113,6 +121,47 @@ impl PeerState {
         }
     }
 
+    pub(super) fn set_tests_tcp(&mut self, now: Instant, is_wanted: bool) {
+        if !is_wanted {
+            self.tcp = None;
+        } else if self.tcp.is_none() {
+            self.tcp = Some(TcpTest::new(now));
+            self.before_answer = None;
+        }
+    }
+
+    pub(super) fn inherit(&mut self, now: Instant, blockages: &[Blockage]) {
+        self.verifier.inherit(now, blockages);
+
+        let Some(tcp) = &mut self.tcp else { return };
+        tcp.is_peer_blocked = blockages.contains(&Blockage::PeerOneWayTcp);
+        if blockages.contains(&Blockage::OneWayTcp) {
+            tcp.inherit_blockage();
+        }
+    }
+
+    /// Returns the segments of the TCP test to send now.
+    pub(super) fn poll_tcp(&mut self, now: Instant) -> Vec<Segment> {
+        let Some(tcp) = &mut self.tcp else { return Vec::new() };
+        let was_blocked = tcp.is_blocked();
+        let segments = tcp.poll(now, self.factor);
+
+        // The peer learns the result from a notice.
+        if tcp.is_blocked() != was_blocked {
+            self.probe_now(now);
+        }
+        segments
+    }
+
+    pub(super) fn stateful_sides(&self) -> StatefulSides {
+        let mut sides = StatefulSides::default();
+        if let Some(tcp) = &self.tcp {
+            sides.here = tcp.is_blocked();
+            sides.at_peer = tcp.is_peer_blocked;
+        }
+        sides
+    }
+
     /// Returns whether the intervals have become much shorter, so that the next checks start at `soon`.
     pub(super) fn set_factor(&mut self, soon: Instant, factor: u32) -> bool {
         self.verifier.set_factor(factor);
@@ -120,6 +169,9 @@ impl PeerState {
         if is_sooner {
             self.probe_now(soon);
             self.verifier.verify_at(soon);
+            if let Some(tcp) = &mut self.tcp {
+                tcp.start_at(soon);
+            }
         }
         is_sooner
     }
@@ -134,6 +186,8 @@ impl PeerState {
         if now < self.due {
             return Vec::new();
         }
+        self.verifier.expire_inherited(now);
+
         let silence = now - self.expected_since;
         let silent = match self.state {
             State::Pending => self.factor == 1 || silence >= SLOW_INITIAL_TIMEOUT,
@@ -174,7 +228,8 @@ impl PeerState {
 
     /// Moves the routine probes onto the beat.
     pub(super) fn align(&mut self, now: Instant) {
-        for due in [&mut self.due, &mut self.verifier.due] {
+        let tcp = self.tcp.as_mut().map(|tcp| &mut tcp.due);
+        for due in [&mut self.due, &mut self.verifier.due].into_iter().chain(tcp) {
             if *due > now + ROUND / 2 {
                 *due = beat::nearest(*due);
             }
@@ -207,6 +262,10 @@ impl PeerState {
             self.due = self.sent + self.period() * self.factor;
             self.expected_since = self.due - ROUND;
         }
+
+        if self.answer.is_none() {
+            self.before_answer = Some(self.probe());
+        }
         self.answer = Some(answer);
         self.state = State::Answered;
         self.greeted = false;
@@ -219,6 +278,11 @@ impl PeerState {
         if !std::mem::replace(&mut self.greeted, true) {
             self.make_due(now);
             self.grace_until = now + INITIAL_TIMEOUT;
+
+            // The peer may have been upgraded to a release that answers the test.
+            if let Some(tcp) = &mut self.tcp {
+                tcp.start_at(now);
+            }
         }
     }
 
@@ -337,12 +401,23 @@ impl PeerState {
 
     /// When a liveness probe or a round of path probes is next due.
     pub(super) fn next_timer(&self) -> Instant {
-        let paths = self.digest().and(self.verifier.due());
-        paths.map_or(self.due(), |paths| paths.min(self.due()))
+        if self.digest().is_none() {
+            return self.due();
+        }
+
+        let tcp = self.tcp.as_ref().map(|tcp| tcp.due);
+        self.verifier.due().into_iter().chain(tcp).fold(self.due(), Instant::min)
     }
 
     /// The peer's current status.
     pub(super) fn probe(&self) -> Probe {
+        if self.state == State::Answered
+            && self.tcp.as_ref().is_some_and(TcpTest::is_awaited)
+            && let Some(earlier) = self.before_answer
+        {
+            return earlier;
+        }
+
         match (self.state, self.answer) {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {

@@ -57,6 +57,11 @@ impl Sockets {
         }
     }
 
+    /// This host's address in the family of a peer's.
+    pub(super) fn source_for(&self, peer: IpAddr) -> Option<SocketAddr> {
+        self.wanted.iter().copied().find(|address| address.is_ipv4() == peer.is_ipv4())
+    }
+
     /// Sends a message, padded to an IP packet of `size` bytes if given.
     pub(super) fn send(&self, to: SocketAddr, message: &Message, size: Option<u16>) {
         let mut bytes = message.words().concat();

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Results;
 use super::heartbeat::Heartbeat;
 use super::peer_state::PeerState;
-use crate::view::{Probes, Target};
+use crate::view::{Probes, StatefulPaths, StatefulSides, Target};
 
 #[derive(Default)]
 pub(super) struct Table {
@@ -77,6 +77,8 @@ impl Table {
             self.reschedule(*address);
         }
 
+        // First, so that no reader sees a new peer without its firewall.
+        results.stateful_paths.send_if_modified(|paths| self.update_stateful(&touched, paths));
         results.probes.send_if_modified(|probes| self.update_probes(&touched, probes));
         results.liveness.send_if_modified(|all| self.update_liveness(&touched, all));
         results.down.send_if_modified(|down| self.update_down(&touched, down, now));
@@ -106,6 +108,19 @@ impl Table {
             has_changed |= match data_plane.map(|data_plane| data_plane.state.probe()) {
                 Some(new) => probes.insert(*address, new).is_none_or(|old| !old.says(&new)),
                 None => probes.remove(address).is_some(),
+            };
+        }
+        has_changed
+    }
+
+    fn update_stateful(&self, addresses: &BTreeSet<IpAddr>, paths: &mut StatefulPaths) -> bool {
+        let mut has_changed = false;
+        for address in addresses {
+            let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
+            let sides = data_plane.map(|data_plane| data_plane.state.stateful_sides());
+            has_changed |= match sides.filter(|sides| *sides != StatefulSides::default()) {
+                Some(new) => paths.insert(*address, new) != Some(new),
+                None => paths.remove(address).is_some(),
             };
         }
         has_changed

@@ -30,7 +30,7 @@ impl PathEvents {
             let before = self.degraded.get(&peer.id);
             let mut probes = peer.addresses.iter().filter_map(|it| view.probes.get(it));
             let answers = probes.all(|it| matches!(it, Probe::Answered(_)));
-            let of = |v4| plan::degradation(&view.probes, peer, v4);
+            let of = |v4| plan::path_degradation(view, peer, v4);
             // Keep a path degraded while its peer is down.
             let current = of(true).or_else(|| of(false)).or(before.filter(|_| !answers).cloned());
             match &current {

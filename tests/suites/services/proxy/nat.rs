@@ -125,7 +125,8 @@ pub(super) fn original_destination(cluster: &mut Services) -> Result<()> {
 
 /// The data comes from another port. Like a stateful router, the client admits it only from the VIP.
 pub(super) fn tftp(cluster: &mut Services) -> Result<()> {
-    cluster.run_pod("n2", "tftp")?;
+    let owner = cluster.server.holder("plndr-svcs-lock")?;
+    cluster.run_pod(if owner.as_deref() == Some("n2") { "n1" } else { "n2" }, "tftp")?;
     let pod = cluster.pods()[0].host();
     let content = "0123456789".repeat(300);
     fs::write(pod.directory().join("file"), &content)?;
@@ -140,7 +141,6 @@ pub(super) fn tftp(cluster: &mut Services) -> Result<()> {
     let spec =
         "selector: {app: tftp}, externalTrafficPolicy: Local, ports: [{protocol: UDP, port: 69}]";
     create(cluster, "tftp", "10.77.0.125", spec)?;
-    switch_on(cluster, "tftp", "forcePerServiceElection")?;
 
     let helper = r#"ct helper boot { type "tftp" protocol udp; }
         chain in { type filter hook prerouting priority -150; udp dport 69 ct helper set "boot"; }"#;

@@ -67,6 +67,36 @@ fn calico_in_ebpf_mode_gets_the_ports_that_need_forwarding() {
 }
 
 #[test]
+fn a_forward_rule_keeps_guarding_a_pod_in_another_hosts_network() {
+    use crate::view::firewall::{Action, Firewall, Rule, Sources, Stage};
+
+    let mut ban = Rule::default();
+    ban.position.stage = Stage::Forward;
+    ban.selector.action = Action::Deny;
+    ban.selector.sources = Sources::Listed;
+
+    let (mut view, port) = beside_proxy(&[2]);
+    view.set_firewall(&Arc::new(Firewall { rules: vec![ban], ..Firewall::default() }));
+    assert!(!is_delegated(&view, port));
+
+    Arc::make_mut(&mut balancer(&mut view, port).backends)[0].address = address(2);
+    assert!(is_delegated(&view, port));
+}
+
+#[test]
+fn a_standby_behind_a_stateful_firewall_keeps_serving_an_owner_without_one() {
+    use crate::view::StatefulSides;
+
+    for at_peer in [true, false] {
+        let (mut view, port) = beside_proxy(&[1, 2]);
+        view.standings = crate::view::VipRoles::default();
+        view.probes.insert(address(2), Probe::Answered(answer(&view)));
+        view.set_stateful_paths(&[(address(2), StatefulSides { here: true, at_peer })].into());
+        assert_eq!(is_delegated(&view, port), at_peer);
+    }
+}
+
+#[test]
 fn terminating_pods_and_vips_cause_no_delegation() {
     let (mut view, port) = beside_proxy(&[1, 3]);
     Arc::make_mut(&mut balancer(&mut view, port).backends)[1].weight = 0;

@@ -17,7 +17,7 @@ use super::clock;
 use super::records::{Flow, Key, Records};
 use super::sys::SysError;
 use super::tables::TableSpec;
-use crate::config::TransportAddr;
+use crate::config::{Protocol, TransportAddr};
 
 /// The limit on sessions across all frontends. The least recently seen are evicted.
 const MAX_SESSIONS: usize = 1 << 16;
@@ -189,7 +189,9 @@ impl Sessions {
 
     /// Records sessions. `here` is true if their backends are on this host.
     pub fn note(&self, found: impl IntoIterator<Item = Session>, here: bool) {
-        if self.table_state().record_sessions(found, here) {
+        let mut table_state = self.table_state();
+        let sessions = table_state.with_shared(found);
+        if table_state.record_sessions(sessions, here) {
             self.0.strayed.notify_one();
         }
     }
@@ -223,6 +225,34 @@ impl Sessions {
 }
 
 impl SessionTable {
+    /// Repeats each session for the other ports of its address that [share it](crate::plan::shares_sessions).
+    fn with_shared(&self, found: impl IntoIterator<Item = Session>) -> Vec<Session> {
+        let mut sessions = Vec::new();
+        let mut latest = BTreeMap::new();
+        for session in found {
+            if self.ports.get(&session.port).is_some_and(|clients| clients.shared_table().is_some())
+            {
+                let (vip, ..) = session.port;
+                let seen = latest.entry((vip, session.client, session.server.ip())).or_default();
+                *seen = session.seen.max(*seen);
+            }
+            sessions.push(session);
+        }
+
+        for ((vip, client, pod), seen) in latest {
+            let ports = self.ports.range((vip, 0, Protocol::Tcp)..);
+            for (port, clients) in ports.take_while(|((address, ..), _)| *address == vip) {
+                if let Some(table) = clients.shared_table()
+                    && let Some(entry) = table.entries().find(|entry| entry.address == pod)
+                {
+                    let server = SocketAddr::new(pod, entry.port);
+                    sessions.push(Session { port: *port, client, server, seen });
+                }
+            }
+        }
+        sessions
+    }
+
     /// A NAT flow has the time of its last packet, so an old connection looks like the client's latest. It must not
     /// take the client away from a backend that serves.
     fn remove_superseded(&self, nat_sessions: &mut Vec<Session>) {
@@ -329,6 +359,10 @@ impl LastConnection {
 }
 
 impl Clients {
+    fn shared_table(&self) -> Option<&TableSpec> {
+        self.recipe.as_deref().filter(|table| table.ignores_ports)
+    }
+
     fn serving_backends(&self) -> HashSet<SocketAddr> {
         let entries = self.recipe.iter().flat_map(|recipe| recipe.entries());
         let serving = entries.filter(|entry| entry.weight > 0 && !entry.is_down);
@@ -386,8 +420,6 @@ fn strays(
 
 #[cfg(test)]
 mod tests {
-    use kube_vip_common::frontend::Protocol;
-
     use super::*;
     use crate::drivers::dataplane::ebpf::tables::Entry;
 

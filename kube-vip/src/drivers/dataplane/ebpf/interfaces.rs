@@ -14,7 +14,8 @@ use super::pins::Pins;
 use super::sync::SyncError;
 use super::xdp_chain;
 use crate::config::XdpMode;
-use crate::plan::{DataPlane, Uplink, shares_tc_with};
+use crate::linux::offloads;
+use crate::plan::{DataPlane, NOT_BALANCING, Uplink, shares_tc_with};
 
 /// The delay before a failed attach is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -74,14 +75,7 @@ impl Interfaces {
             devices.write(&mut context.object.maps)?;
             self.devices = Some(devices);
         }
-        let auto =
-            desired.uplinks.iter().find(|(_, it)| it.xdp == XdpMode::Auto || it.keeps_native);
-        if let Some((name, _)) =
-            auto.filter(|_| self.fallback.is_none() && Path::new(CALICO_PINS).exists())
-        {
-            self.fallback =
-                Some((name.clone(), "Calico manages the XDP hook on this host".to_owned()));
-        }
+        self.update_fallback(desired);
         self.bridge_ports.attach(&mut context, &ports, !self.is_trusted);
         // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
         let local = desired.nodes.values().find(|node| node.local);
@@ -221,6 +215,30 @@ impl Interfaces {
             }
         }
         self.attachments.insert(name.to_owned(), attachment);
+    }
+
+    /// Looks for the obstacles to native XDP that only files show.
+    fn update_fallback(&mut self, desired: &DataPlane) {
+        for (name, uplink) in &desired.uplinks {
+            if uplink.xdp == XdpMode::Auto {
+                self.fallback.take_if(|(_, reason)| reason == NOT_BALANCING);
+            }
+
+            let may_use_xdp = uplink.xdp == XdpMode::Auto || uplink.keeps_native;
+            if !may_use_xdp || self.fallback.is_some() {
+                continue;
+            }
+
+            let is_attached = self.attachments.get(name).is_some_and(|at| at.uplink == *uplink);
+            let reason = if Path::new(CALICO_PINS).exists() {
+                "Calico manages the XDP hook on this host"
+            } else if !is_attached && offloads::are_lost_under_xdp(name) {
+                "XDP would turn off the hypervisor's receive offloads for the whole host"
+            } else {
+                continue;
+            };
+            self.fallback = Some((name.clone(), reason.to_owned()));
+        }
     }
 
     fn with_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {

@@ -40,6 +40,8 @@ pub(crate) struct TableSpec {
     pub size: TableSize,
     /// The hash seed, which is the same on all hosts.
     pub seed: u64,
+    /// Backends are placed by their address alone, so that all ports of a Service give a client the same Pod.
+    pub ignores_ports: bool,
     /// The backends, in any order.
     backends: Arc<[Backend]>,
     /// The map indices of each entry in `backends`.
@@ -49,7 +51,10 @@ pub(crate) struct TableSpec {
 /// Ignores the backend fields that do not affect the table.
 impl PartialEq for TableSpec {
     fn eq(&self, other: &Self) -> bool {
-        (self.size, self.seed) == (other.size, other.seed) && self.entries().eq(other.entries())
+        self.size == other.size
+            && self.seed == other.seed
+            && self.ignores_ports == other.ignores_ports
+            && self.entries().eq(other.entries())
     }
 }
 
@@ -95,6 +100,7 @@ impl TableSpec {
         Self {
             size,
             seed,
+            ignores_ports: false,
             backends: known.filter(says).map_or_else(|| make().collect(), Arc::clone),
             places: entries.iter().map(place).collect(),
         }
@@ -138,7 +144,7 @@ impl TableSpec {
         for (tag, &Entry { address, port, weight, .. }) in (0..).zip(&entries) {
             candidates.push(Candidate::new(
                 address.into(),
-                port,
+                if self.ignores_ports { 0 } else { port },
                 weight,
                 tag,
                 self.seed,

@@ -6,11 +6,11 @@ use kube_vip_common::probe::{Kind, Message};
 use tokio::time::Instant;
 
 use super::Scheduler;
-use super::notices::notice;
+use super::notices::{notice, report_flags};
 use crate::plan::Pace;
 use crate::sources::probes::peer_state::PeerState;
 use crate::sources::probes::table::DataPlane;
-use crate::sources::probes::{Returned, message};
+use crate::sources::probes::{Returned, message, path_wire, tcp};
 use crate::view::Targets;
 
 impl Scheduler {
@@ -38,6 +38,11 @@ impl Scheduler {
             let is_new = slot.is_none();
             let peer =
                 slot.get_or_insert_with(|| DataPlane { target, state: PeerState::new(soon) });
+
+            peer.state.set_tests_tcp(soon, *self.inputs.tests_tcp.borrow());
+            if let Some(blockages) = self.inputs.inherited.remove(address) {
+                peer.state.inherit(now, &blockages);
+            }
 
             peer.target = target;
             peer.state.set_factor(soon, self.pace.factor(address));
@@ -81,10 +86,26 @@ impl Scheduler {
         let report = state.verifier.report(now);
         for probe in state.verifier.poll(now) {
             let message = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
-            self.path_socket.send(probe, from, to, &message);
+            self.path_socket
+                .send(probe.hop.interface, &path_wire::frame(probe, from, to, &message));
         }
         if state.verifier.report(now) != report {
             state.probe_now(now);
+        }
+    }
+
+    pub(super) fn test_tcp(&mut self, address: IpAddr, now: Instant) {
+        let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
+        let Some(digest) = state.digest() else { return };
+        let to = (address, target.port).into();
+
+        // Without a next hop, the attempt goes unanswered.
+        for segment in state.poll_tcp(now) {
+            if let Some(hop) = self.channels.next_hop(address)
+                && let Some(from) = self.sockets.source_for(address)
+            {
+                self.path_socket.send(hop.interface, &tcp::frame(segment, hop, from, to, digest));
+            }
         }
     }
 
@@ -105,7 +126,7 @@ impl Scheduler {
 
         if state.take_notice(now) || self.leaving {
             let challenge = state.challenge(now);
-            let notice = notice(self.leaving, challenge, state.proof(), state.verifier.report(now));
+            let notice = notice(self.leaving, challenge, state.proof(), report_flags(state, now));
             self.sockets.send_notice(to, &notice, self.payload);
         }
         for (nonce, is_full_size) in probes {
@@ -122,6 +143,9 @@ impl Scheduler {
 
         // A path probe is no heartbeat, because it may have taken another link.
         if state.verifier.answered(now, answer.nonce) {
+            return;
+        }
+        if state.tcp.as_mut().is_some_and(|tcp| tcp.answered(now, answer.nonce)) {
             return;
         }
         if state.answered(now, answer)

@@ -64,6 +64,7 @@ impl Scheduler {
 
     pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<()>)>) {
         let mut targets = self.inputs.targets.clone();
+        let mut tests_tcp = self.inputs.tests_tcp.subscribe();
         let mut pace = self.inputs.pace.subscribe();
         let mut wanted = self.inputs.heartbeats.subscribe();
         let mut returned = self.inputs.returned.subscribe();
@@ -96,6 +97,7 @@ impl Scheduler {
                     self.apply_pace();
                     wanted.mark_changed();
                 }
+                Ok(()) = tests_tcp.changed() => targets.mark_changed(),
                 Ok(()) = targets.changed() => {
                     let targets = targets.borrow_and_update().clone();
                     self.set_targets(&targets);
@@ -134,6 +136,7 @@ impl Scheduler {
 
         for address in self.table.due_addresses(now) {
             self.verify_paths(address, now);
+            self.test_tcp(address, now);
             let expects_answer = self.probe_data_plane(address, now);
             self.send_heartbeat(address, expects_answer, now);
         }

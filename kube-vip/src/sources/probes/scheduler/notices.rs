@@ -6,15 +6,15 @@
 
 use std::net::IpAddr;
 
-use kube_vip_common::probe::{Kind, Message};
+use kube_vip_common::probe::{Kind, Message, NEEDS_SYMMETRIC_TCP};
 use tokio::time::Instant;
 
 use super::Scheduler;
 use crate::sources::probes::message;
 use crate::sources::probes::path_wire::{decode_report, encode_report};
 use crate::sources::probes::payload::Payload;
+use crate::sources::probes::peer_state::PeerState;
 use crate::sources::probes::table::DataPlane;
-use crate::view::PathReport;
 
 impl Scheduler {
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
@@ -34,6 +34,9 @@ impl Scheduler {
                 if state.proves(now, proof) {
                     state.verifier.reported(now, decode_report(message.age));
                     self.inputs.digests.set_peer(from, payload.endpoints);
+                    if let Some(tcp) = &mut state.tcp {
+                        tcp.is_peer_blocked = message.age & NEEDS_SYMMETRIC_TCP != 0;
+                    }
                 }
                 state.serves(now, payload.served, proof)
             }
@@ -44,7 +47,7 @@ impl Scheduler {
         }
         if in_doubt || message.nonce != 0 {
             let challenge = if in_doubt { state.challenge(now) } else { 0 };
-            let reply = notice(self.leaving, challenge, message.nonce, state.verifier.report(now));
+            let reply = notice(self.leaving, challenge, message.nonce, report_flags(state, now));
             self.sockets.send_notice((from, target.port).into(), &reply, self.payload);
         }
     }
@@ -54,7 +57,7 @@ impl Scheduler {
         let now = Instant::now();
         for (address, DataPlane { target, state }) in self.table.data_planes() {
             if self.pace.is_small() || self.pace.is_owner(&address) {
-                let notice = notice(self.leaving, 0, state.proof(), state.verifier.report(now));
+                let notice = notice(self.leaving, 0, state.proof(), report_flags(state, now));
                 self.sockets.send_notice((address, target.port).into(), &notice, self.payload);
             }
         }
@@ -75,12 +78,15 @@ impl Scheduler {
 }
 
 /// Builds a `Serves` or `Goodbye` notice that carries our `challenge` and echoes the peer's as `proof`.
-pub(super) fn notice(
-    leaving: bool,
-    challenge: u64,
-    proof: u64,
-    report: Option<PathReport>,
-) -> Message {
+pub(super) fn notice(leaving: bool, challenge: u64, proof: u64, flags: u32) -> Message {
     let kind = if leaving { Kind::Goodbye } else { Kind::Serves };
-    Message { digest: proof, age: encode_report(report), ..message(kind, challenge) }
+    Message { digest: proof, age: flags, ..message(kind, challenge) }
+}
+
+pub(super) fn report_flags(state: &PeerState, now: Instant) -> u32 {
+    let mut flags = encode_report(state.verifier.report(now));
+    if state.stateful_sides().here {
+        flags |= NEEDS_SYMMETRIC_TCP;
+    }
+    flags
 }

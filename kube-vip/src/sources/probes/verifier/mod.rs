@@ -4,7 +4,6 @@
 //! own address. The peer's eBPF program answers them all. A loss counts only if the control was answered, so an outage,
 //! a stalled process or a peer that does not know path probes blocks nothing.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,6 +11,8 @@ use kube_vip_base::cadence::{ROUND, rounds};
 use tokio::time::Instant;
 
 use super::hysteresis::{Hysteresis, MAX_LOSSES};
+use super::random;
+use super::saved::Blockage;
 use crate::view::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 
 /// The mean time between rounds while no path is suspect.
@@ -64,6 +65,8 @@ pub(super) struct Verifier {
     replies: Hysteresis,
     peer_report: Option<PathReport>,
     unreported_since: Option<Instant>,
+    /// Until then, the previous agent's results count even without a target. Only the first plan sets one.
+    inherited_until: Option<Instant>,
 }
 
 impl Verifier {
@@ -80,7 +83,31 @@ impl Verifier {
             replies: Hysteresis::default(),
             peer_report: None,
             unreported_since: None,
+            inherited_until: None,
         }
+    }
+
+    pub(super) fn inherit(&mut self, now: Instant, blockages: &[Blockage]) {
+        for (blockage, path) in [
+            (Blockage::Direct, &mut self.direct),
+            (Blockage::OtherLinks, &mut self.other_links),
+            (Blockage::Tunnel, &mut self.tunnel),
+            (Blockage::Replies, &mut self.replies),
+        ] {
+            if blockages.contains(&blockage) {
+                *path = Hysteresis::blocked();
+            }
+        }
+
+        self.peer_report = Some(PathReport {
+            needs_tunnel: blockages.contains(&Blockage::PeerDirect),
+            replies_blocked: blockages.contains(&Blockage::PeerReplies),
+        });
+        self.inherited_until = Some(now + REPORT_LIFETIME);
+    }
+
+    pub(super) fn expire_inherited(&mut self, now: Instant) {
+        self.inherited_until.take_if(|until| *until <= now);
     }
 
     /// A new target is verified at `start`. Returns whether it is new.
@@ -238,7 +265,7 @@ impl Verifier {
 
     pub(super) fn paths(&self) -> Paths {
         let report = self.peer_report;
-        if self.target.is_none() {
+        if self.target.is_none() && self.inherited_until.is_none() {
             return Paths { report, ..Paths::default() };
         }
         let direct = self.direct.state();
@@ -253,10 +280,6 @@ impl Verifier {
             report,
         }
     }
-}
-
-fn random() -> u64 {
-    RandomState::new().hash_one(())
 }
 
 #[cfg(test)]

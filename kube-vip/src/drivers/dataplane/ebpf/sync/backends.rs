@@ -76,7 +76,11 @@ impl MapSync {
             }
 
             let known = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
-            let spec = TableSpec::new(frontend.size, frontend.seed, &entries, known);
+            let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, known);
+            spec.ignores_ports = self
+                .removed_ports
+                .service_port(port)
+                .is_some_and(|port| plan::shares_sessions(port));
             specs.push((*port, reuse(self.counted.get(port), spec)));
         }
         Ok(specs)

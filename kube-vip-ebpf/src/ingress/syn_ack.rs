@@ -1,0 +1,65 @@
+//! Answers the SYN of a peer's probe as a backend answers a forwarded one: with a SYN-ACK that the peer never sees.
+//!
+//! A firewall that serves both hosts does see it, and then passes the probe as it passes clients.
+
+use kube_vip_common::mark::DEFAULT_TTL;
+use kube_vip_common::probe::WORDS;
+use network_types::eth::EthHdr;
+use network_types::tcp::TcpHdr;
+
+use super::{Action, turn};
+use crate::family::{Family, protocol};
+use crate::frame::{Cursor, Word};
+use crate::hook::Hook;
+use crate::packet::Packet;
+
+/// Five words of header, SYN and ACK, and the largest window (RFC 9293 §3.1).
+const SYN_ACK: Word = [5 << 4, 0x12, 0xff, 0xff];
+
+/// The SYN and its message.
+const ACKNOWLEDGED: u32 = 1 + WORDS as u32 * 4;
+
+/// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
+const MIN_FRAME: usize = 60;
+
+/// The SYN-ACK has the SYN's sequence number, so that the peer can acknowledge it.
+#[inline(always)]
+pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
+    let ctx = packet.context();
+    let mut cursor = Cursor::new(packet);
+    let _ethernet = cursor.take::<EthHdr>()?;
+    let claimed = F::length(cursor.take::<F::Header>()?);
+
+    let frame = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
+    packet.resize_for_reply(claimed, frame.max(MIN_FRAME) as u64)?;
+    let mut cursor = Cursor::new(packet);
+    let ethernet = cursor.take::<EthHdr>()?;
+    let ip = cursor.take::<F::Header>()?;
+    let segment = cursor.take::<[Word; 5]>()?;
+
+    // The last router ends its TTL. On a link, a switch returns no frame to its port (IEEE 802.1Q §8.6.1).
+    let routers = DEFAULT_TTL.saturating_sub(F::ttl(ip));
+    if routers > 0 {
+        turn(ethernet);
+    } else {
+        ethernet.src_addr = ethernet.dst_addr;
+    }
+
+    let own = F::destination(ip);
+    let peer = F::source(ip);
+    let length = size_of::<TcpHdr>() as u16;
+    F::write(ip, own, peer, protocol::TCP, length);
+    F::set_ttl(ctx, ip, routers.max(1));
+
+    let [[s0, s1, d0, d1], sequence, ..] = *segment;
+    let acknowledgement = u32::from_be_bytes(sequence).wrapping_add(ACKNOWLEDGED);
+    *segment = [[d0, d1, s0, s1], sequence, acknowledgement.to_be_bytes(), SYN_ACK, [0; 4]];
+
+    let mut sum = F::pseudo(own, peer, protocol::TCP, length);
+    for word in *segment {
+        sum = sum.add(u32::from_ne_bytes(word));
+    }
+    let [c0, c1] = sum.checksum().to_ne_bytes();
+    segment[4] = [c0, c1, 0, 0];
+    Some(Action::Transmit)
+}

@@ -1,0 +1,61 @@
+//! Gives a Service its own Lease through an annotation, on which all agents then agree.
+
+use kube::api::PostParams;
+use kube::{Api, ResourceExt as _};
+
+use super::{Name, boolean};
+use crate::client::{Access, LazyClient};
+use crate::error;
+use crate::inspect::Permission;
+use crate::objects::FullService;
+
+const ANNOTATION: &str = "kube-vip.io/follow-pods";
+
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FollowError {
+    #[error("the agents may not {0}; apply the roles for per_service_election_on_demand")]
+    Forbidden(String),
+    #[error("{ANNOTATION} is not true; remove that annotation")]
+    Declined,
+    #[error("failed to set {ANNOTATION}: {}", error::of_request(.0))]
+    Request(#[from] kube::Error),
+}
+
+/// Returns whether the annotation is new. `scope` is the namespace to which the agents are confined.
+///
+/// # Errors
+/// Nobody could hold the Lease, the user has ruled it out, or a request fails.
+pub async fn request(
+    server: &Access,
+    scope: Option<&str>,
+    name: &Name,
+) -> Result<bool, FollowError> {
+    let client = LazyClient::new(server.clone()).client().await?;
+    let api: Api<FullService> = Api::namespaced(client.clone(), &name.namespace);
+
+    let mut service = api.get(&name.name).await?;
+    match service.annotations().get(ANNOTATION) {
+        Some(value) if boolean(value) == Some(true) => return Ok(false),
+        Some(_) => return Err(FollowError::Declined),
+        None => {}
+    }
+
+    for verb in ["update", "create", "watch"] {
+        let permission = Permission {
+            verb,
+            group: "coordination.k8s.io",
+            resource: "leases",
+            namespace: scope.map(str::to_owned),
+            name: None,
+        };
+        if !permission.is_granted(&client).await? {
+            return Err(FollowError::Forbidden(permission.to_string()));
+        }
+    }
+
+    // As in `statuses`, an update of the status writes annotations too.
+    service.annotations_mut().insert(ANNOTATION.to_owned(), "true".to_owned());
+    api.replace_status(&name.name, &PostParams::default(), &service).await?;
+    Ok(true)
+}

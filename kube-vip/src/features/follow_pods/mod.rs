@@ -1,0 +1,121 @@
+//! Lets the address of a Service with policy Local follow its Pods, where the owner cannot forward to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::events::{Event, Events, Subject};
+use kube_vip_kubernetes::services::Name;
+use kube_vip_kubernetes::services::follow_pods::{FollowError, request};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::interface::{Feature, Registration, Startup, register};
+use crate::drivers::{Driver, Outcome, Transition};
+use crate::plan::stranded_services;
+use crate::status::Code;
+
+pub(super) const REGISTRATION: Registration = register::<FollowPods>("follow Pods");
+
+/// The first attempt often conflicts with the write of a new Service's status.
+const MIN_RETRY: Duration = Duration::from_millis(100);
+const MAX_RETRY: Duration = Duration::from_secs(60);
+
+/// With their UIDs.
+type Stranded = BTreeMap<Name, Arc<str>>;
+
+pub(super) struct FollowPods {
+    stranded: watch::Sender<Stranded>,
+}
+
+impl Driver for FollowPods {
+    fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
+        let mut stranded = Stranded::new();
+        for name in stranded_services(transition.view, &transition.to.dataplane) {
+            if let Some(service) = transition.config.services.get(&name) {
+                stranded.insert(name, Arc::clone(&service.uid));
+            }
+        }
+        self.stranded.send_if_modified(|known| std::mem::replace(known, stranded) != *known);
+    }
+}
+
+impl Feature for FollowPods {
+    fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
+        let Some(cluster) = startup.cluster else { return Ok(None) };
+        let Some(settings) = &cluster.manager.services else { return Ok(None) };
+        if settings.elect_each || !settings.writes {
+            return Ok(None);
+        }
+
+        let requester = Requester {
+            server: cluster.server.clone(),
+            scope: settings.namespace.clone(),
+            events: cluster.events(),
+            reported: BTreeSet::new(),
+        };
+        let stranded = watch::Sender::default();
+        tokio::spawn(requester.run(stranded.subscribe()));
+        Ok(Some(Self { stranded }))
+    }
+}
+
+struct Requester {
+    server: Access,
+    scope: Option<String>,
+    events: Events,
+    /// The Services whose refusal has had its event.
+    reported: BTreeSet<Name>,
+}
+
+impl Requester {
+    async fn run(mut self, mut updates: watch::Receiver<Stranded>) {
+        let mut delay = MIN_RETRY;
+        loop {
+            let stranded = updates.borrow_and_update().clone();
+            self.reported.retain(|name| stranded.contains_key(name));
+            for (name, uid) in &stranded {
+                if delay == MAX_RETRY || !self.reported.contains(name) {
+                    self.request(name, uid).await;
+                }
+            }
+
+            delay = tokio::select! {
+                changed = updates.changed() => if changed.is_ok() { MIN_RETRY } else { return },
+                () = sleep(delay), if !stranded.is_empty() => MAX_RETRY.min(4 * delay),
+            };
+        }
+    }
+
+    async fn request(&mut self, name: &Name, uid: &Arc<str>) {
+        const CAUSE: &str = "with policy Local, only an owner with a Pod can serve it here";
+
+        let mut event = Event {
+            about: Subject::Service { name: name.clone(), uid: Arc::clone(uid) },
+            warning: false,
+            reason: "FollowsPods",
+            action: "Balance",
+            note: format!("{CAUSE}, so it gets a Lease of its own"),
+        };
+        match request(&self.server, self.scope.as_deref(), name).await {
+            Ok(false) => return,
+            Ok(true) => info!(service = %name, "{}", event.note),
+            Err(error @ FollowError::Request(_)) => {
+                return info!(service = %name, "{error}; retrying");
+            }
+            Err(error) => {
+                if !self.reported.insert(name.clone()) {
+                    return;
+                }
+                event.warning = true;
+                event.reason = Code::NoLocalEndpoints.name();
+                event.note = format!("{CAUSE}, but {error}");
+                warn!(service = %name, "{}", event.note);
+            }
+        }
+        self.events.tell(event);
+    }
+}

@@ -1,0 +1,152 @@
+//! Setups that work under kube-proxy because only the owner talks to the clients.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use lab::{Burst, Server, Services, eventually};
+use serde_json::json;
+
+use super::{
+    COUNT, TIMEOUT, VIP4, VIP6, addresses, annotate, await_kube_proxy, expect_path, expect_served,
+    owner_and_standby, serve,
+};
+
+const REMOTE4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
+const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7));
+
+pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
+    let [owner, standby] = owner_and_standby(cluster)?;
+    serve(cluster, &[standby])?;
+    await_kube_proxy(cluster)?;
+
+    let client = cluster.lab.host("c1");
+    let routes = format!(
+        "ip route add {REMOTE4} via {}; ip route add {REMOTE6} via {}",
+        client.v4(),
+        client.v6()
+    );
+    client.shell(&format!("ip address add {REMOTE4} dev lo; ip address add {REMOTE6} dev lo"))?;
+    cluster.lab.host(owner).shell(&routes)?;
+
+    // The first TCP clients are served when they repeat their SYN.
+    let burst = |vip, source| Burst::new((vip, 80), COUNT).source(source).at_once(COUNT);
+    cluster
+        .client
+        .connect(burst(VIP4, REMOTE4).timeout(Duration::from_secs(20)))?
+        .expect_all(COUNT)?;
+    cluster.client.send(burst(VIP4, REMOTE4))?.expect_all(COUNT)?;
+
+    eventually(TIMEOUT, "a fallback for UDP alone", || {
+        cluster.client.send(burst(VIP6, REMOTE6).timeout(Duration::from_secs(1)))?.expect_all(COUNT)
+    })?;
+    cluster.client.connect(burst(VIP6, REMOTE6))?.expect_all(COUNT)?;
+    expect_path(cluster, "proxy", "has no default route")?;
+
+    cluster.lab.host(standby).shell(&routes)?;
+    expect_path(cluster, "fast", "")?;
+    let report = cluster.client.connect(Burst::new((VIP4, 80), COUNT).source(REMOTE4))?;
+    report.expect_all(COUNT)?;
+    report.expect_client(REMOTE4)
+}
+
+/// Such a fabric moves an address to each port that sends from it.
+pub(super) fn learning_fabric(cluster: &mut Services) -> Result<()> {
+    let [_, standby] = owner_and_standby(cluster)?;
+    cluster.run_pod("n1", "web")?;
+    cluster.run_pod("n2", "web")?;
+    cluster.serve("web", "web", &addresses())?;
+    annotate(cluster, "announce-only", "true")?;
+    expect_path(cluster, "proxy", "")?;
+    await_kube_proxy(cluster)?;
+
+    let wire = cluster.lab.wire();
+    let counters = format!(
+        "table netdev fabric {{ chain learn {{ type filter hook ingress device {standby} priority 0; \
+         ip saddr {VIP4} counter; ip6 saddr {VIP6} counter; }}; }}"
+    );
+    wire.run(&["nft", &counters])?;
+
+    // Longer than the interval of any probe.
+    for vip in [VIP4, VIP6] {
+        cluster.client.connect(Burst::new((vip, 80), COUNT))?.expect_all(COUNT)?;
+        cluster.client.send(Burst::new((vip, 80), COUNT))?.expect_all(COUNT)?;
+        sleep(Duration::from_secs(3));
+    }
+
+    let counted = wire.shell("nft list table netdev fabric; nft delete table netdev fabric")?;
+    ensure!(counted.matches("packets 0 ").count() == 2, "{standby} sent from a VIP: {counted}");
+    Ok(())
+}
+
+/// As with passive FTP, a client uses its second port later than its first, and a Pod has joined meanwhile.
+pub(super) fn session_on_several_ports(cluster: &mut Services) -> Result<()> {
+    const DATA_PORT: u16 = 2121;
+
+    let clients: Vec<IpAddr> = (70..90).map(|host| [10, 77, 0, host].into()).collect();
+    for client in &clients {
+        cluster.lab.host("c1").shell(&format!("ip address add {client}/32 dev eth0"))?;
+    }
+
+    let mut servers = Vec::new();
+    for node in ["n1", "n2", "n2"] {
+        cluster.run_pod(node, "web")?;
+        servers.push(Server::on_port(cluster.pods()[servers.len()].host(), DATA_PORT)?);
+    }
+    let latecomer = cluster.pods()[2].name().to_owned();
+    cluster.set_ready(&latecomer, false)?;
+
+    let spec =
+        "ipFamilyPolicy: PreferDualStack, externalTrafficPolicy: Local, sessionAffinity: ClientIP";
+    cluster.serve_with("web", "web", &addresses(), spec)?;
+    let mut ports = cluster.service("web")?["spec"]["ports"].take();
+    ports[1]["targetPort"] = DATA_PORT.into();
+    let change = json!({ "spec": { "ports": ports } });
+    cluster.admin.merge("/api/v1/namespaces/default/services/web", &change)?;
+    await_kube_proxy(cluster)?;
+    await_pods(cluster, &json!({ "n1": 1, "n2": 1 }))?;
+
+    let burst = |client: &IpAddr| Burst::new((VIP4, 80), 1).source(*client);
+    let mut first = Vec::new();
+    for client in &clients {
+        let report = cluster.client.connect(burst(client))?;
+        report.expect_all(1)?;
+        first.push(report.by_host);
+    }
+    ensure!(first.iter().any(|pod| *pod != first[0]), "all clients have one Pod");
+
+    cluster.set_ready(&latecomer, true)?;
+    await_pods(cluster, &json!({ "n1": 1, "n2": 2 }))?;
+    for (client, first) in clients.iter().zip(first) {
+        let second = cluster.client.send(burst(client))?.by_host;
+        ensure!(second == first, "{client} has reached {first:?} and then {second:?}");
+    }
+    Ok(())
+}
+
+fn await_pods(cluster: &Services, expected: &serde_json::Value) -> Result<()> {
+    eventually(TIMEOUT, "the ready Pods", || {
+        for agent in &cluster.agents {
+            let pods = agent.status()?["services"][0]["pods"].take();
+            ensure!(pods == *expected, "{pods}");
+        }
+        Ok(())
+    })
+}
+
+pub(super) fn absent_standby(cluster: &mut Services) -> Result<()> {
+    let [owner, standby] = owner_and_standby(cluster)?;
+    serve(cluster, &["n1", "n2"])?;
+    cluster.agent(standby).process().kill()?;
+
+    eventually(2 * TIMEOUT, "the report of the absence", || {
+        let peers = cluster.status_of(owner)?["peers"].to_string();
+        ensure!(peers.contains("is not running"), "{peers}");
+        Ok(())
+    })?;
+    cluster.expect_all_pods(VIP4)?;
+    sleep(Duration::from_secs(2));
+    expect_served(cluster, VIP4)?;
+    expect_served(cluster, VIP6)
+}
