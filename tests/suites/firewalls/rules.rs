@@ -1,6 +1,7 @@
 //! The kinds of rules that administrators have.
 
-use std::time::Duration;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Connection, Services, ask_by_datagram, eventually, who_has};
@@ -229,4 +230,32 @@ pub(super) fn full_queue(cluster: &mut Services) -> Result<()> {
     owner.shell("tc qdisc delete dev eth0 root")?;
     ensure!(answers?.len() == 1, "the ARP reply waits in the queue");
     Connection::open(client, (VIP4, 80).into())?.who().map(drop)
+}
+
+/// A new port has a frontend before it has endpoints, so it changes its datapath along with its table.
+pub(super) fn ban_on_new_ports(cluster: &mut Services) -> Result<()> {
+    serve(cluster, &NODES)?;
+    let client = cluster.lab.host("c1").clone();
+    let ban = format!("ip saddr {} tcp dport 80-99 drop", client.v4());
+
+    with_firewall(cluster, &nft("early", BEFORE_NAT, &ban), |cluster| {
+        expect_path(cluster, "netfilter", "early")?;
+
+        for port in 81..=90 {
+            let ports = json!([{ "name": format!("p{port}"), "port": port, "targetPort": 8080 }]);
+            let change = json!({ "spec": { "ports": ports } });
+            cluster.admin.merge("/api/v1/namespaces/default/services/web", &change)?;
+
+            client.in_net(|| {
+                let started = Instant::now();
+                while started.elapsed() < Duration::from_millis(500) {
+                    let attempt =
+                        TcpStream::connect_timeout(&(VIP4, port).into(), Duration::from_millis(1));
+                    ensure!(attempt.is_err(), "a banned client has reached port {port}");
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
 }
