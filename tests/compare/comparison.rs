@@ -27,6 +27,7 @@ const MAX_PAUSE: Millis = 500;
 /// One symptom of one scenario.
 struct Suspect {
     sequence: Sequence,
+    ruleset_seed: u64,
     symptom: Symptom,
     class: Class,
     /// Its first appearance, since the start of the round.
@@ -67,21 +68,34 @@ struct Comparison {
     mode: Mode,
     options: Options,
     labs: Labs,
+    /// Changes with each round, but not for its replays.
+    ruleset_seed: u64,
     directory: PathBuf,
     totals: Totals,
     failures: Vec<Suspect>,
 }
 
 pub(crate) fn compare(mode: Mode) -> Result<()> {
-    run(mode, Options::from_environment()?)
+    run(mode, Options::from_environment()?)?;
+    Ok(())
 }
 
 /// Replays a sequence that once failed.
 pub(crate) fn replay(mode: Mode, sequence: &str) -> Result<()> {
-    run(mode, Options { replay: Some(sequence.parse()?), ..Options::from_environment()? })
+    run(mode, Options { replay: Some(sequence.parse()?), ..Options::from_environment()? })?;
+    Ok(())
 }
 
-fn run(mode: Mode, options: Options) -> Result<()> {
+/// Replays a sequence in these surroundings, and returns its records if it passes.
+pub(crate) fn replay_in(mode: Mode, surroundings: &str, sequence: &str) -> Result<Vec<Record>> {
+    let mut options = Options::from_environment()?;
+    options.surroundings = surroundings.parse()?;
+    options.replay = Some(sequence.parse()?);
+    run(mode, options)
+}
+
+/// Returns the records of the last round.
+fn run(mode: Mode, options: Options) -> Result<Vec<Record>> {
     let rounds = match options.replay.clone() {
         Some(Sequence { scenario, faults }) => {
             vec![Round { scenarios: vec![scenario; COPIES], faults }]
@@ -89,14 +103,16 @@ fn run(mode: Mode, options: Options) -> Result<()> {
         None => generate::rounds(options.seed, mode, options.size),
     };
     if rounds.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
 
     let title = format!("{}, seed {}", name(&mode), options.seed);
     let mut comparison = Comparison::start(mode, options)?;
+    let mut records = Vec::new();
     for (index, round) in rounds.iter().enumerate() {
         let start = now();
-        comparison.compare_round(round)?;
+        comparison.ruleset_seed = comparison.options.seed.wrapping_add(index as u64);
+        records = comparison.compare_round(round)?;
         let took = seconds(now() - start);
         println!("{title}: round {} of {} took {took:.0} s", index + 1, rounds.len());
     }
@@ -107,23 +123,37 @@ fn run(mode: Mode, options: Options) -> Result<()> {
         comparison.shorten(&failures)?;
     }
     ensure!(failures.is_empty(), "{title}: {} differences outside the list", failures.len());
-    Ok(())
+    Ok(records)
 }
 
 impl Comparison {
     fn start(mode: Mode, options: Options) -> Result<Self> {
         let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("xtask/tests");
-        let directory = logs.join(format!("compare-{}-{}", name(&mode), options.seed));
+        let mut label = format!("compare-{}-{}", name(&mode), options.seed);
+        if !options.surroundings.is_empty() {
+            label = format!("{label}-{}", options.surroundings);
+        }
+
+        let directory = logs.join(label);
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
         fs::create_dir_all(&directory)?;
 
-        let labs = Labs::start(mode, options.go.clone())?;
-        Ok(Self { mode, options, labs, directory, totals: Totals::default(), failures: Vec::new() })
+        let labs = Labs::start(mode, &options)?;
+        Ok(Self {
+            mode,
+            ruleset_seed: options.seed,
+            options,
+            labs,
+            directory,
+            totals: Totals::default(),
+            failures: Vec::new(),
+        })
     }
 
     fn run(&mut self, round: &Round) -> Result<Vec<Judged>> {
+        self.labs.load_ruleset(self.ruleset_seed, &self.directory)?;
         let records = self.labs.run(round);
         self.labs.save_logs(&self.directory)?;
 
@@ -139,7 +169,7 @@ impl Comparison {
         Ok(all)
     }
 
-    fn compare_round(&mut self, round: &Round) -> Result<()> {
+    fn compare_round(&mut self, round: &Round) -> Result<Vec<Record>> {
         let mut unconfirmed = Vec::new();
 
         let all = self.run(round)?;
@@ -152,7 +182,7 @@ impl Comparison {
         for (index, judged) in all.iter().enumerate() {
             self.totals.add(&judged.record, &judged.findings);
 
-            for suspect in suspects(&round.sequence(index), judged) {
+            for suspect in suspects(&round.sequence(index), self.ruleset_seed, judged) {
                 let is_certain = suspect.class == Class::Failure && is_strict;
                 if is_certain || self.options.replay.is_some() {
                     self.fail(suspect);
@@ -161,7 +191,8 @@ impl Comparison {
                 }
             }
         }
-        self.confirm(unconfirmed)
+        self.confirm(unconfirmed)?;
+        Ok(all.into_iter().map(|judged| judged.record).collect())
     }
 
     /// Replays the suspects of one round, and fails those that show their symptom again.
@@ -205,6 +236,8 @@ impl Comparison {
         examples.dedup_by_key(|it| it.symptom);
 
         for failure in examples {
+            self.ruleset_seed = failure.ruleset_seed;
+
             // The step that made a request fail may have begun just after it.
             let shortest = shrink(&failure.sequence, failure.at + 250, |round| {
                 let all = self.run(round)?;
@@ -227,12 +260,18 @@ impl Comparison {
     }
 
     fn replay_command(&self, sequence: &Sequence) -> String {
-        format!("cargo xtask compare --mode {} --replay '{sequence}'", name(&self.mode))
+        let mut command = format!("cargo xtask compare --mode {}", name(&self.mode));
+        let surroundings = &self.options.surroundings;
+        if !surroundings.is_empty() {
+            command =
+                format!("{command} --surroundings {surroundings} --seed {}", self.ruleset_seed);
+        }
+        format!("{command} --replay '{sequence}'")
     }
 }
 
 /// Groups the findings that are worth printing.
-fn suspects(sequence: &Sequence, judged: &Judged) -> Vec<Suspect> {
+fn suspects(sequence: &Sequence, ruleset_seed: u64, judged: &Judged) -> Vec<Suspect> {
     let mut groups = BTreeMap::<_, Vec<&Finding>>::new();
     for finding in &judged.findings {
         if finding.class.is_suspect() {
@@ -245,6 +284,7 @@ fn suspects(sequence: &Sequence, judged: &Judged) -> Vec<Suspect> {
         let examples = examples(&judged.record, &findings);
         suspects.push(Suspect {
             sequence: sequence.clone(),
+            ruleset_seed,
             symptom,
             class,
             at: findings[0].at - judged.record.span.from,

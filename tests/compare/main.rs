@@ -15,5 +15,6 @@ mod quorum;
 mod record;
 mod report;
 mod run;
+mod surroundings;
 mod time;
 mod verdict;

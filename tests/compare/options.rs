@@ -8,12 +8,14 @@ use anyhow::{Result, anyhow};
 
 use crate::plan::generate::Size;
 use crate::plan::sequence::Sequence;
+use crate::plan::surroundings::Surroundings;
 
 pub(crate) struct Options {
     pub seed: u64,
     pub size: Size,
     /// Runs instead of generated sequences.
     pub replay: Option<Sequence>,
+    pub surroundings: Surroundings,
     pub shrinks: bool,
     /// Whether a lost connection fails the run even if a replay keeps it.
     pub is_strict: bool,
@@ -32,6 +34,7 @@ impl Options {
                 fault_sequences: variable("KUBE_VIP_COMPARE_FAULTS")?.unwrap_or(1),
             },
             replay: variable("KUBE_VIP_COMPARE_REPLAY")?,
+            surroundings: variable("KUBE_VIP_COMPARE_SURROUNDINGS")?.unwrap_or_default(),
             shrinks: variable("KUBE_VIP_COMPARE_SHRINK")?.unwrap_or(false),
             is_strict: variable("KUBE_VIP_COMPARE_STRICT")?.unwrap_or(false),
             go: variable("KUBE_VIP_GO")?,

@@ -3,6 +3,7 @@
 use crate::plan::Mode;
 use crate::plan::sequence::{Family, Fault, Node, Protocol};
 use crate::plan::state::{Pod, Role, State, Target};
+use crate::plan::surroundings::Surroundings;
 use crate::time::{Millis, Span};
 
 /// A client's behaviour.
@@ -86,6 +87,16 @@ pub(crate) struct Flow {
     pub exchanges: Vec<Exchange>,
 }
 
+impl Flow {
+    /// With the times of their arrival.
+    pub(crate) fn replies(&self) -> impl Iterator<Item = (Millis, Reply)> {
+        self.exchanges.iter().filter_map(|exchange| {
+            let reply = exchange.outcome.as_ref().ok()?;
+            Some((exchange.span.to, *reply))
+        })
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Change {
     /// The time in the sequence. A busy machine or an API outage delays the change.
@@ -123,6 +134,7 @@ pub(crate) struct AddressEvent {
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub mode: Mode,
+    pub surroundings: Surroundings,
     pub scenario: u8,
     /// From the clients' start until they began their last exchanges.
     pub span: Span,

@@ -7,7 +7,7 @@ use crate::names::name;
 use crate::plan::sequence::FaultKind;
 use crate::record::{Exchange, Flow, Record};
 use crate::time::{Millis, seconds};
-use crate::verdict::{Class, Finding, Symptom};
+use crate::verdict::{Class, Finding, Symptom, is_kept_out};
 
 /// The number of flows that are shown for one symptom.
 const EXAMPLES: usize = 3;
@@ -29,6 +29,8 @@ pub(crate) struct Totals {
     services: usize,
     /// Ours, and the reference's.
     replies: [usize; 2],
+    /// The attempts that a firewall stopped in the reference.
+    kept_out: usize,
     findings: BTreeMap<(Class, Symptom), usize>,
 }
 
@@ -38,6 +40,11 @@ impl Totals {
         for (count, flows) in self.replies.iter_mut().zip([&record.ours, &record.reference]) {
             let exchanges = flows.iter().flat_map(|flow| &flow.exchanges);
             *count += exchanges.filter(|exchange| exchange.outcome.is_ok()).count();
+        }
+        for flow in &record.reference {
+            if is_kept_out(record, flow) {
+                self.kept_out += flow.exchanges.len();
+            }
         }
         for finding in findings {
             *self.findings.entry((finding.class, finding.symptom)).or_default() += 1;
@@ -49,6 +56,9 @@ impl fmt::Display for Totals {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [ours, reference] = self.replies;
         write!(out, "{} Services, {ours} replies, {reference} in the reference", self.services)?;
+        if self.kept_out > 0 {
+            write!(out, ", whose firewall stopped {} attempts", self.kept_out)?;
+        }
         for ((class, symptom), count) in &self.findings {
             write!(out, "\n{count:>8} {:<15} {class}", name(symptom))?;
         }

@@ -46,6 +46,7 @@ mod egress;
 mod election;
 mod etcd;
 mod fault;
+mod firewall_tools;
 mod flood;
 mod foreign;
 mod frame;
@@ -81,6 +82,7 @@ pub mod release;
 mod report;
 mod routed;
 mod router;
+mod rulesets;
 mod server;
 mod services;
 mod stream;
@@ -118,6 +120,7 @@ pub use credentials::{Credentials, User};
 pub use doc_commands::{GuideStep, Reader, commands, steps};
 pub use election::{SECRET, STATE_DIR, by_quorum, electing, electing_in, electing_over};
 pub use etcd::Etcd;
+pub use firewall_tools::FirewallTools;
 pub use flood::Flood;
 pub use foreign::{Foreign, experiment};
 pub use frame::{
@@ -149,6 +152,7 @@ pub use routed::{
     BY_BGP, Disturbance, ROUTED_VIPS, Routed, Survival, bird_for_nodes, frr_for_nodes,
 };
 pub use router::Router;
+pub use rulesets::Rulesets;
 pub use server::Server;
 pub use services::{Case, Services};
 pub use stream::{Stream, StreamStats};

@@ -54,6 +54,36 @@ impl Mode {
             Self::Quorum => "quorum::never_two_owners_and_no_lost_connection_under_random_faults",
         }
     }
+
+    fn has_services(self) -> bool {
+        !matches!(self, Self::ControlPlane | Self::Quorum)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Surrounding {
+    /// Each node is behind a bridge that drops what its conntrack calls invalid
+    ConntrackBridge,
+    /// The switch lets a node send only from its own addresses, its Pods' and the VIPs
+    SourceFilter,
+    /// ufw on each node denies one client
+    Ufw,
+    /// firewalld on each node denies one client
+    Firewalld,
+    /// fail2ban on each node has banned one client
+    Fail2ban,
+    /// Each round has another generated ruleset on all nodes
+    Rulesets,
+    /// n3 has no route to the clients behind the router
+    MissingRoute,
+    /// Each node's own traffic fills its queue
+    FullQueue,
+}
+
+impl Surrounding {
+    fn needs_packages(self) -> bool {
+        matches!(self, Self::Ufw | Self::Firewalld | Self::Fail2ban)
+    }
 }
 
 /// Run random operations and faults, and fail where clients fare worse than with kube-proxy
@@ -68,6 +98,7 @@ impl Mode {
   cargo xtask compare
   cargo xtask compare --mode tc,bgp --services 60 --faults 2 --seed 42
   cargo xtask compare --mode tc --replay 'link/v4; 0 start n1/a blue; 2+2 unready n1/a'
+  cargo xtask compare --mode tc --services 12 --faults 1 --surroundings ufw,conntrack-bridge
   KUBE_VIP_GO=PATH cargo xtask compare       Go kube-vip holds the reference's addresses
   cargo xtask compare --minutes 30           only the quorum
   cargo xtask compare --sabotage quorum      must find two owners")]
@@ -92,6 +123,10 @@ pub(crate) struct Args {
     /// Run this sequence instead of generated ones
     #[arg(long, value_name = "SEQUENCE", requires = "mode")]
     replay: Option<String>,
+    /// Surroundings of both labs; only for the modes with Services
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["minutes", "step_clock", "sabotage"])]
+    surroundings: Vec<Surrounding>,
     /// Do not shorten failing sequences
     #[arg(long)]
     no_shrink: bool,
@@ -115,13 +150,28 @@ impl Args {
             &self.mode
         } else if self.minutes.is_some() || self.step_clock || self.sabotage.is_some() {
             &[Mode::Quorum]
+        } else if !self.surroundings.is_empty() {
+            &[Mode::Tc, Mode::Xdp, Mode::Election, Mode::Bgp, Mode::NoBpf, Mode::NoBpfElection]
         } else {
             Mode::value_variants()
         }
     }
+
+    fn surrounding_names(&self) -> String {
+        let mut names = Vec::new();
+        for value in self.surroundings.iter().filter_map(ValueEnum::to_possible_value) {
+            names.push(value.get_name().to_owned());
+        }
+        names.join(",")
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<bool> {
+    ensure!(
+        args.surroundings.is_empty() || args.modes().iter().all(|mode| mode.has_services()),
+        "--surroundings does not apply to control-plane and quorum; remove them from --mode"
+    );
+
     privilege::require_lab(
         "running the lab",
         &format!("Run it with root:\n{}", privilege::with_sudo("cargo xtask compare")),
@@ -222,12 +272,16 @@ fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, C
             ("KUBE_VIP_COMPARE_REPLAY", args.replay.clone().unwrap_or_default()),
             ("KUBE_VIP_COMPARE_SHRINK", (!args.no_shrink).to_string()),
             ("KUBE_VIP_COMPARE_STRICT", true.to_string()),
+            ("KUBE_VIP_COMPARE_SURROUNDINGS", args.surrounding_names()),
         ]);
 
         // With etcd 3.4, Go kube-vip's watches hang without this.
         test.env("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "1s");
         if mode == Mode::Bgp {
             test.envs([kernels::routers()?]);
+        }
+        if args.surroundings.iter().any(|surrounding| surrounding.needs_packages()) {
+            test.envs([kernels::firewalls()?]);
         }
         tests.push((mode, test));
     }

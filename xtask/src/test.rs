@@ -245,6 +245,10 @@ fn peers(args: &Args) -> Result<Variables> {
     for tools in [kernels::gateways, kernels::servers, kernels::wireguard] {
         variables.extend(tools(&args.arguments)?.map(|(name, directory)| (name, directory.into())));
     }
+    if kernels::need_firewalls(&args.arguments) {
+        let (name, directory) = kernels::firewalls()?;
+        variables.push((name, directory.into()));
+    }
     if kernels::need_routers(&args.arguments) {
         let (name, directory) = kernels::routers()?;
         variables.push((name, directory.into()));

@@ -111,7 +111,8 @@ impl Generator {
     fn initial_scenario(&mut self) -> Scenario {
         let place = *self.random.pick(&[Place::Link, Place::Routed]);
         let first = Client { place, family: self.any() };
-        let mut second = Client { place: self.any(), family: first.family };
+        let mut second =
+            Client { place: *self.random.pick(&Place::GENERATED), family: first.family };
 
         let mut initial = Vec::new();
         if second == first || self.chance(15) {
@@ -319,7 +320,7 @@ mod tests {
             let mut steps = scenarios.iter().flat_map(|scenario| &scenario.steps);
             assert!(steps.any(|step| step.action == Operation::Set(setting)), "{setting:?}");
         }
-        for &place in Place::value_variants() {
+        for place in Place::GENERATED {
             for family in Family::ALL {
                 assert!(scenarios.iter().any(|it| it.clients.contains(&Client { place, family })));
             }

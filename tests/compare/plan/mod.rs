@@ -5,6 +5,7 @@ pub(crate) mod sequence;
 pub(crate) mod settings;
 pub(crate) mod shrink;
 pub(crate) mod state;
+pub(crate) mod surroundings;
 pub(crate) mod syntax;
 
 /// The configuration of our agents.

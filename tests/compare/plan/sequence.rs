@@ -50,12 +50,26 @@ pub(crate) enum Place {
     PodN1,
     PodN2,
     PodN3,
+    /// Behind the router too. The firewalls of the surroundings deny it.
+    Banned,
 }
 
 impl Place {
+    /// The places of generated sequences.
+    pub(crate) const GENERATED: [Self; 8] = [
+        Self::Link,
+        Self::Routed,
+        Self::N1,
+        Self::N2,
+        Self::N3,
+        Self::PodN1,
+        Self::PodN2,
+        Self::PodN3,
+    ];
+
     pub(crate) fn node(self) -> Option<Node> {
         match self {
-            Self::Link | Self::Routed => None,
+            Self::Link | Self::Routed | Self::Banned => None,
             Self::N1 | Self::PodN1 => Some(Node::N1),
             Self::N2 | Self::PodN2 => Some(Node::N2),
             Self::N3 | Self::PodN3 => Some(Node::N3),

@@ -79,9 +79,19 @@ impl Scenario {
             targets.insert(Target { frontend, client });
         }
 
+        // A firewall must also cover the ports and addresses that appear later.
+        let first = self.clients[0];
+        let mut clients = vec![first];
+        let banned = Client { place: Place::Banned, ..first };
+        if self.clients.contains(&banned) {
+            clients.extend([banned, Client { place: Place::Link, ..first }]);
+        }
+
         for (_, state) in self.states() {
             for frontend in state.services().flat_map(Service::frontends) {
-                targets.insert(Target { frontend, client: self.clients[0] });
+                for &client in &clients {
+                    targets.insert(Target { frontend, client });
+                }
             }
         }
         targets
@@ -300,7 +310,7 @@ impl<'a> Service<'a> {
     }
 
     pub(crate) fn admits(self, place: Place) -> bool {
-        place != Place::Routed || !self.has(settings::DENY_ROUTED)
+        !matches!(place, Place::Routed | Place::Banned) || !self.has(settings::DENY_ROUTED)
     }
 
     pub(crate) fn endpoints(self) -> impl Iterator<Item = &'a Pod> {

@@ -8,6 +8,16 @@ use crate::plan::state::{Role, Target};
 
 pub(super) const VIPS_PER_SCENARIO: u8 = 3;
 
+pub(super) const NODE_NETWORKS: [&str; 2] = ["10.77.1.0/24", "fd77:0:0:1::/64"];
+pub(super) const POD_RANGES: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/48"];
+pub(super) const SERVICE_RANGES: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
+
+// These cover the VIPs and ports of all scenarios and rounds.
+pub(super) const LINK_POOLS: [&str; 2] = ["10.77.1.20-10.77.1.99", "fd77:0:0:1::1000/120"];
+pub(super) const ROUTED_POOLS: [&str; 2] = ["10.99.0.0/24", "fd99::/64"];
+pub(super) const SERVICE_PORTS: &str = "1000-1799";
+pub(super) const TARGET_PORTS: &str = "4000-7199";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Addresses {
     /// Rounds reuse addresses but not ports, so they inherit no flows.

@@ -32,10 +32,13 @@ pub(super) struct Deployment<'a> {
 
 impl<'a> Deployment<'a> {
     pub(super) fn start(side: &'a Side, round: u16, scenario: u8, state: &State) -> Result<Self> {
+        let mut nodes = state.pods.iter().map(|pod| pod.slot.node);
+        let static_owner = nodes.find(|node| !side.surroundings.lacks_route(*node));
+
         let mut deployment = Self {
             side,
             addresses: Addresses { round, scenario, is_routed: side.is_routed },
-            static_owner: state.pods.first().map_or(Node::N1, |pod| pod.slot.node),
+            static_owner: static_owner.unwrap_or(Node::N1),
             static_vips: BTreeSet::new(),
             pods: Vec::new(),
             objects: BTreeMap::new(),

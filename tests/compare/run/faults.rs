@@ -154,6 +154,11 @@ impl Labs {
     }
 
     fn patch_node(&self, node: Node, patch: &Value) -> Result<()> {
+        // That node stays excluded.
+        if self.ours.surroundings.lacks_route(node) && *patch == exclusion_label(None) {
+            return Ok(());
+        }
+
         let _api = self.wait_for_api();
         let path = format!("/api/v1/nodes/{}", name(&node));
         for side in self.sides() {
@@ -231,7 +236,7 @@ fn drain_annotation(value: Option<&str>) -> Value {
     json!({ "metadata": { "annotations": { "kube-vip.io/drain": value } } })
 }
 
-fn exclusion_label(value: Option<&str>) -> Value {
+pub(super) fn exclusion_label(value: Option<&str>) -> Value {
     let labels = json!({ "node.kubernetes.io/exclude-from-external-load-balancers": value });
     json!({ "metadata": { "labels": labels } })
 }

@@ -12,5 +12,6 @@ mod owners;
 mod round;
 mod servers;
 mod side;
+mod surroundings;
 
 pub(crate) use round::Labs;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpStream};
 use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use std::{fs, thread};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use lab::eventually;
 
 use super::addresses::{Addresses, VIPS_PER_SCENARIO};
@@ -16,11 +16,14 @@ use super::clients::Clients;
 use super::deployment::Deployment;
 use super::owners::{Events, OwnerWatch};
 use super::side::{Holder, Side, can_cap_backoff};
+use super::surroundings::rulesets;
 use crate::names::name;
+use crate::options::Options;
 use crate::plan::Mode;
 use crate::plan::sequence::{Family, Node, Place, Protocol, Round, Scenario};
 use crate::plan::settings;
 use crate::plan::state::{Role, State, Target};
+use crate::plan::surroundings::Surrounding;
 use crate::record::{AddressEvent, Change, Outage, Record};
 use crate::time::{Millis, PauseMeter, Span, duration, now, sleep};
 use crate::verdict::{self, MARGIN};
@@ -61,9 +64,9 @@ impl Instance<'_> {
 }
 
 impl Labs {
-    pub(crate) fn start(mode: Mode, go: Option<PathBuf>) -> Result<Self> {
-        let holders = [Holder::Ours, go.map_or(Holder::Static, Holder::Go)];
-        let mut sides = concurrently(holders, |holder| Side::start(holder, mode))?;
+    pub(crate) fn start(mode: Mode, options: &Options) -> Result<Self> {
+        let holders = [Holder::Ours, options.go.clone().map_or(Holder::Static, Holder::Go)];
+        let mut sides = concurrently(holders, |holder| Side::start(holder, mode, options))?;
         let ours = sides.remove(0);
         let reference = sides.remove(0);
         reference.check_silence()?;
@@ -83,6 +86,11 @@ impl Labs {
             let path = directory.join(format!("{}.log", name(&node)));
             fs::write(path, self.ours.agent(node).log())?;
 
+            if !self.ours.surroundings.is_empty() {
+                let ruleset = self.ours.node(node).host.run(&["nft", "list", "ruleset"])?;
+                fs::write(directory.join(format!("{}.nft", name(&node))), ruleset)?;
+            }
+
             for (side, label) in self.sides().into_iter().zip(["ours", "reference"]) {
                 let path = directory.join(format!("kube-proxy-{label}-{}.log", name(&node)));
                 fs::write(path, side.node(node).kube_proxy.log())?;
@@ -91,8 +99,22 @@ impl Labs {
         Ok(())
     }
 
+    /// Loads the next round's generated ruleset, if the surroundings have one, and saves it.
+    pub(crate) fn load_ruleset(&self, seed: u64, directory: &Path) -> Result<()> {
+        if !self.ours.surroundings.has(Surrounding::Rulesets) {
+            return Ok(());
+        }
+
+        let round = self.round + 1;
+        rulesets::load(&self.reference.lab, seed, round, self.reference.is_routed)?;
+        let text = rulesets::load(&self.ours.lab, seed, round, self.ours.is_routed)?;
+        fs::write(directory.join(format!("r{round}.nft")), text)?;
+        Ok(())
+    }
+
     /// Returns a record for each scenario.
     pub(crate) fn run(&mut self, round: &Round) -> Result<Vec<Record>> {
+        let round = &self.ours.surroundings.adapt(round);
         self.round += 1;
         self.ours.wait_for_agents(self.mode)?;
 
@@ -110,6 +132,9 @@ impl Labs {
         concurrently(&instances, |instance| self.wait_until_served(instance))?;
 
         let mut records = self.observe(round, &mut instances)?;
+        for record in &records {
+            check_ban(record)?;
+        }
         concurrently(records.iter_mut().zip(&instances), |(record, instance)| {
             self.diagnose(record, instance.ours.addresses)
         })?;
@@ -198,6 +223,7 @@ impl Labs {
             let scenario = instance.ours.addresses.scenario;
             records.push(Record {
                 mode: self.mode,
+                surroundings: self.ours.surroundings.clone(),
                 scenario,
                 span,
                 has_capped_backoff: can_cap_backoff(),
@@ -307,6 +333,17 @@ fn connect(deployment: &Deployment<'_>, target: Target, deadline: Millis) -> Res
             Ok(())
         })
     })
+}
+
+/// A ban without an effect would let every sequence pass.
+fn check_ban(record: &Record) -> Result<()> {
+    for flow in &record.reference {
+        let client = flow.target.client;
+        if record.surroundings.has_ban() && client.place == Place::Banned {
+            ensure!(flow.replies().next().is_none(), "the reference serves the client {client}");
+        }
+    }
+    Ok(())
 }
 
 fn our_vips(instances: &[Instance<'_>]) -> Vec<IpAddr> {

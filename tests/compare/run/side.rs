@@ -13,14 +13,19 @@ use lab::{
 };
 use serde_json::json;
 
+use super::faults::exclusion_label;
 use super::ip::Ip;
 use super::servers::Servers;
+use super::surroundings::{self, Running, rulesets};
 use crate::names::name;
+use crate::options::Options;
 use crate::plan::Mode;
 use crate::plan::sequence::{Node, Place};
+use crate::plan::surroundings::{Surrounding, Surroundings};
 
 pub(super) const API_HOST: &str = "x1";
 pub(super) const OBSERVER: &str = "c3";
+pub(super) const BANNED: &str = "c4";
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -46,6 +51,7 @@ pub(super) struct LabNode {
 pub(super) struct Side {
     pub holder: Holder,
     pub is_routed: bool,
+    pub surroundings: Surroundings,
     pub servers: Servers,
     pub switch: Ip,
     bridge: Ip,
@@ -54,20 +60,33 @@ pub(super) struct Side {
     admin: Mutex<Admin>,
     api_server: Mutex<ApiServer>,
     _router: Option<Router>,
+    _running: Running,
     pub lab: Lab,
 }
 
 impl Side {
-    pub(super) fn start(holder: Holder, mode: Mode) -> Result<Self> {
+    pub(super) fn start(holder: Holder, mode: Mode, options: &Options) -> Result<Self> {
         let lab = start_lab(&holder, mode)?;
         let is_routed = holder == Holder::Ours && mode == Mode::Bgp;
         let router = if is_routed { Some(frr_for_nodes(&lab, "")?) } else { None };
+
+        let surroundings = options.surroundings.clone();
+        let running = surroundings::start(&lab, &surroundings)?;
+        if surroundings.has(Surrounding::Rulesets) {
+            rulesets::load(&lab, options.seed, 1, is_routed)?;
+        }
 
         let api_server = ApiServer::start(lab.host(API_HOST))?;
         let admin = Admin::new(&api_server, api_server.host())?;
         let mut nodes = Vec::new();
         for host in lab.nodes() {
             nodes.push(start_node(&lab, host, &api_server, &admin)?);
+        }
+        for node in Node::ALL {
+            if surroundings.lacks_route(node) {
+                let path = format!("/api/v1/nodes/{}", name(&node));
+                admin.merge(&path, &exclusion_label(Some("true")))?;
+            }
         }
 
         let mut kubeconfig = api_server.kubeconfig();
@@ -88,7 +107,8 @@ impl Side {
         Ok(Self {
             holder,
             is_routed,
-            servers: Servers::start(&[lab.host("c1"), lab.host("c2")])?,
+            surroundings,
+            servers: Servers::start(&[lab.host("c1"), lab.host("c2"), lab.host(BANNED)])?,
             switch: Ip::start(lab.wire())?,
             bridge: Ip::start_program(lab.wire(), "bridge")?,
             agents,
@@ -96,6 +116,7 @@ impl Side {
             admin: Mutex::new(admin),
             api_server: Mutex::new(api_server),
             _router: router,
+            _running: running,
             lab,
         })
     }
@@ -119,6 +140,7 @@ impl Side {
     pub(super) fn client_host(&self, place: Place) -> &Host {
         match place.node() {
             None if place == Place::Link => self.lab.host("c1"),
+            None if place == Place::Banned => self.lab.host(BANNED),
             None => self.lab.host("c2"),
             Some(node) if place.is_pod() => self.node(node).client_pod.host(),
             Some(node) => &self.node(node).host,
@@ -218,7 +240,8 @@ fn cap_backoff(host: &Host) -> Result<()> {
 }
 
 fn start_lab(holder: &Holder, mode: Mode) -> Result<Lab> {
-    let mut topology = Topology::routed(&[&["n1", "n2", "n3", API_HOST, "c1", OBSERVER], &["c2"]])?;
+    let mut topology =
+        Topology::routed(&[&["n1", "n2", "n3", API_HOST, "c1", OBSERVER], &["c2", BANNED]])?;
     if *holder == Holder::Ours && mode == Mode::Xdp {
         topology = topology.native();
     }

@@ -2,6 +2,7 @@
 //!
 //! The sides choose different Pods, so each module compares one property instead of single flows.
 
+mod admission;
 mod bounds;
 mod differences;
 mod membership;
@@ -10,6 +11,7 @@ mod sessions;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::admission::is_kept_out;
 pub(crate) use self::bounds::MAX_HICCUP;
 pub(crate) use self::differences::Difference;
 pub(crate) use self::requests::{can_serve, lasting_failures};
@@ -33,6 +35,8 @@ pub(crate) enum Symptom {
     StalePod,
     /// A client outside the source ranges was served.
     Admitted,
+    /// A client was served whom the same firewall keeps out in the reference.
+    FirewallBypassed,
     RequestFailed,
     /// A connection to a dead node was left waiting.
     NotReset,
@@ -71,6 +75,7 @@ pub(crate) fn judge(record: &Record) -> Vec<Finding> {
     let mut findings = sessions::judge(record);
     findings.extend(requests::judge(record));
     findings.extend(membership::judge(record));
+    findings.extend(admission::judge(record));
     findings.extend(two_owners(record));
 
     for role in &record.undiagnosed {

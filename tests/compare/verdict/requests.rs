@@ -1,5 +1,6 @@
 //! New connections succeed where the reference's have succeeded for the margin.
 
+use super::admission::is_denied;
 use super::bounds::{PROXY_SYNC, eligible_nodes};
 use super::{Class, Difference, Finding, MARGIN, Symptom, describe};
 use crate::plan::Mode;
@@ -12,6 +13,10 @@ use crate::time::Span;
 pub(super) fn judge(record: &Record) -> Vec<Finding> {
     let mut findings = Vec::new();
     for flow in record.ours.iter().filter(|flow| !flow.traffic.is_session()) {
+        if is_denied(record, flow) {
+            continue;
+        }
+
         // On either side, a fixed port can keep alive the conntrack entry of an allowed failure. That shows
         // only once its connections go through kube-proxy.
         let mut is_trapped = false;
@@ -206,6 +211,10 @@ pub(crate) fn lasting_failures(record: &Record) -> Vec<Target> {
     let mut targets = Vec::new();
 
     for flow in record.ours.iter().filter(|flow| flow.traffic == Traffic::TcpRequests) {
+        if is_denied(record, flow) {
+            continue;
+        }
+
         let place = flow.target.client.place;
         let Some(service) = state.service_at(flow.target, Protocol::Tcp) else { continue };
 

@@ -1,9 +1,11 @@
 use super::*;
 use crate::plan::Mode;
-use crate::plan::sequence::{Family, Node, Sequence};
+use crate::plan::sequence::{Family, Node, Place, Sequence};
+use crate::plan::surroundings::Surroundings;
 use crate::record::{AddressEvent, Change, Exchange, Outage, PodId, Reply, Traffic};
 
 const STEADY: &str = "0000000000";
+const DENIED: &str = "xxxxxxxxxx";
 
 /// A record of Pod 0 on n1 and further `steps`. Each side has one flow, with a character for each
 /// second: the Pod that answered, `x` for an error or `-` for nothing.
@@ -23,6 +25,7 @@ fn record(steps: &str, traffic: Traffic, ours: &str, reference: &str) -> Record 
 
     Record {
         mode: Mode::Tc,
+        surroundings: Surroundings::default(),
         scenario: 0,
         span: Span::new(0, 1000 * (reference.len() as Millis - 1)),
         has_capped_backoff: true,
@@ -190,6 +193,39 @@ fn an_address_may_leave_an_unready_local_pod_but_not_a_terminating_one() {
 
         assert_eq!(summary(&record), [(Symptom::TcpLost, expected)], "{operation}");
     }
+}
+
+/// Like `record`, for the banned client under ufw. `link` is what the reference answers the client on the link.
+fn banned_record(steps: &str, ours: &str, reference: &str, link: &str) -> Record {
+    let mut record = record(steps, Traffic::TcpRequests, ours, reference);
+    record.surroundings = "ufw".parse().unwrap();
+
+    let witness = Flow { exchanges: exchanges(link), ..record.reference[0].clone() };
+    record.reference.push(witness);
+    record.reference[0].target.client.place = Place::Banned;
+    record.ours[0].target.client.place = Place::Banned;
+    record
+}
+
+#[test]
+fn nobody_gets_in_whom_the_reference_keeps_out() {
+    let served_once = banned_record("2 scale 2", "xxxx0xxxxx", DENIED, STEADY);
+    let served_by_both = banned_record("2 scale 2", STEADY, STEADY, STEADY);
+    let broken_reference = banned_record("2 scale 2", STEADY, DENIED, DENIED);
+
+    assert_eq!(summary(&served_once), [(Symptom::FirewallBypassed, Class::Failure)]);
+    assert_eq!(summary(&served_by_both), []);
+    assert_eq!(summary(&broken_reference), [(Symptom::FirewallBypassed, Class::Uncompared)]);
+}
+
+#[test]
+fn a_firewall_excuses_only_the_failures_of_clients_that_the_reference_denies() {
+    let denied = banned_record("0 scale 2; 1+8 silence n1", DENIED, DENIED, STEADY);
+    assert_eq!(summary(&denied), []);
+    assert_eq!(lasting_failures(&denied), []);
+
+    let admitted = banned_record("2 scale 2", DENIED, STEADY, STEADY);
+    assert_eq!(summary(&admitted), [(Symptom::RequestFailed, Class::Timing)]);
 }
 
 #[test]

@@ -5,8 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kube_vip_common::hash::FlowHash;
-use lab::{Burst, Client, Services, eventually};
+use lab::{Burst, Client, Rulesets, Services, eventually};
 
 use super::{BANNED4, TIMEOUT, VIP4, annotate, expect_path, on_all_nodes, serve};
 
@@ -15,64 +14,24 @@ const COUNT: usize = 8;
 /// Agents read the ruleset once a second.
 const REACTION_TIME: Duration = Duration::from_secs(2);
 
-const CLEAR: &str = "table ip site; delete table ip site";
-
-const HOOKS: &[&str] = &[
-    "prerouting priority -300",
-    "prerouting priority -150",
-    "prerouting priority 0",
-    "forward priority -10",
-    "forward priority 10",
-];
-
-const SOURCES: &[&str] = &["", "ip saddr 10.77.0.66", "ip saddr != 10.77.0.64/28"];
-
-const DESTINATIONS: &[&str] = &[
-    "",
-    "ip daddr 10.77.0.110",
-    "ip daddr 10.77.0.96/27",
-    "ip daddr 10.77.0.0/24 tcp dport 80",
-    "ip daddr != 10.77.0.110",
-    "ip daddr @public",
-    "ip daddr . th dport { 10.77.0.110 . 80 }",
-    "tcp dport 80",
-    "tcp dport { 22, 443 }",
-    "tcp dport != 80",
-    "udp dport 1-1023",
-    "th dport 8080",
-    "ct original ip daddr 10.77.0.110",
-    "meta l4proto tcp ct original proto-dst 80",
-];
-
-const VERDICTS: &[&str] = &["accept", "drop"];
-const ENDINGS: &[&str] = &["accept", "drop", "ct status dnat accept; drop"];
-
-/// The rules see only the packets of clients, so the nodes keep reaching each other.
-fn ruleset(seed: u64, client: IpAddr) -> String {
-    let mut random = FlowHash::new(seed);
-    let mut pick = |choices: &[&'static str]| {
-        random = random.mix(u64::MAX);
-        choices[random.slot(choices.len() as u32) as usize]
-    };
-
-    let mut rules = Vec::new();
-    for _ in 0..=seed % 3 {
-        rules.push([SOURCES, DESTINATIONS, VERDICTS].map(&mut pick).join(" "));
+fn rulesets(client: IpAddr) -> Rulesets {
+    Rulesets {
+        client,
+        banned: BANNED4,
+        banned_prefix: "10.77.0.64/28".to_owned(),
+        vips: vec![VIP4],
+        pool: "10.77.0.96/27".to_owned(),
+        network: "10.77.0.0/24".to_owned(),
+        port: 80,
+        target_ports: "8080".to_owned(),
     }
-    rules.push(pick(ENDINGS).to_owned());
-
-    format!(
-        "table ip site {{ set public {{ type ipv4_addr; elements = {{ {VIP4} }}; }}; \
-         chain clients {{ {}; }}; \
-         chain base {{ type filter hook {}; ip saddr {{ {client}, {BANNED4} }} jump clients; }}; }}",
-        rules.join("; "),
-        pick(HOOKS)
-    )
 }
 
 pub(super) fn compare(cluster: &mut Services, count: u64) -> Result<()> {
     serve(cluster, &["n1", "n2"])?;
     let client = IpAddr::from(cluster.lab.host("c1").v4());
+    let rulesets = rulesets(client);
+    let clear = rulesets.clear();
 
     annotate(cluster, "announce-only", "true")?;
     expect_path(cluster, "proxy", "")?;
@@ -83,18 +42,18 @@ pub(super) fn compare(cluster: &mut Services, count: u64) -> Result<()> {
 
     let mut expected = Vec::new();
     for seed in 0..count {
-        let ruleset = ruleset(seed, client);
-        on_all_nodes(cluster, &format!("nft '{CLEAR}; {ruleset}'"))?;
+        let ruleset = rulesets.generate(seed);
+        on_all_nodes(cluster, &format!("nft '{clear}; {ruleset}'"))?;
         expected.push((ruleset, answers(cluster, client)?));
     }
 
-    on_all_nodes(cluster, &format!("nft '{CLEAR}'"))?;
+    on_all_nodes(cluster, &format!("nft '{clear}'"))?;
     annotate(cluster, "announce-only", "false")?;
     cluster.expect_all_pods(VIP4)?;
 
     let mut differences = Vec::new();
     for (ruleset, expected) in &expected {
-        on_all_nodes(cluster, &format!("nft '{CLEAR}; {ruleset}'"))?;
+        on_all_nodes(cluster, &format!("nft '{clear}; {ruleset}'"))?;
         sleep(REACTION_TIME);
 
         let found = answers(cluster, client)?;
@@ -104,7 +63,7 @@ pub(super) fn compare(cluster: &mut Services, count: u64) -> Result<()> {
         }
     }
 
-    on_all_nodes(cluster, &format!("nft '{CLEAR}'"))?;
+    on_all_nodes(cluster, &format!("nft '{clear}'"))?;
     ensure!(differences.is_empty(), "{}", differences.join("\n"));
     Ok(())
 }

@@ -196,6 +196,35 @@ pub(crate) fn servers(arguments: &[String]) -> Result<Option<(&'static str, Path
     Ok(Some(("KUBE_VIP_SERVERS", Store::with(&[], &[SERVERS])?.join(SERVERS.name))))
 }
 
+/// Only unpacked, because installing them would change this machine's firewall. The others are what their scripts run.
+const FIREWALLS: Tools = Tools {
+    name: "firewalls",
+    packages: &[
+        "fail2ban",
+        "firewalld",
+        "ufw",
+        "coreutils",
+        "dash",
+        "grep",
+        "nftables",
+        "procps",
+        "sed",
+    ],
+    ..ROUTERS
+};
+
+/// Like [`routers`] for ufw, firewalld and fail2ban.
+pub(crate) fn firewalls() -> Result<(&'static str, PathBuf)> {
+    Ok(("KUBE_VIP_FIREWALLS", Store::with(&[], &[FIREWALLS])?.join(FIREWALLS.name)))
+}
+
+/// Like [`need_routers`] for [`firewalls`], which only ignored tests use.
+pub(crate) fn need_firewalls(arguments: &[String]) -> bool {
+    let runs_ignored =
+        arguments.iter().any(|word| word == "--ignored" || word == "--include-ignored");
+    runs_ignored && are_needed(arguments, "compare", &["surroundings::"])
+}
+
 /// The download cache, locked exclusively.
 struct Store {
     directory: PathBuf,
