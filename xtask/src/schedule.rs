@@ -24,8 +24,9 @@ const CLUSTER: &str = "cluster";
 const CONCURRENT: [&str; 3] = [LAB, "compare", KERNELS];
 
 /// Concurrency limits for timing-sensitive or heavy tests, by name prefix.
-const CONCURRENCY_LIMITS: [(&str, usize); 5] = [
+const CONCURRENCY_LIMITS: [(&str, usize); 6] = [
     ("kube_proxy::", 1),
+    ("surroundings::", 1),
     ("kernels::", 2),
     ("balancing::floods::", 1),
     ("lifecycle::upgrade::", 1),
