@@ -131,12 +131,13 @@ impl Entry {
         self.evidence().map(|evidence| evidence.verdict)
     }
 
-    fn may_lack_route(&self, port: Port) -> bool {
+    /// Datagrams are easily forged, so they count only once TCP clients have `proven` that the node lacks a route.
+    fn may_lack_route(&self, port: Port, proven: bool) -> bool {
         if !self.backend.is_pod || self.unrouted_client.is_some() {
             return false;
         }
         if port.is_udp() {
-            return !self.has_answered;
+            return proven && !self.has_answered;
         }
         matches!(self.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }))
     }
@@ -282,6 +283,7 @@ impl Schedule {
         /// Finding a client reads a whole flow table.
         const INTERVAL: Duration = Duration::from_secs(5);
 
+        let proven = self.0.values().any(|entry| entry.unrouted_client.is_some());
         let mut has_looked = false;
         let mut repaired = Vec::new();
         for (target, entry) in &mut self.0 {
@@ -292,7 +294,7 @@ impl Schedule {
             }
 
             let (port, _) = *target;
-            if !has_looked && entry.next_route_check <= now && entry.may_lack_route(port) {
+            if !has_looked && entry.next_route_check <= now && entry.may_lack_route(port, proven) {
                 has_looked = true;
 
                 // A one-way UDP server is suspect for ever.

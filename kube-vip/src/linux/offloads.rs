@@ -25,7 +25,7 @@ pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
 }
 
 /// Whether an XDP program would turn off the hypervisor's offloads for all that the device receives. `ethtool -k` does
-/// not show that (Linux drivers/net/virtio_net.c, `virtnet_clear_guest_offloads`).
+/// not show that (Linux `drivers/net/virtio_net.c`, `virtnet_clear_guest_offloads`).
 pub(crate) fn are_lost_under_xdp(device: &str) -> bool {
     /// `VIRTIO_NET_F_GUEST_CSUM`, which all other receive offloads require (virtio 1.2 §5.1.3.1).
     const GUEST_CSUM: usize = 1;

@@ -88,7 +88,7 @@ impl HandshakeCounters {
     pub(crate) fn last_client(&self, backend: SocketAddr) -> Option<IpAddr> {
         let mut newest = None;
         self.visit_clients(backend, true, &mut |client, time| {
-            newest = newest.max(Some((time, client)))
+            newest = newest.max(Some((time, client)));
         });
         newest.map(|(_, client)| client)
     }

@@ -1,7 +1,7 @@
 //! Tests whether the network carries TCP connections of which this host sees no replies. Performs no I/O.
 //!
 //! A VIP's owner forwards a client's SYN and ACK, while the SYN-ACK goes from the backend straight to the client.
-//! A stateful firewall in front of the owner drops that ACK (Linux nf_conntrack_proto_tcp.c, `tcp_conntracks`).
+//! A stateful firewall in front of the owner drops that ACK (Linux `nf_conntrack_proto_tcp.c`, `tcp_conntracks`).
 //!
 //! An attempt imitates this between the hosts' own addresses, which security groups admit. The peer's eBPF program
 //! consumes each segment, and confirms it by UDP. A lost ACK counts only if a SYN arrives both before and after it.
