@@ -38,7 +38,7 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
         .expect_all(COUNT)?;
     cluster.client.send(burst(VIP4, REMOTE4))?.expect_all(COUNT)?;
 
-    eventually(TIMEOUT, "a fallback for UDP alone", || {
+    eventually(TIMEOUT, "a fallback on other VIPs", || {
         cluster.client.send(burst(VIP6, REMOTE6).timeout(Duration::from_secs(1)))?.expect_all(COUNT)
     })?;
     cluster.client.connect(burst(VIP6, REMOTE6))?.expect_all(COUNT)?;
