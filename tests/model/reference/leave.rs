@@ -95,7 +95,9 @@ fn reply(host: &mut Host, frame: &Frame, mut ip: Ip) -> Action {
         UDP => 8,
         _ => 0,
     };
-    if segment.len() < end {
+    let is_unchanged =
+        (vip.address, vip.port, vip.client_port) == (reply.source, reply.source_port, 0);
+    if segment.len() < end && !(plain && is_unchanged) {
         return Action::Dropped(Reason::ReplyFailed);
     }
     if matches!(content, Content::First(_)) {
