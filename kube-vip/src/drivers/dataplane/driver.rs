@@ -387,6 +387,7 @@ impl Driver {
             tag: kernel.tag,
         };
         self.interfaces.apply(context, desired)?;
+        kernel.map_sync.finish_adoption(&kernel.object.maps, desired)?;
         if let Some(instance) = self.leftover.take() {
             if let Err(error) = nftables::remove_leftovers(&instance) {
                 warn!(%error, "failed to remove the nftables rules of a previous agent");

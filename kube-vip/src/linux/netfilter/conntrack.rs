@@ -22,6 +22,12 @@ const SEEN_REPLY: u8 = 1 << 1;
 const TCP_STATE: [u16; 3] = [4, 1, 1];
 /// `TCP_CONNTRACK_LAST_ACK` to `TCP_CONNTRACK_CLOSE` in `nf_conntrack_tcp.h`.
 const CLOSED_STATES: [u8; 3] = [6, 7, 8];
+/// `CTA_FILTER`, which nests `CTA_FILTER_ORIG_FLAGS`.
+const FILTER: u16 = 25;
+/// `CTA_FILTER_F_*` in `net/netfilter/nf_internals.h`.
+const BY_DESTINATION: u32 = 1 << 1;
+const BY_PROTOCOL: u32 = 1 << 3;
+const BY_DESTINATION_PORT: u32 = 1 << 5;
 /// The maximum size of one datagram of a dump.
 const MAX_DATAGRAM: usize = 32 << 10;
 
@@ -71,6 +77,23 @@ impl Filter {
     ) -> Result<(), NetfilterError> {
         self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), MAX_DATAGRAM, |message| {
             Connection::read(message).into_iter().for_each(&mut each);
+        })
+    }
+
+    /// Visits the connections with this original destination. The kernel selects them, which is far quicker.
+    pub(crate) fn connections_to(
+        &self,
+        target: SocketAddr,
+        protocol: u8,
+        mut each: impl FnMut(Connection),
+    ) -> Result<(), NetfilterError> {
+        self.dump(&filtered_dump(target, protocol), MAX_DATAGRAM, |message| {
+            if let Some(connection) = Connection::read(message)
+                && connection.target == target
+                && connection.protocol == protocol
+            {
+                each(connection);
+            }
         })
     }
 
@@ -126,6 +149,32 @@ impl Connection {
     }
 }
 
+/// Omits an IPv6 address, because `ctnetlink_filter_match_tuple` inverts that comparison in older kernels.
+fn filtered_dump(target: SocketAddr, protocol: u8) -> Vec<u8> {
+    let mut flags = BY_PROTOCOL | BY_DESTINATION_PORT;
+    let mut family = libc::AF_INET6;
+    if target.is_ipv4() {
+        flags |= BY_DESTINATION;
+        family = libc::AF_INET;
+    }
+
+    request(GET, libc::NLM_F_DUMP as u16, family as u8, |request: &mut Attributes<'_>| {
+        request.nest(ORIGINAL, |tuple| {
+            if let IpAddr::V4(address) = target.ip() {
+                tuple.nest(1, |addresses| {
+                    addresses.bytes(2, &address.octets());
+                });
+            }
+            tuple.nest(2, |transport| {
+                transport.bytes(1, &[protocol]).bytes(3, &target.port().to_be_bytes());
+            });
+        });
+        request.nest(FILTER, |filter| {
+            filter.bytes(1, &flags.to_ne_bytes());
+        });
+    })
+}
+
 /// Fuzz target: parses a conntrack message, and checks that its deletion request has the same tuple.
 #[cfg(feature = "testing")]
 pub fn conntrack(bytes: &[u8]) {
@@ -166,16 +215,42 @@ mod tests {
     use super::*;
     use crate::testing::namespace::in_namespace;
 
+    fn track_connections() {
+        // Conntrack is inactive until a rule uses it.
+        let rules =
+            "table inet t { chain c { type filter hook output priority 0; ct state new; }; }";
+        let status = std::process::Command::new("nft").arg(rules).status().unwrap();
+        assert!(status.success());
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_kernel_lists_only_the_connections_to_one_port() {
+        in_namespace(|| async {
+            let filter = Filter::open().unwrap();
+            track_connections();
+
+            let targets = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.2:1", "[::1]:1", "[::1]:2"];
+            let targets = targets.map(|target| target.parse::<SocketAddr>().unwrap());
+            for target in targets {
+                UdpSocket::bind((target.ip(), 0)).unwrap().send_to(b"a", target).unwrap();
+            }
+
+            for target in targets {
+                let mut listed = Vec::new();
+                let note = |message: &[u8]| listed.push(Connection::read(message).unwrap().target);
+                filter.dump(&filtered_dump(target, 17), MAX_DATAGRAM, note).unwrap();
+                assert_eq!(listed, [target]);
+            }
+        });
+    }
+
     #[test]
     #[ignore = "needs root"]
     fn only_matching_connections_are_flushed() {
         in_namespace(|| async {
             let filter = Filter::open().unwrap();
-            // Conntrack is inactive until a rule uses it.
-            let rules =
-                "table inet t { chain c { type filter hook output priority 0; ct state new; }; }";
-            let status = std::process::Command::new("nft").arg(rules).status().unwrap();
-            assert!(status.success());
+            track_connections();
             let sockets =
                 ["127.0.0.1:0", "127.0.0.1:0", "[::1]:0"].map(|at| UdpSocket::bind(at).unwrap());
             let at: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();

@@ -19,13 +19,16 @@ use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
 use crate::drivers::dataplane::ebpf::records::Flow;
 use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
 use crate::drivers::dataplane::ebpf::sys::SysError;
-use crate::linux::netfilter::Filter;
+use crate::linux::netfilter::{Connection, Filter};
 use crate::plan::DataPlane;
 
 /// A new agent has planned all existing ports within this time.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
 
-/// Most later ports have no connections, and a large conntrack table is slow to read. They get this much of each
+/// The kernel searches conntrack for up to this many ports, one by one. For more, the whole table is read.
+const MAX_SEARCHES: usize = 8;
+
+/// Most later ports have no connections, and a large table is slow to read. That gets this much of each
 /// [`BUDGET_PERIOD`], unless the last reading has shown connections.
 const BUDGET: Duration = Duration::from_millis(500);
 const BUDGET_PERIOD: Duration = Duration::from_secs(20);
@@ -35,7 +38,7 @@ pub(super) struct Adoption {
     first_update: Option<Instant>,
     period_start: Option<Instant>,
     spent: Duration,
-    /// All ports that the proxy had connections for at the last reading.
+    /// All ports that the proxy had connections for when the whole table was last read.
     in_use: BTreeSet<TransportAddr>,
     /// The new ports of this update that have such connections.
     pub(super) ports: BTreeSet<TransportAddr>,
@@ -63,23 +66,23 @@ impl Adoption {
             self.spent = Duration::ZERO;
         }
 
-        let has_time = self.spent < BUDGET;
-        let mut ports = BTreeSet::new();
-        for port in new_ports {
-            // A later UDP port's entries may lead to a deleted Service's Pods.
-            let is_tcp = matches!(port, (_, _, Protocol::Tcp));
-            let is_worth_reading = is_tcp && (has_time || self.in_use.contains(&port));
-            if is_starting || removed.was_deleted(&port) || is_worth_reading {
-                ports.insert(port);
-            }
+        // A later UDP port's entries may lead to a deleted Service's Pods.
+        let is_likely = |port: &TransportAddr| is_starting || removed.was_deleted(port);
+        let mut ports: BTreeSet<_> = new_ports
+            .filter(|port| is_likely(port) || matches!(port, (_, _, Protocol::Tcp)))
+            .collect();
+        if ports.len() > MAX_SEARCHES && self.spent >= BUDGET {
+            ports.retain(|port| is_likely(port) || self.in_use.contains(port));
         }
 
         self.ports = adopt(tables, desired, &ports, &mut self.in_use)?;
-        self.spent += now.elapsed();
+        if ports.len() > MAX_SEARCHES {
+            self.spent += now.elapsed();
+        }
         Ok(())
     }
 
-    /// Adopts the connections that began while the tables were built.
+    /// Adopts the connections that began before the programs had the new ports. To be called once they are attached.
     pub(super) fn finish(
         &mut self,
         tables: &FlowTables,
@@ -123,20 +126,26 @@ fn adopt(
     Ok(used)
 }
 
-/// Returns the connections to `ports`, and sets `in_use` to all ports that have any.
+/// Returns the connections to `ports`. If that reads the whole table, it sets `in_use` to all ports that have any.
 fn proxied_flows(
     ports: &BTreeSet<TransportAddr>,
     in_use: &mut BTreeSet<TransportAddr>,
 ) -> Vec<Flow> {
-    in_use.clear();
-
     let mut flows = Vec::new();
     let result = Filter::open().and_then(|filter| {
+        if ports.len() <= MAX_SEARCHES {
+            for &(address, number, protocol) in ports {
+                let collect = |connection| flows.extend(proxied_flow(&connection));
+                filter.connections_to((address, number).into(), protocol as u8, collect)?;
+            }
+            return Ok(());
+        }
+
+        in_use.clear();
         filter.connections(|connection| {
-            let client = SocketAddr::new(connection.addresses[0], connection.client_port);
-            let flow = Flow { client, vip: connection.target, protocol: connection.protocol };
-            let is_proxied = !connection.is_closed && connection.server != connection.target;
-            if is_proxied && let Some(port) = flow.port() {
+            if let Some(flow) = proxied_flow(&connection)
+                && let Some(port) = flow.port()
+            {
                 in_use.insert(port);
                 if ports.contains(&port) {
                     flows.push(flow);
@@ -153,6 +162,15 @@ fn proxied_flows(
         );
     }
     flows
+}
+
+fn proxied_flow(connection: &Connection) -> Option<Flow> {
+    if connection.is_closed || connection.server == connection.target {
+        return None;
+    }
+
+    let client = SocketAddr::new(connection.addresses[0], connection.client_port);
+    Some(Flow { client, vip: connection.target, protocol: connection.protocol })
 }
 
 /// The packets of such a client pass no uplink.

@@ -353,6 +353,15 @@ impl MapSync {
         Ok(changes)
     }
 
+    /// Completes [`apply`](Self::apply) once the programs are attached.
+    pub(crate) fn finish_adoption(
+        &mut self,
+        maps: &Maps,
+        desired: &DataPlane,
+    ) -> Result<(), SyncError> {
+        Ok(self.adoption.finish(&maps.flow_tables, desired)?)
+    }
+
     /// The time after which [`apply`](Self::apply) has work even if the plan is unchanged.
     pub(crate) fn changes_in(&self) -> Option<Duration> {
         let deadlines = [
@@ -425,7 +434,6 @@ impl MapSync {
                 .set(0, Settings { flags, ..settings }, 0)
                 .map_err(map_error("SETTINGS"))?;
         }
-        self.adoption.finish(&maps.flow_tables, desired)?;
         self.update_snapshot_frontends(&delta);
 
         udp_flows::end_dropped_flows(maps, &switched_ports)?;
