@@ -126,6 +126,10 @@ pub const HAS_SPARE_BACKEND: u32 = 1 << 10;
 #[doc(hidden)]
 pub const THROUGH_NETFILTER: u32 = 1 << 11;
 
+/// Flag of [`Frontend`]: segments of unknown connections are dropped instead of reset.
+#[doc(hidden)]
+pub const AWAITS_BACKEND: u32 = 1 << 12;
+
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
 
 #[deprecated = "renamed to `CACHE_BUCKETS`"]

@@ -1,7 +1,9 @@
 //! Operations on the flow tables `FLOWS4`, `REVERSE4`, `HALF4` and their IPv6 counterparts. [`kube_vip_common::flow`]
 //! describes the values.
 
-use kube_vip_common::flow::{ANSWERED, BACKEND_DONE, DIRECT, LASTING, RESET, is_over};
+use kube_vip_common::flow::{
+    ANSWERED, BACKEND_DONE, DIRECT, IDLE_STEPS, LASTING, RESET, UNACKNOWLEDGED, is_over,
+};
 use kube_vip_common::frontend::CLIENT_AFFINITY;
 use kube_vip_common::nat::TcpFlags;
 use kube_vip_common::stats::Reason;
@@ -158,7 +160,7 @@ const ACK_BIT: u32 = 4;
 /// The bits that close a connection.
 pub const CLOSE_BITS: u32 = FIN_BIT | RST_BIT;
 
-/// Applies a segment's FIN, RST and ACK bits to its flow record. `done` is the sender's FIN flag.
+/// Applies a segment's FIN, RST and ACK bits to its flow record. `done` has the flags that the sender's FIN sets.
 #[inline(never)]
 pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
     let now = maps::clock();
@@ -169,7 +171,7 @@ pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
 /// Like [`track_close`], given the record.
 #[inline(always)]
 pub fn apply_close(record: &mut impl Record, flag_bits: u32, done: u16, now: u32) {
-    let mut flags = record.marks();
+    let mut flags = record.marks() & !(UNACKNOWLEDGED | IDLE_STEPS);
     if flag_bits & RST_BIT != 0 {
         flags |= RESET;
     } else if flag_bits & ACK_BIT != 0 {
@@ -199,7 +201,8 @@ pub fn remove_if_closed<F: Family>(flow: &F::Tuple) {
 pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
     let (_, client, ports) = F::tuple_parts(reply);
     if let Some(vip) = maps::in_place(F::replies(), reply) {
-        track_close::<F>(&flow_tuple::<F>(client, ports, vip), flag_bits, BACKEND_DONE);
+        let flow = flow_tuple::<F>(client, ports, vip);
+        track_close::<F>(&flow, flag_bits, BACKEND_DONE | UNACKNOWLEDGED);
     }
 }
 

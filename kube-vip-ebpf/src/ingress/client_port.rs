@@ -18,6 +18,9 @@ stage!(run[client_port4, client_port6, tc_client_port4, tc_client_port6] = chose
 /// Number of ports to try, including the client's own.
 pub(super) const PORT_ATTEMPTS: u32 = 8;
 
+/// The multiplier of Fibonacci hashing.
+const GOLDEN_RATIO: u32 = 0x9e37_79b1;
+
 /// `None` drops the packet: parsing failed or no port is free.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
@@ -25,6 +28,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let server = F::bytes(&backend.address);
     let client = F::source(ip);
+    let seed = port_seed::<F>(ip, ports);
 
     for round in 0..2 * PORT_ATTEMPTS {
         let attempt = round % PORT_ATTEMPTS;
@@ -33,7 +37,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
             continue;
         }
 
-        let port = candidate_port(ports, attempt);
+        let port = if attempt == 0 { ports.source } else { candidate_port(seed, attempt) };
         let replies = Ports { source: backend.port, destination: port, ..ports };
         // Port 0 is reserved (RFC 6335 §6).
         if port != 0 && reclaim::<F>(&F::tuple(server, client, replies), round >= PORT_ATTEMPTS) {
@@ -45,18 +49,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     None
 }
 
-/// The port to try; attempt 0 is the client's own.
+/// Covers the destination, so that a socket that talks to many VIPs has other candidates for each.
 #[inline(always)]
-pub(super) const fn candidate_port(ports: Ports, attempt: u32) -> u16 {
+pub(super) fn port_seed<F: Family>(ip: &F::Header, ports: Ports) -> u32 {
+    let host = u32::from_be_bytes(F::address(F::destination(ip)).v4());
+    host.wrapping_mul(GOLDEN_RATIO) ^ u32::from(ports.source) ^ u32::from(ports.destination) << 8
+}
+
+/// The substitute port to try. It is hashed, to avoid collisions with clients that allocate ports sequentially.
+#[inline(always)]
+pub(super) const fn candidate_port(seed: u32, attempt: u32) -> u16 {
     /// Excludes the system ports (RFC 6335 §6).
     const FIRST: u32 = 1024;
-    if attempt == 0 {
-        return ports.source;
-    }
 
-    // Hashed, to avoid collisions with clients that allocate ports sequentially.
-    let mixed = (ports.source as u32 ^ attempt << 16 ^ (ports.destination as u32) << 8)
-        .wrapping_mul(0x9e37_79b1);
+    let mixed = (seed ^ attempt << 16).wrapping_mul(GOLDEN_RATIO);
     (FIRST + (mixed >> 16) % (65536 - FIRST)) as u16
 }
 

@@ -7,7 +7,7 @@
 //! If a connection's slot has moved to another backend, a SYN with the same tuple starts a new flow and breaks the
 //! old one.
 
-use kube_vip_common::flow::{ANSWERED, DIRECT, ENDS};
+use kube_vip_common::flow::{ANSWERED, DIRECT, STATE};
 use kube_vip_common::stats::Reason;
 
 use super::{Action, Chosen, Verdict, deliver, flooded, is_for_other_host, transport};
@@ -93,7 +93,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
     {
         // An unexpected SYN must not break the established connection; the backend decides which is valid (RFC 5961
         // §4).
-        *established.flags() &= !ENDS;
+        *established.flags() &= !STATE;
         *established.stamp() = 0;
         *endpoint.client_port() = known_port as u16;
         handshake::count(backend_id::<F>(endpoint), handshake::OPENED);

@@ -2,7 +2,7 @@
 //! the backend.
 
 use kube_vip_common::backend::{DOWN, IN_USE};
-use kube_vip_common::flow::{CLIENT_DONE, ENDS, has_ended};
+use kube_vip_common::flow::{CLIENT_DONE, STATE, has_ended};
 use kube_vip_common::mark;
 use kube_vip_common::stats::Reason;
 
@@ -44,7 +44,7 @@ pub(super) fn known<F: Family>(
     } else {
         let signs = transport.signs;
         let marks = endpoint.marks();
-        if signs.fin || signs.rst || marks & ENDS != 0 {
+        if signs.fin || signs.rst || marks & STATE != 0 {
             if chosen.may_be_elsewhere() && has_ended(marks, endpoint.seen(), maps::clock()) {
                 return None;
             }

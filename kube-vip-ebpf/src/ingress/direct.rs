@@ -4,7 +4,7 @@
 //! older one keeps the port and the newer one gets a substitute. The records of a finished balanced connection are
 //! removed instead, or they would rewrite the backend's replies.
 
-use kube_vip_common::flow::{self, CLIENT_DONE, DIRECT, ENDS, RESET};
+use kube_vip_common::flow::{self, CLIENT_DONE, DIRECT, RESET, STATE};
 use kube_vip_common::stats::Reason;
 
 use super::transport::{self, Transport};
@@ -85,7 +85,7 @@ fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 
     if transport.is_udp() {
         record::touch(record, maps::clock());
     } else if transport.opens {
-        *record.flags() &= !ENDS;
+        *record.flags() &= !STATE;
     } else {
         record::apply_close(record, record::flag_bits(transport.signs), CLIENT_DONE, maps::clock());
     }

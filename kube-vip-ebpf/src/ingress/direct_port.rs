@@ -4,7 +4,7 @@ use kube_vip_common::backend::NO_BACKEND;
 use kube_vip_common::flow::DIRECT;
 use kube_vip_common::stats::Reason;
 
-use super::client_port::{PORT_ATTEMPTS, candidate_port, reclaim};
+use super::client_port::{PORT_ATTEMPTS, candidate_port, port_seed, reclaim};
 use super::{Action, Verdict, locate};
 use crate::family::{Family, Ports, Record as _};
 use crate::hook::Hook;
@@ -33,8 +33,9 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
 
     let ctx = packet.context();
     let (_, ip, mut transport) = locate::headers::<F>(packet)?;
+    let seed = port_seed::<F>(ip, transport.ports);
     for attempt in 1..PORT_ATTEMPTS {
-        let port = candidate_port(transport.ports, attempt);
+        let port = candidate_port(seed, attempt);
         let ports = Ports { destination: port, ..transport.ports.reversed() };
         let reply = F::tuple(F::destination(ip), F::source(ip), ports);
 

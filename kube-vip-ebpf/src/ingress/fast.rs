@@ -6,7 +6,7 @@
 use core::hint::cold_path;
 
 use kube_vip_common::filter::TRANSPORT;
-use kube_vip_common::flow::{CLIENT_DONE, ENDS, has_ended};
+use kube_vip_common::flow::{CLIENT_DONE, STATE, has_ended};
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend};
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::{self, DELIVERED_TTL};
@@ -212,7 +212,7 @@ fn deliver<F: Family>(
         }
         rewrite::<F>(ctx, ip, transport, protocol::UDP, endpoint)
     } else {
-        if transport[FLAGS] & (FIN | RST) != 0 || endpoint.marks() & ENDS != 0 {
+        if transport[FLAGS] & (FIN | RST) != 0 || endpoint.marks() & STATE != 0 {
             cold_path();
             track_close(endpoint, transport[FLAGS])?;
             flow_cache::remove_connection::<F>(flow);

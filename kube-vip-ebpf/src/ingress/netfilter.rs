@@ -4,7 +4,7 @@
 //! DNAT rule looks up.
 
 use kube_vip_common::backend::{DOWN, IN_USE};
-use kube_vip_common::flow::{ANSWERED, ENDS};
+use kube_vip_common::flow::{ANSWERED, STATE};
 use kube_vip_common::frontend::THROUGH_NETFILTER;
 use kube_vip_common::settings::USES_NETFILTER;
 use kube_vip_common::stats::Reason;
@@ -62,7 +62,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
     if let Some(established) = maps::in_place_mut(F::flows(), flow) {
         // An unexpected SYN must not break the connection; the backend decides which is valid (RFC 5961 §4).
         if ports.protocol != protocol::UDP && F::parts(established) == F::parts(endpoint) {
-            *established.flags() &= !ENDS;
+            *established.flags() &= !STATE;
             *established.stamp() = 0;
             handshake::count(id, handshake::OPENED);
             return Some(());

@@ -5,6 +5,7 @@
 //! to the peer once. If no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
 
 use kube_vip_common::address::Address;
+use kube_vip_common::frontend::AWAITS_BACKEND;
 use kube_vip_common::history::{self, History};
 use kube_vip_common::mark;
 use kube_vip_common::node::{Hop, LINK, NAT, THIS_NODE, is_tunnelled};
@@ -82,14 +83,17 @@ fn return_to_sender<F: Family>(
     Some(verdict)
 }
 
-/// Whether flow state may be incomplete: after a table change or failover, or during an upgrade or partition.
+/// Whether flow state may be incomplete: after a table change or failover, during an upgrade or partition, or while
+/// no backend is in reach.
 #[inline(always)]
 fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
-    let has_new_table = maps::frontend(F::frontend_key(F::destination(ip), ports))
-        .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
+    let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports));
+    let has_unsettled_table = frontend.is_some_and(|frontend| {
+        frontend.flags & AWAITS_BACKEND != 0 || pick::is_settling(frontend, maps::clock())
+    });
     let vip = maps::vip(&F::address(F::destination(ip)));
 
-    has_new_table
+    has_unsettled_table
         || vip.is_some_and(ownership::awaits_replication)
         || maps::takes_over()
         || maps::is_cut_off()

@@ -390,6 +390,13 @@ impl Frontend {
         Cow::Owned(BTreeMap::from_iter(backends))
     }
 
+    /// Whether a backend is out of reach, and no other could take its clients. A reset would not help them.
+    pub fn awaits_backend(&self) -> bool {
+        let backends = self.served_by();
+        let is_out_of_reach = |backend: &Backend| matches!(backend.way, ForwardingPath::None(_));
+        backends.values().any(is_out_of_reach) && !backends.values().any(Backend::is_usable)
+    }
+
     /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
     pub(super) fn has_hops(&self) -> bool {
         self.backends.values().any(|backend| matches!(backend.way, ForwardingPath::Nat(_)))

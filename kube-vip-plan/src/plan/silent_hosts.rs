@@ -56,7 +56,7 @@ pub(super) fn restore_paths(
     frontend: &mut Frontend,
 ) {
     let view = topology.view;
-    if !view.silent_hosts().values().any(SilentHost::keeps_connections) {
+    if view.silent_hosts().is_empty() {
         return;
     }
     if balancer.forwarding == Forwarding::Local || view.config.wireguard.is_some() {
@@ -76,10 +76,16 @@ pub(super) fn restore_paths(
     let is_service = !view.config.load_balancers.contains(balancer);
     let mut has_changed = false;
     for backend in backends.values_mut() {
-        let is_awaited = host_of(view, backend).is_some_and(|host| {
-            host.keeps_connections() && (is_service || !host.has_lost_api_server)
-        });
-        if !is_awaited || !matches!(backend.way, ForwardingPath::None(_)) {
+        let Some(host) = host_of(view, backend) else { continue };
+        if !matches!(backend.way, ForwardingPath::None(_)) {
+            continue;
+        }
+
+        let is_awaited = host.keeps_connections() && (is_service || !host.has_lost_api_server);
+        if !is_awaited {
+            // A refusal helps only a client that can go elsewhere.
+            frontend.silent |=
+                !has_other && backend.weight > 0 && host.silence != Silence::Rebooted;
             continue;
         }
 

@@ -9,7 +9,7 @@ use kube_vip_common::flow::{
     ANSWERED, BACKEND_DONE, CLIENT_DONE, DIRECT, Endpoint4, Endpoint6, RESET, Tuple4, Tuple6,
 };
 use kube_vip_common::frontend::{
-    CLIENT_AFFINITY, Frontend, FrontendKey, HOST_ADDRESS, RESTRICTED, SILENT,
+    AWAITS_BACKEND, CLIENT_AFFINITY, Frontend, FrontendKey, HOST_ADDRESS, RESTRICTED, SILENT,
 };
 use kube_vip_common::lease::Lease;
 use kube_vip_common::node::{Hop, LINK, Node, Range4, Range6, TUNNEL};
@@ -53,6 +53,7 @@ pub(super) fn frontend_of(frontend: &host::Frontend) -> Frontend {
         (frontend.by_client, CLIENT_AFFINITY),
         (frontend.host_address, HOST_ADDRESS),
         (frontend.silent, SILENT),
+        (frontend.awaits_backend, AWAITS_BACKEND),
         (frontend.only.is_some(), RESTRICTED),
     ];
     let flags = flags.into_iter().filter(|(set, _)| *set).map(|(_, flag)| flag).sum();

@@ -114,7 +114,16 @@ impl World {
             let bits = if v4 { [32, 31, 24, 0] } else { [128, 127, 64, 0] };
             let only = (frames::client(v4, random), random.one_of(&bits));
             let only = Some(only).filter(|_| random.percent(15));
-            let frontend = Frontend { id, seed, by_client, host_address: on_host, silent, only };
+            let awaits_backend = random.percent(10);
+            let frontend = Frontend {
+                id,
+                seed,
+                by_client,
+                host_address: on_host,
+                silent,
+                awaits_backend,
+                only,
+            };
             frontends.push((port, frontend));
         }
         let owner = if random.percent(80) { Some(random.below(HOSTS)) } else { None };

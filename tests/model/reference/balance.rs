@@ -1,5 +1,7 @@
 //! Models load balancing of packets addressed to a frontend.
 
+use std::net::IpAddr;
+
 use kube_vip_common::stats::Reason;
 
 use super::host::{Endpoint, Frontend, Host, Node, Slot, THIS, Teardown, Tuple, add};
@@ -130,7 +132,7 @@ pub(super) fn handle(
         if let Some(end) = second_chance(host, frame, ip, slot, reported, position, false) {
             return end;
         }
-        if settling {
+        if settling || frontend.awaits_backend {
             Refusal::Dropped(Reason::Unsettled)
         } else {
             Refusal::tcp(from_agent, Reason::NoFlowReset)
@@ -590,7 +592,12 @@ fn flow_of(reply: &Tuple, vip: &Endpoint) -> Tuple {
 
 pub(super) fn another_port(flow: &Tuple, turn: u32) -> u16 {
     let ports = u32::from(flow.source_port) ^ turn << 16 ^ u32::from(flow.destination_port) << 8;
-    (1024 + (ports.wrapping_mul(0x9e37_79b1) >> 16) % 64512) as u16
+    let host = match flow.destination {
+        IpAddr::V4(address) => address.to_bits(),
+        IpAddr::V6(address) => address.to_bits() as u32,
+    };
+    let seed = ports ^ host.wrapping_mul(0x9e37_79b1);
+    (1024 + (seed.wrapping_mul(0x9e37_79b1) >> 16) % 64512) as u16
 }
 
 /// Delivers to a local backend by DNAT.

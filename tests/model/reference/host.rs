@@ -50,6 +50,8 @@ pub(crate) struct Frontend {
     pub(crate) host_address: bool,
     /// A client that finds no backend is not answered.
     pub(crate) silent: bool,
+    /// Segments of unknown connections are not reset.
+    pub(crate) awaits_backend: bool,
     /// The allowed source prefix.
     pub(crate) only: Option<(IpAddr, u8)>,
 }

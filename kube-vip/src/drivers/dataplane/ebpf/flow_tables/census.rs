@@ -14,6 +14,9 @@ use super::eviction::{Class, Roll, Tally};
 use crate::drivers::dataplane::ebpf::records::Flow;
 use crate::drivers::dataplane::ebpf::sys::{self, SysError};
 
+/// In seconds, in Kubernetes as on plain hosts.
+const MAX_AFFINITY_TIMEOUT: u32 = 24 * 60 * 60;
+
 /// The maps that decide how long a record is needed.
 pub(super) struct Census {
     pub(super) clock: OwnedFd,
@@ -114,11 +117,13 @@ impl Census {
             connections: Vec::new(),
         };
         let mut affinities = BTreeMap::new();
+        let now = self.now()?;
 
         subject.table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
             for (&key, &value) in keys.iter().zip(values) {
                 let Assessment { flow, mut class, last_used } = subject.assess(&key, &value);
-                if class == Class::Expired {
+                if class == Class::Expired && now.saturating_sub(last_used) <= MAX_AFFINITY_TIMEOUT
+                {
                     let frontend = affinities.entry((flow.vip, flow.protocol));
                     if *frontend.or_insert_with(|| self.has_affinity(&flow)) {
                         class = Class::Closed;

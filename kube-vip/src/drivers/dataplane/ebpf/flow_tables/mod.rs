@@ -4,6 +4,7 @@
 pub(crate) mod cache;
 mod census;
 mod eviction;
+mod idle;
 mod monitor;
 mod shrinking;
 pub(crate) mod sizes;
@@ -13,7 +14,7 @@ mod table;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -26,6 +27,7 @@ use tracing::{info, warn};
 use self::cache::FlowCache;
 use self::census::{Census, Count};
 use self::eviction::Roll;
+use self::idle::{Interval, Timeouts};
 pub(crate) use self::monitor::Monitor;
 use self::shrinking::Lull;
 use self::subjects::{LocalFlows, NatFlows};
@@ -60,6 +62,7 @@ pub(crate) struct FlowTables {
     limits: Mutex<Limits>,
     pins: Mutex<Option<PathBuf>>,
     evictions: Mutex<Evictions>,
+    has_service_proxy: AtomicBool,
 }
 
 /// The established flows that were lost for lack of room.
@@ -87,6 +90,8 @@ struct Load {
     /// New flows, decaying over [`LIFETIME`].
     recent: f64,
     roll: Roll,
+    /// The `CLOCK` second up to which the idle time of connections is counted.
+    idle_until: Option<u32>,
     lull: Option<Lull>,
     has_failed: bool,
 }
@@ -119,6 +124,7 @@ impl FlowTables {
             limits: Mutex::new(limits.clone()),
             pins: Mutex::new(pins.cloned()),
             evictions: Mutex::default(),
+            has_service_proxy: AtomicBool::new(false),
         })
     }
 
@@ -137,6 +143,11 @@ impl FlowTables {
     /// Follows a renamed pin directory.
     pub(crate) fn set_pins(&self, pins: Option<&PathBuf>) {
         *lock(&self.pins) = pins.cloned();
+    }
+
+    /// Beside a service proxy, idle connections last as long as its own.
+    pub(crate) fn set_service_proxy(&self, has_service_proxy: bool) {
+        self.has_service_proxy.store(has_service_proxy, Ordering::Relaxed);
     }
 
     pub(crate) fn raise_limits(&self, limits: &Limits) -> Result<(), SysError> {
@@ -191,11 +202,7 @@ impl FlowTables {
 
     pub(crate) fn eviction_warning(&self) -> Option<String> {
         let (at, limit) = lock(&self.evictions).last?;
-        (at.elapsed() < EVICTION_WARNING).then(|| {
-            format!(
-                "a full flow table has evicted open connections; raise `limits.{limit}` and restart"
-            )
-        })
+        (at.elapsed() < EVICTION_WARNING).then(|| eviction_message(limit))
     }
 
     /// Makes room for flows that the agent is about to add. This may block.
@@ -257,7 +264,7 @@ impl FlowTables {
         let usable = has_full_size.then(|| sizes::usable(tables[0].max_entries()));
         // The census may miss the flows that begin while it runs.
         let counted = self.new_flows(group)?.count;
-        let stored = self.count(group, usable, &mut load.roll)?;
+        let stored = self.count(group, usable, load)?;
 
         let flows = stored.max(self.recent_flows(group, load)?).saturating_add(incoming);
         let growing: Vec<_> = too_small(flows).collect();
@@ -292,10 +299,11 @@ impl FlowTables {
     }
 
     /// Takes a group's [census](Census::take), and returns the number of flows that remain.
-    fn count(&self, group: Group, usable: Option<u32>, roll: &mut Roll) -> Result<u32, SysError> {
+    fn count(&self, group: Group, usable: Option<u32>, load: &mut Load) -> Result<u32, SysError> {
+        let roll = &mut load.roll;
         let count = match group {
-            Group::Flows4 => self.count_flows::<V4>(usable, roll)?,
-            Group::Flows6 => self.count_flows::<V6>(usable, roll)?,
+            Group::Flows4 => self.count_flows::<V4>(usable, load)?,
+            Group::Flows6 => self.count_flows::<V6>(usable, load)?,
             Group::Nat4 => self.census.take(&NatFlows::<V4>::new(self)?, usable, roll)?,
             Group::Nat6 => self.census.take(&NatFlows::<V6>::new(self)?, usable, roll)?,
             Group::Strays4 => self.count_strays::<V4>()?,
@@ -314,16 +322,38 @@ impl FlowTables {
     fn count_flows<V: Version>(
         &self,
         usable: Option<u32>,
-        roll: &mut Roll,
+        load: &mut Load,
     ) -> Result<Count, SysError> {
+        self.count_idle_time::<V>(&mut load.idle_until)?;
+
         let flows = LocalFlows::<V>::new(self)?;
         let counted = self.new_flows(V::FLOWS)?.count;
-        let count = self.census.take(&flows, usable, roll)?;
+        let count = self.census.take(&flows, usable, &mut load.roll)?;
 
         // Flows that began during the census have reply records too, and the budget has counted them.
         let begun = self.new_flows(V::FLOWS)?.beyond(counted).unwrap_or(0);
         let replies = flows.sweep_replies(count.stored.saturating_add(begun))?;
         Ok(Count { stored: count.stored.max(replies.saturating_sub(begun)), ..count })
+    }
+
+    fn count_idle_time<V: Version>(&self, until: &mut Option<u32>) -> Result<(), SysError> {
+        /// A burst of connections causes many checks, which must be quick.
+        const MIN_INTERVAL: u32 = 5;
+
+        let now = self.census.now()?;
+        let interval = Interval { from: *until.get_or_insert(now), to: now };
+        if now.saturating_sub(interval.from) < MIN_INTERVAL {
+            return Ok(());
+        }
+
+        *until = Some(now);
+        if self.groups[V::FLOWS as usize].open.load(Ordering::Relaxed) == 0 {
+            return Ok(());
+        }
+
+        let has_service_proxy = self.has_service_proxy.load(Ordering::Relaxed);
+        let timeouts = if has_service_proxy { Timeouts::of_conntrack() } else { Timeouts::DEFAULT };
+        idle::advance::<V>(self.established::<V>(), timeouts, interval)
     }
 
     fn count_strays<V: Version>(&self) -> Result<Count, SysError> {
@@ -348,10 +378,7 @@ impl FlowTables {
     fn record_evictions(&self, group: Group, flows: u64) {
         let limit = if matches!(group, Group::Nat4 | Group::Nat6) { "nat" } else { "flows" };
         if self.eviction_warning().is_none() {
-            warn!(
-                flows,
-                "a full flow table has evicted open connections; raise `limits.{limit}` and restart"
-            );
+            warn!(flows, "{}", eviction_message(limit));
         }
 
         let mut evictions = lock(&self.evictions);
@@ -422,6 +449,13 @@ impl FlowTables {
         self.groups[group as usize].allowance.store(allowance.into(), Ordering::Relaxed);
         sys::update(self.budgets.as_fd(), "BUDGETS", &(group as u32), &budget)
     }
+}
+
+fn eviction_message(limit: &str) -> String {
+    format!(
+        "a full flow table has evicted open connections; raise `limits.{limit}`, or vip_maxflows \
+         in Kubernetes, and restart"
+    )
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

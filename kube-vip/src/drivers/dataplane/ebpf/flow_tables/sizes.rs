@@ -78,7 +78,12 @@ pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> 
 /// The limit of established flows. Tables that grow may exceed the default if there is enough memory.
 pub(super) fn max_flows(limits: &Limits) -> u32 {
     static MULTIPLE: LazyLock<u32> = LazyLock::new(|| multiple(Path::new("/")));
-    limits.flows.saturating_mul(if limits.grows { *MULTIPLE } else { 1 })
+    if !limits.grows {
+        return limits.flows;
+    }
+
+    let by_memory = limits.flows.min(Limits::default().flows) * *MULTIPLE;
+    limits.flows.max(by_memory)
 }
 
 /// A power of two, like the number of a hash map's buckets.

@@ -7,6 +7,7 @@ use kube_vip_common::nat::{self, idle};
 
 use super::census::{Assessment, Subject};
 use super::eviction::Class;
+use super::idle::has_timed_out;
 use super::{FlowTable, FlowTables};
 use crate::drivers::dataplane::ebpf::records::Flow;
 use crate::drivers::dataplane::ebpf::records::ip_version::{self, Version, flow_key, reply_key};
@@ -108,6 +109,8 @@ impl<V: Version> Subject for LocalFlows<'_, V> {
 
         let class = if flow::is_over(flags) {
             ended(flags & FINS == FINS, self.now.saturating_sub(last_used))
+        } else if has_timed_out(flags) {
+            Class::Expired
         } else if !flow.is_udp() {
             Class::Connection
         } else if self.is_idle(last_used) {

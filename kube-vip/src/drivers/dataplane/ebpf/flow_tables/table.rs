@@ -74,6 +74,11 @@ impl FlowTable {
         sys::update(self.maps().current.map().as_fd(), self.spec.name, key, value)
     }
 
+    /// Like [`Self::update`], but does not bring back an entry that the programs have just removed.
+    pub(super) fn replace<K: Pod, V: Pod>(&self, key: &K, value: &V) -> Result<(), SysError> {
+        sys::replace(self.maps().current.map().as_fd(), self.spec.name, key, value)
+    }
+
     pub(crate) fn update_batch<K: Pod, V: Pod>(
         &self,
         keys: &[K],

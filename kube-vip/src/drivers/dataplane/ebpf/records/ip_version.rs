@@ -41,6 +41,7 @@ pub(crate) trait Version {
     /// The flow's backend and timestamp.
     fn server(endpoint: &Self::Endpoint) -> (SocketAddr, u32);
     fn flags(endpoint: &Self::Endpoint) -> u16;
+    fn with_flags(endpoint: &Self::Endpoint, flags: u16) -> Self::Endpoint;
     fn backend_id(endpoint: &Self::Endpoint) -> u32;
     /// The client's address after the record has been applied.
     fn client(endpoint: &Self::Endpoint, before: SocketAddr) -> SocketAddr;
@@ -101,6 +102,10 @@ macro_rules! version {
 
             fn flags(endpoint: &$endpoint) -> u16 {
                 endpoint.flags
+            }
+
+            fn with_flags(endpoint: &$endpoint, flags: u16) -> $endpoint {
+                $endpoint { flags, ..*endpoint }
             }
 
             fn client(endpoint: &$endpoint, before: SocketAddr) -> SocketAddr {

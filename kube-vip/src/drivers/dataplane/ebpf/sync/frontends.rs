@@ -7,8 +7,8 @@ use std::sync::{Arc, PoisonError};
 use std::thread::{self, ScopedJoinHandle, available_parallelism};
 
 use kube_vip_common::frontend::{
-    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HAS_SPARE_BACKEND, HOST_ADDRESS,
-    PROXY_SERVES_PODS, Protocol, RESTRICTED, SILENT, THROUGH_NETFILTER,
+    AWAITS_BACKEND, Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HAS_SPARE_BACKEND,
+    HOST_ADDRESS, PROXY_SERVES_PODS, Protocol, RESTRICTED, SILENT, THROUGH_NETFILTER,
 };
 use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
@@ -508,13 +508,20 @@ impl MapSync {
     fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
         // The service proxy may have connections that were never recorded here, or were evicted.
         let is_shared = frontend.host_address || frontend.delegated.is_some();
-        let leaves_pods = !self.options.redirects_pods && self.removed_ports.is_service_port(port);
+        let is_service = self.removed_ports.is_service_port(port);
+        let leaves_pods = is_service && !self.options.redirects_pods;
+        let has_affinity = frontend.affinity == Affinity::ClientIp;
+
+        let spec = self.specs.get(&id);
         let has_spare = matches!(port, (_, _, Protocol::Tcp))
             && frontend.delegated.is_none()
             && !frontend.all_down
-            && self.specs.get(&id).is_some_and(|spec| spec.has_spare_backend());
+            && !(is_service && has_affinity)
+            && spec.is_some_and(|spec| spec.has_spare_backend());
+        let is_empty = spec.is_none_or(|spec| spec.entries().all(|entry| entry.weight == 0));
 
-        let flags = flag_if(CLIENT_AFFINITY, frontend.affinity == Affinity::ClientIp)
+        let flags = flag_if(CLIENT_AFFINITY, has_affinity)
+            | flag_if(AWAITS_BACKEND, is_empty && frontend.awaits_backend())
             | flag_if(HAS_SPARE_BACKEND, has_spare)
             | flag_if(HOST_ADDRESS, is_shared)
             | flag_if(FROM_NODE, frontend.from_node)

@@ -405,6 +405,7 @@ impl MapSync {
     ) -> Result<Changes, SyncError> {
         let settings = self.settings(desired, closed);
         maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
+        maps.flow_tables.set_service_proxy(desired.clients.leaves_udp);
         self.add_nodes(maps, desired)?;
         self.write_egress_tunnels(maps, desired)?;
 

@@ -11,6 +11,8 @@ pub(super) const NOT_SUPPORTED: i32 = 524;
 
 /// `BPF_NOEXIST`: fail if the key exists.
 pub(super) const NO_EXIST: u64 = 1;
+/// `BPF_EXIST`: fail unless the key exists.
+const EXIST: u64 = 2;
 
 /// Entries read per call. This must exceed the size of any hash bucket.
 pub(super) const BATCH_SIZE: usize = 4096;
@@ -83,12 +85,35 @@ pub(crate) fn update<K: Pod, V: Pod>(
     key: &K,
     value: &V,
 ) -> Result<(), SysError> {
+    write(map, what, key, value, 0)
+}
+
+/// Overwrites an entry, if it exists.
+pub(crate) fn replace<K: Pod, V: Pod>(
+    map: BorrowedFd<'_>,
+    what: &'static str,
+    key: &K,
+    value: &V,
+) -> Result<(), SysError> {
+    match write(map, what, key, value, EXIST) {
+        Err(error) if error.source.raw_os_error() == Some(libc::ENOENT) => Ok(()),
+        result => result,
+    }
+}
+
+fn write<K: Pod, V: Pod>(
+    map: BorrowedFd<'_>,
+    what: &'static str,
+    key: &K,
+    value: &V,
+    flags: u64,
+) -> Result<(), SysError> {
     let mut attr = Update {
         map_fd: fd_number(map),
         pad: 0,
         key: std::ptr::from_ref(key) as u64,
         value: std::ptr::from_ref(value) as u64,
-        flags: 0,
+        flags,
     };
     bpf(command::MAP_UPDATE_ELEM, &mut attr).map(drop).map_err(|source| SysError {
         call: "BPF_MAP_UPDATE_ELEM",
@@ -124,17 +149,9 @@ pub(crate) fn insert<K: Pod, V: Pod>(
     key: &K,
     value: &V,
 ) -> Result<bool, SysError> {
-    let mut attr = Update {
-        map_fd: fd_number(map),
-        pad: 0,
-        key: std::ptr::from_ref(key) as u64,
-        value: std::ptr::from_ref(value) as u64,
-        flags: NO_EXIST,
-    };
-    match bpf(command::MAP_UPDATE_ELEM, &mut attr) {
-        Err(there) if there.raw_os_error() == Some(libc::EEXIST) => Ok(false),
-        Err(source) => Err(SysError { call: "BPF_MAP_UPDATE_ELEM", what, source }),
-        Ok(_) => Ok(true),
+    match write(map, what, key, value, NO_EXIST) {
+        Err(error) if error.source.raw_os_error() == Some(libc::EEXIST) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 

@@ -18,7 +18,7 @@ pub use crate::linux::poll::poll;
 
 pub(crate) use self::bytes::RawMap;
 pub(crate) use self::elements::{
-    insert, lookup, read_batches, remove, remove_batch, update, update_batch,
+    insert, lookup, read_batches, remove, remove_batch, replace, update, update_batch,
 };
 pub(crate) use self::loader::loader;
 

@@ -1,0 +1,143 @@
+//! Times the connections that carry no packets, so that their records end when conntrack's would.
+//!
+//! The agent counts steps in a record's [`IDLE_STEPS`], and the programs clear them with the next segment.
+
+use std::path::Path;
+
+use kube_vip_common::flow::{self, BACKEND_DONE, CLIENT_DONE, IDLE_STEPS, UNACKNOWLEDGED};
+
+use super::FlowTable;
+use crate::drivers::dataplane::ebpf::records::ip_version::{self, Version};
+use crate::drivers::dataplane::ebpf::sys::SysError;
+use crate::drivers::dataplane::sysctl::parameters;
+
+const STEPS_PER_TIMEOUT: u32 = 8;
+
+/// The first step only marks a record, and the second may follow at once.
+const TIMED_OUT: u32 = STEPS_PER_TIMEOUT + 2;
+
+const SHIFT: u32 = IDLE_STEPS.trailing_zeros();
+
+/// In seconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    open: u32,
+    half_closed: u32,
+    /// The backend has closed, and the client has not answered.
+    unacknowledged: u32,
+}
+
+/// The time between two passes over a table, in `CLOCK` seconds.
+#[derive(Clone, Copy)]
+pub(super) struct Interval {
+    pub(super) from: u32,
+    pub(super) to: u32,
+}
+
+impl Timeouts {
+    /// Those of `nf_conntrack_proto_tcp.c`, but with kube-proxy's hour for a half-closed connection.
+    pub(super) const DEFAULT: Self =
+        Self { open: 5 * 24 * 60 * 60, half_closed: 60 * 60, unacknowledged: 120 };
+
+    /// The timeouts that apply to the service proxy's connections on this host.
+    pub(super) fn of_conntrack() -> Self {
+        let read = |state: &str| {
+            let path = format!("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{state}");
+            parameters::read(Path::new(&path))?.parse().ok()
+        };
+        Self {
+            open: read("established").unwrap_or(Self::DEFAULT.open),
+            half_closed: read("close_wait").unwrap_or(Self::DEFAULT.half_closed),
+            unacknowledged: read("fin_wait").unwrap_or(Self::DEFAULT.unacknowledged),
+        }
+    }
+
+    /// The flags of a record that has had no segment in this interval, or is about to be marked.
+    fn advance(self, flags: u16, interval: Interval) -> u16 {
+        let timeout = if flags & UNACKNOWLEDGED != 0 {
+            self.unacknowledged
+        } else if flags & (CLIENT_DONE | BACKEND_DONE) != 0 {
+            self.half_closed
+        } else {
+            self.open
+        };
+
+        let step = timeout.div_ceil(STEPS_PER_TIMEOUT).max(1);
+        let passed = (interval.to / step).saturating_sub(interval.from / step);
+        let steps = match steps(flags) {
+            0 => passed.min(1),
+            steps => steps.saturating_add(passed).min(TIMED_OUT),
+        };
+        flags & !IDLE_STEPS | (steps as u16) << SHIFT
+    }
+}
+
+pub(super) fn has_timed_out(flags: u16) -> bool {
+    steps(flags) >= TIMED_OUT
+}
+
+fn steps(flags: u16) -> u32 {
+    u32::from(flags & IDLE_STEPS) >> SHIFT
+}
+
+/// Counts the interval for all open connections.
+pub(super) fn advance<V: Version>(
+    table: &FlowTable,
+    timeouts: Timeouts,
+    interval: Interval,
+) -> Result<(), SysError> {
+    let due = table.filter(|key: &V::Tuple, record: &V::Endpoint| {
+        let flags = V::flags(record);
+        let is_open = !ip_version::flow::<V>(key).is_udp() && !flow::is_over(flags);
+        is_open && timeouts.advance(flags, interval) != flags
+    })?;
+
+    for (key, record) in due {
+        // A segment may have arrived since.
+        if table.lookup(&key)? == Some(record) {
+            let flags = timeouts.advance(V::flags(&record), interval);
+            table.replace(&key, &V::with_flags(&record, flags))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds after which a record times out, if its last segment comes at `start`.
+    fn lifetime(mut flags: u16, start: u32, pause: u32) -> u32 {
+        let mut now = start - start % pause;
+        while !has_timed_out(flags) {
+            flags = Timeouts::DEFAULT.advance(flags, Interval { from: now, to: now + pause });
+            now += pause;
+        }
+        now - start
+    }
+
+    #[test]
+    fn a_record_outlives_its_timeout_by_a_quarter_at_most() {
+        for (flags, timeout) in [
+            (0, 432_000),
+            (CLIENT_DONE, 3600),
+            (BACKEND_DONE, 3600),
+            (BACKEND_DONE | UNACKNOWLEDGED, 120),
+        ] {
+            for pause in [1, 10, 47] {
+                for start in (0..timeout).step_by(timeout as usize / 13) {
+                    let lifetime = lifetime(flags, start, pause);
+                    let limit = timeout + timeout / 4 + 2 * pause;
+                    assert!((timeout..=limit).contains(&lifetime), "{flags:#x}: {lifetime} s");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_pause_of_the_agent_only_marks_a_record() {
+        let flags = Timeouts::DEFAULT.advance(CLIENT_DONE, Interval { from: 0, to: 1_000_000 });
+        assert!(!has_timed_out(flags));
+        assert_eq!(flags & !IDLE_STEPS, CLIENT_DONE);
+    }
+}
