@@ -112,6 +112,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     list.changed(&["vip_failoverdelay"]);
     list.changed(&["vip_strictlease", "vip_preserve_on_leadership_loss", "debounce_time"]);
     list.changed(&["vip_cgrouproot", "vip_xdpmode", "vip_datapath", "vip_outlierdetection"]);
+    list.changed(&["vip_maxflows"]);
 
     if options.bpf && settings.value("vip_keeponexit").origin == Origin::Default {
         list.push("vip_keeponexit", "true");

@@ -20,6 +20,8 @@ pub struct ManagerOptions {
     pub installation: Installation,
     pub takeover: Takeover,
     pub datapath: Datapath,
+    /// Raises the limits of the flow tables; 0 keeps them.
+    pub max_flows: u32,
 }
 
 /// Who translates a VIP to the address of a local backend.
@@ -60,6 +62,7 @@ impl Settings {
             installation: self.installation(),
             takeover: self.takeover(),
             datapath: Datapath::parse(self.text("vip_datapath")).unwrap_or_default(),
+            max_flows: self.number("vip_maxflows"),
         }
     }
 }

@@ -12,7 +12,9 @@ use crate::instance;
 use crate::linux::run_dir;
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::file::{self, Origin};
-use crate::sources::kubernetes::{exceeds_least_limits, keepalived_vip, least_limits};
+use crate::sources::kubernetes::{
+    exceeds_least_limits, keepalived_vip, least_limits, with_max_flows,
+};
 use crate::status::AgentSocket;
 
 /// Runs on a plain host until SIGTERM or SIGINT, and leaves the host as it was found. With `keepOnExit` in the file, or
@@ -96,6 +98,7 @@ async fn join_and_preload(
 ) -> anyhow::Result<Setup> {
     let server = kubernetes::api::access(manager).with_installation(options.installation.clone());
     let server = kubernetes::saved::enable(server, manager).await;
+    let limits = with_max_flows(&least_limits(manager), options.max_flows);
     let mut joined = pin!(kubernetes::join(manager.clone(), options, server.clone()));
 
     // Programs with maps that are too small would have to be verified again.
@@ -106,7 +109,7 @@ async fn join_and_preload(
     };
     if !needs_larger_maps {
         let ipv6 = manager.control_plane.iter().flat_map(|plane| &plane.vips).any(IpAddr::is_ipv6);
-        preload.start(&Limits { ipv6, ..least_limits(manager) });
+        preload.start(&Limits { ipv6, ..limits });
     }
 
     joined.await

@@ -65,6 +65,10 @@ pub(super) const HOST: Group = Group {
             .flag("datapath")
             .key("datapath")
             .does("Delivery to local backends: auto (as the host's firewall needs), fast, netfilter"),
+        setting("vip_maxflows", Kind::Number(0, 1 << 23), "0")
+            .flag("maxFlows")
+            .key("maxFlows")
+            .does("Connections that a node tracks per IP version, if more than its memory suggests"),
         text("vip_cgrouproot")
             .flag("cgroupRoot")
             .key("cgroupRoot")

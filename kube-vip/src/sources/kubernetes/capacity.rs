@@ -76,6 +76,11 @@ pub(super) fn for_api_servers(limits: &Limits, balances: bool) -> Limits {
     Limits { frontends: UNUSED_ENTRIES, backends: UNUSED_ENTRIES, ..limits }
 }
 
+/// Applies `vip_maxflows`.
+pub(crate) fn with_max_flows(limits: &Limits, max_flows: u32) -> Limits {
+    Limits { flows: limits.flows.max(max_flows), nat: limits.nat.max(max_flows), ..limits.clone() }
+}
+
 /// Like [`default_limits`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.
 pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
     let limits = default_limits(limits);

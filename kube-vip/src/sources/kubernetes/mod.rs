@@ -38,7 +38,7 @@ mod uplink;
 mod watches;
 mod wireguard;
 
-pub(crate) use capacity::exceeds_least_limits;
+pub(crate) use capacity::{exceeds_least_limits, with_max_flows};
 pub(crate) use feature_steps::Publisher;
 pub(crate) use lease_name::lease_name;
 pub(crate) use node::{PoolWatches, follow_with_features};

@@ -274,6 +274,7 @@ impl Node {
             let balances = !config.load_balancers.is_empty();
             config.limits = capacity::for_api_servers(&config.limits, balances);
         }
+        config.limits = capacity::with_max_flows(&config.limits, self.max_flows);
 
         self.complete(&mut config, snapshot, &links, &published);
         Ok((config, ports))

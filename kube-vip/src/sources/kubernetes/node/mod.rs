@@ -120,6 +120,7 @@ pub(crate) async fn follow_with_features(
         feature_steps: Mutex::default(),
         wireguard: wireguard::Input::default(),
         map_limits: OnceLock::new(),
+        max_flows: options.max_flows,
         catalog: Mutex::default(),
         nodes_digest: AtomicU64::default(),
     };
@@ -194,6 +195,7 @@ struct Node {
     wireguard: wireguard::Input,
     /// The map sizes, fixed by the first evaluation.
     map_limits: OnceLock<Limits>,
+    max_flows: u32,
     /// The state of the last Service evaluation.
     catalog: Mutex<Catalog>,
     /// The [`digest`] at the last full evaluation.
