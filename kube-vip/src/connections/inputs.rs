@@ -9,7 +9,7 @@ use kube_vip_kubernetes::services::Name;
 
 use super::Port;
 use super::report::Target;
-use crate::config::{Config, Service, ServicePorts, TransportAddr};
+use crate::config::{Affinity, Config, Service, ServicePorts, TransportAddr};
 use crate::plan::delivery::DeliveryPolicy;
 use crate::plan::{self, DataPlane, ForwardingPath, Frontend, Vip};
 use crate::view::{ProxyPorts, View};
@@ -209,6 +209,13 @@ impl Inputs {
 
     pub(super) fn has_local_policy(&self, port: Port) -> bool {
         self.service(port).is_some_and(|service| service.policy == "Local")
+    }
+
+    /// Whether the port belongs to a Service with session affinity.
+    pub(super) fn has_sticky_pods(&self, port: Port) -> bool {
+        let frontend = self.frontends.get(&port.key());
+        frontend.is_some_and(|frontend| frontend.affinity == Affinity::ClientIp)
+            && self.service(port).is_some()
     }
 
     /// The backends that this host probes.

@@ -93,6 +93,17 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
     }
 }
 
+/// Withdraws the exclusion of Pods that turn connections away themselves, which would cost all their clients a session.
+///
+/// Such a Pod may be reloading, or may have a rate limit or an allow list that stops the probe too.
+pub(super) fn keep_sessions(all: &mut BTreeMap<SocketAddr, Judgement>) {
+    for judgement in all.values_mut() {
+        if matches!(judgement.evidence.verdict, Verdict::Fails(Fault::Refused | Fault::Silent)) {
+            judgement.effect = Effect::None;
+        }
+    }
+}
+
 /// Leaves a port to the owner's service proxy if only the owner has a route to its clients.
 ///
 /// That hides the clients, so it waits for the results of all nodes, which may allow an exclusion instead.

@@ -10,19 +10,23 @@ use super::counts::{MEMORY, Sign};
 use super::report::{Evidence, Target, Traffic};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict};
 
-/// The pause between probes of a listener that fails or is suspected to.
+/// The first pause between probes of a listener that fails or is suspected to.
 const LISTENER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause between probes for withheld refusals, which clients can cause at any rate.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The pause between probes of a TCP port that refuses. If the next server of a rolling restart stops, this one's
-/// return must be known before clients retransmit.
+/// The first pause between probes of a TCP port that refuses.
 const REFUSED_INTERVAL: Duration = Duration::from_millis(400);
 
-/// A trace changes the ruleset, so the pause between two grows while their result stays the same.
-const MIN_TRACE_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_TRACE_INTERVAL: Duration = Duration::from_secs(60);
+/// The first pause between traces, which change the ruleset.
+const TRACE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The pause between two probes grows up to this while their result stays the same.
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A failure that changes no table is dropped this long after its last client.
+const ALARM_LIFETIME: Duration = Duration::from_mins(10);
 
 /// How long a result outlives the need for it.
 const LINGER: Duration = Duration::from_secs(1);
@@ -56,7 +60,7 @@ enum Phase {
 struct Probe<T> {
     phase: Phase,
     result: Option<T>,
-    /// When the result last changed, and when it was last confirmed.
+    /// When the backoff began, and when the result was last confirmed.
     changed: Instant,
     finished: Instant,
 }
@@ -80,8 +84,12 @@ impl<T: PartialEq> Probe<T> {
         (self.phase, self.finished) = (Phase::Idle, now);
     }
 
-    fn backoff(&self) -> Duration {
-        ((self.finished - self.changed) / 2).clamp(MIN_TRACE_INTERVAL, MAX_TRACE_INTERVAL)
+    fn backoff(&self, least: Duration) -> Duration {
+        ((self.finished - self.changed) / 2).clamp(least, MAX_INTERVAL)
+    }
+
+    fn repeat(&mut self, least: Duration, now: Instant) {
+        self.refresh(self.backoff(least), now);
     }
 }
 
@@ -91,6 +99,8 @@ pub(super) struct Entry {
     expires: Instant,
     /// Clients of its frontend have failed. Otherwise a failed probe is only reported.
     affects_clients: bool,
+    /// From then on, only its own clients can raise an alarm. Two hosts would otherwise renew each other's for ever.
+    alarm_ends: Instant,
     has_refused: bool,
     /// A refusal was withheld since the last probe of its listener began.
     is_urgent: bool,
@@ -210,6 +220,7 @@ impl Schedule {
             backend,
             expires: now,
             affects_clients: false,
+            alarm_ends: now + ALARM_LIFETIME,
             has_refused: false,
             is_urgent: false,
             has_answered: true,
@@ -221,16 +232,20 @@ impl Schedule {
         });
         let (listener, path) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
-            Reason::Counts(Sign::Ignores) if port.is_udp() => (None, Some(entry.path.backoff())),
+            Reason::Counts(Sign::Ignores) if port.is_udp() => {
+                (None, Some(entry.path.backoff(TRACE_INTERVAL)))
+            }
             Reason::Counts(Sign::Withheld) => (Some(URGENT_INTERVAL), None),
             Reason::Counts(_) if entry.has_answered => {
                 // A firewall may be half loaded, so a long run of equal results must not delay the next trace.
                 entry.path.changed = now;
                 (Some(Duration::ZERO), Some(LISTENER_INTERVAL))
             }
-            Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(entry.path.backoff())),
+            Reason::Counts(_) => {
+                (Some(LISTENER_INTERVAL), Some(entry.path.backoff(TRACE_INTERVAL)))
+            }
             Reason::Alarm { traces } => (Some(Duration::MAX), traces.then_some(Duration::MAX)),
-            Reason::Forwarding => (Some(Duration::MAX), Some(MAX_TRACE_INTERVAL)),
+            Reason::Forwarding => (Some(Duration::MAX), Some(MAX_INTERVAL)),
             Reason::Request(since) => (Some(now - since), Some(now - since)),
         };
         if let Some(max_age) = listener.filter(|_| backend.route != Route::Proxy) {
@@ -241,7 +256,12 @@ impl Schedule {
         }
         let is_suspect = matches!(reason, Reason::Counts(_));
         entry.expires = entry.expires.max(now + if is_suspect { MEMORY } else { LINGER });
-        entry.affects_clients |= is_suspect || matches!(reason, Reason::Alarm { .. });
+        if is_suspect {
+            entry.alarm_ends = now + ALARM_LIFETIME;
+        }
+        let is_witness = matches!(reason, Reason::Alarm { .. }) && now < entry.alarm_ends;
+        entry.affects_clients |= is_suspect || is_witness;
+
         let is_withheld = reason == Reason::Counts(Sign::Withheld);
         entry.is_urgent |= is_withheld;
         entry.has_answered &= !is_suspect || is_withheld;
@@ -298,7 +318,7 @@ impl Schedule {
                 has_looked = true;
 
                 // A one-way UDP server is suspect for ever.
-                entry.next_route_check = now + entry.path.backoff().max(INTERVAL);
+                entry.next_route_check = now + entry.path.backoff(TRACE_INTERVAL).max(INTERVAL);
 
                 // The table has each flow in both directions.
                 let mut clients = waiting_clients(&entry.backend);
@@ -307,6 +327,27 @@ impl Schedule {
             }
         }
         repaired
+    }
+
+    /// Ends the alarms that have had no client for long, unless they have an effect that keeps the clients away.
+    pub(super) fn end_alarms(&mut self, has_effect: impl Fn(Target) -> bool, now: Instant) {
+        for (target, entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
+            if has_effect(*target) {
+                entry.alarm_ends = now + ALARM_LIFETIME;
+            } else if entry.alarm_ends <= now {
+                entry.affects_clients = false;
+                entry.expires = entry.expires.max(now + LINGER);
+            }
+        }
+    }
+
+    /// Probes a frontend's failed listeners at the first pace again.
+    ///
+    /// If the next server of a rolling restart stops, the last one's return must be known before clients retransmit.
+    pub(super) fn reset_backoff(&mut self, port: Port, now: Instant) {
+        for (_, entry) in self.0.iter_mut().filter(|((other, _), _)| *other == port) {
+            entry.listener.changed = now;
+        }
     }
 
     /// Repeats failed probes, and forgets what is no longer needed.
@@ -326,10 +367,10 @@ impl Schedule {
         for ((port, _), entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
             match entry.listener.result {
                 Some(Err(Fault::Refused)) if !port.is_udp() => {
-                    entry.listener.refresh(REFUSED_INTERVAL, now);
+                    entry.listener.repeat(REFUSED_INTERVAL, now);
                 }
-                Some(Err(_)) => entry.listener.refresh(LISTENER_INTERVAL, now),
-                _ => entry.path.refresh(entry.path.backoff(), now),
+                Some(Err(_)) => entry.listener.repeat(LISTENER_INTERVAL, now),
+                _ => entry.path.repeat(TRACE_INTERVAL, now),
             }
         }
     }

@@ -1,5 +1,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kube_vip_common::handshake::Handshakes;
 use kube_vip_quorum::transport::MAX_APP_MESSAGE;
@@ -118,12 +119,77 @@ fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
     for _ in 0..100 {
         assert_eq!(schedule.start_listeners(8).len(), 1);
         schedule.finish_listener((port(), address(0)), Err(Fault::Refused), now);
-        now += std::time::Duration::from_secs(2);
+        now += Duration::from_secs(61);
         schedule.retry_and_prune(&inputs, now);
     }
     schedule.clear_failures(|_| true, now);
     schedule.retry_and_prune(&inputs, now);
     assert!(schedule.verdicts().is_empty());
+}
+
+/// A backend that refuses one client, and every probe.
+struct ClosedPort {
+    inputs: Inputs,
+    schedule: Schedule,
+    now: Instant,
+    is_excluded: bool,
+}
+
+impl ClosedPort {
+    fn new(is_excluded: bool) -> Self {
+        let mut closed = Self {
+            inputs: inputs(),
+            schedule: Schedule::default(),
+            now: Instant::now(),
+            is_excluded,
+        };
+        closed.request(Reason::Counts(Sign::Refuses));
+        closed
+    }
+
+    fn request(&mut self, reason: Reason) {
+        let backend = self.inputs.backends(port())[&address(0)];
+        self.schedule.request_probes(port(), backend, reason, self.now);
+    }
+
+    fn probes_in(&mut self, seconds: u32) -> usize {
+        let mut probes = 0;
+        for _ in 0..4 * seconds {
+            self.schedule.end_alarms(|_| self.is_excluded, self.now);
+            self.schedule.retry_and_prune(&self.inputs, self.now);
+            probes += self.schedule.start_listeners(8).len();
+            self.schedule.finish_listener((port(), address(0)), Err(Fault::Refused), self.now);
+            self.now += Duration::from_millis(250);
+        }
+        probes
+    }
+}
+
+#[test]
+fn the_probes_of_a_closed_port_slow_down_and_end() {
+    let mut closed = ClosedPort::new(false);
+    assert!(closed.probes_in(2) >= 4);
+    closed.probes_in(43);
+    assert!(closed.probes_in(15) <= 1);
+
+    // A peer's alarm, which lasts a little longer, does not renew this one.
+    closed.probes_in(530);
+    for _ in 0..20 {
+        closed.request(Reason::Alarm { traces: false });
+        closed.probes_in(1);
+    }
+    assert_eq!(closed.probes_in(120), 0);
+    assert!(closed.schedule.verdicts().is_empty());
+}
+
+#[test]
+fn an_excluded_backend_is_probed_each_minute_and_at_once_when_another_fails() {
+    let mut closed = ClosedPort::new(true);
+    closed.probes_in(3600);
+    assert!((9..=10).contains(&closed.probes_in(600)));
+
+    closed.schedule.reset_backoff(port(), closed.now);
+    assert!(closed.probes_in(1) >= 2);
 }
 
 /// Feeds increments of opened, answered, completed and refused to counters that are about to wrap.
@@ -199,7 +265,7 @@ fn a_flood_of_withheld_refusals_causes_five_probes_a_second() {
         schedule.retry_and_prune(&inputs, now);
         probes += schedule.start_listeners(8).len();
         schedule.finish_listener((port(), address(0)), Ok(()), now);
-        now += std::time::Duration::from_millis(1);
+        now += Duration::from_millis(1);
     }
     assert_eq!(probes, 5);
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::judgement::{Effect, Judgement, compare, reply_through_owner};
+use super::judgement::{Effect, Judgement, compare, keep_sessions, reply_through_owner};
 use super::report::{Report, Target};
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::config::Protocol;
@@ -54,6 +54,9 @@ impl Verdicts {
         for (port, judgements) in &mut merged.ports {
             let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
             compare(judgements, may_exclude.then(|| backends[port].len() / 2));
+            if inputs.has_sticky_pods(*port) {
+                keep_sessions(judgements);
+            }
 
             if inputs.has_service_proxy
                 && !inputs.has_local_policy(*port)
@@ -111,6 +114,30 @@ impl Verdicts {
 
     pub(super) fn is_excluded(&self, (port, backend): Target) -> bool {
         self.get(port, backend).is_some_and(|judgement| judgement.effect == Effect::Excluded)
+    }
+
+    /// Whether a backend's failure changes the tables, or its node's readiness.
+    pub(super) fn has_effect(&self, (port, backend): Target) -> bool {
+        let Some(judgement) = self.get(port, backend) else { return false };
+        judgement.effect != Effect::None
+            || matches!(judgement.evidence.verdict, Verdict::NeedsProxy(_))
+            || self.faulty_nodes.contains_key(&judgement.host)
+    }
+
+    /// The frontends with a backend that fails, and did not in `previous`.
+    pub(super) fn newly_failing(&self, previous: &Self) -> Vec<Port> {
+        let mut ports = Vec::new();
+        for (port, _) in self.alarms() {
+            let has_failed =
+                |backend| previous.verdict(port, backend).and_then(Verdict::failure).is_some();
+            if self
+                .of(port)
+                .any(|(backend, verdict)| verdict.failure().is_some() && !has_failed(backend))
+            {
+                ports.push(port);
+            }
+        }
+        ports
     }
 
     /// The part that can change the plan.

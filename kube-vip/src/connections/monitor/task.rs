@@ -303,7 +303,11 @@ impl Task {
         self.schedule
             .set_traffic(|(port, it)| self.shared.counts().traffic(&port.backend_address(it)));
         self.check_routes();
+
+        let previous = Arc::clone(&self.shared.verdicts.borrow());
+        self.schedule.end_alarms(|target| previous.has_effect(target), now);
         self.schedule.retry_and_prune(&inputs, now);
+
         let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
         let mut report = Report {
             verdicts: self.schedule.verdicts(),
@@ -316,11 +320,20 @@ impl Task {
         };
         let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
         let verdicts = Verdicts::merge(&inputs, peers.chain([(inputs.host(), &report)]));
-        let verdicts = Arc::new(verdicts.following(&inputs, &self.shared.verdicts.borrow()));
-        if self.shared.verdicts.send_replace(Arc::clone(&verdicts)).effects() != verdicts.effects()
-        {
+        let verdicts = Arc::new(verdicts.following(&inputs, &previous));
+        self.shared.verdicts.send_replace(Arc::clone(&verdicts));
+        if previous.effects() != verdicts.effects() {
             self.shared.changed.notify_one();
         }
+
+        let newly_failing = verdicts.newly_failing(&previous);
+        if !newly_failing.is_empty() {
+            for port in newly_failing {
+                self.schedule.reset_backoff(port, now);
+            }
+            self.schedule.retry_and_prune(&inputs, now);
+        }
+
         self.answer_requests(&report, &verdicts, now);
         self.update_no_retry(&verdicts, now);
 
