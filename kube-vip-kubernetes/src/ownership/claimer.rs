@@ -401,7 +401,7 @@ fn addresses(claims: &[Claim]) -> BTreeSet<IpAddr> {
 }
 
 /// Whether a claim follows an entry with no other holder in between: an ordinary failover.
-fn precedes(entry: &Entry, claim: &Claim) -> bool {
+pub(super) fn precedes(entry: &Entry, claim: &Claim) -> bool {
     claim.may_inherit
         && entry.uid == claim.tenure.uid
         && entry.lease == claim.lease

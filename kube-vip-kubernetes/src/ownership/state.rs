@@ -9,6 +9,7 @@ use std::time::Duration;
 use kube_vip_base::{CowMap, CowSet};
 use tracing::error;
 
+use super::claimer::precedes;
 use super::registry::Registry;
 use crate::Participation;
 use crate::lease::{LeaseName, Record, Snapshot, Term, Timing};
@@ -207,8 +208,13 @@ impl<K: Kernel> Ownership<K> {
         self.expire(lease);
         self.state(lease).is_kept = true;
         if let Some(tenure) = self.tenure(lease).filter(|it| it.term.epoch == term.epoch) {
-            return self.accept(lease, &tenure.uid.clone(), term);
+            let is_new = self.accept(lease, &tenure.uid.clone(), term);
+            if let Some(text) = registry {
+                self.inherit_unrecorded(lease, text);
+            }
+            return is_new;
         }
+
         let entry = registry.map(|text| Registry::latest_entry(text, lease));
         let known = entry.as_ref().and_then(Option::as_ref).map(|entry| entry.uid.as_str());
         self.accept(lease, known.filter(|_| uid.is_empty()).unwrap_or(uid), term);
@@ -222,6 +228,28 @@ impl<K: Kernel> Ownership<K> {
         self.commit(&Claim { lease, tenure, is_recorded: false, may_inherit: true, addresses });
         self.has_surplus = true;
         true
+    }
+
+    /// The API server may fail after this node has won a Lease, and before it has recorded the addresses.
+    fn inherit_unrecorded(&mut self, lease: &LeaseName, registry: &str) {
+        let state = self.state(lease);
+        if state.is_recorded() {
+            return;
+        }
+        let Some(tenure) = state.tenure.clone() else { return };
+        let Some(entry) = Registry::latest_entry(registry, lease) else { return };
+
+        let claim = Claim {
+            lease: lease.clone(),
+            tenure,
+            is_recorded: false,
+            may_inherit: state.is_active,
+            addresses: entry.addresses.clone(),
+        };
+        if precedes(&entry, &claim) {
+            self.commit(&claim);
+            self.has_surplus = true;
+        }
     }
 
     fn accept(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
@@ -477,5 +505,54 @@ impl<K: Kernel> Ownership<K> {
 fn log_failure(result: io::Result<()>) {
     if let Err(error) = result {
         error!(%error, "failed to update the fence");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 7));
+
+    struct OpenFence;
+
+    impl Kernel for OpenFence {
+        fn now(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn offer(&mut self, _: &IpAddr, _: Term) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn withdraw(&mut self, _: &IpAddr) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Whether a node answers that has won epoch 3 of a Lease from a peer, and then loses the API server.
+    fn answers_after_handover(registry: &str) -> bool {
+        let shared = Shared::new(OpenFence, Timing::default());
+        let mut ownership = shared.lock();
+        let lease = LeaseName::new("kubevip-web", None, "default").unwrap();
+        ownership.assign(ADDRESS, Some((&lease, &BTreeSet::new())));
+        ownership.state(&lease).is_active = true;
+
+        let term = Term { epoch: 3, until: Duration::from_secs(15) };
+        ownership.offer(&lease, "5f3a9c01", term);
+        assert!(ownership.grants().is_empty());
+
+        ownership.keep(&lease, "5f3a9c01", term, Some(registry));
+        ownership.grants().contains_key(&ADDRESS)
+    }
+
+    #[test]
+    fn an_unrecorded_holder_inherits_only_from_its_predecessor() {
+        assert!(answers_after_handover("default/kubevip-web 5f3a9c01 2 15 10.0.0.7"));
+        assert!(answers_after_handover("default/kubevip-web 5f3a9c01 2 15 10.0.0.7 n1/default"));
+
+        assert!(!answers_after_handover("default/kubevip-web 5f3a9c01 1 15 10.0.0.7"));
+        assert!(!answers_after_handover("default/kubevip-web 00aa11bb 2 15 10.0.0.7"));
+        assert!(!answers_after_handover("default/kubevip-dns 5f3a9c01 2 15 10.0.0.7"));
     }
 }
