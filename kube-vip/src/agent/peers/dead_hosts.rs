@@ -15,11 +15,25 @@ use crate::view::{Hop, Probe, Probes, View};
 /// Marks a dead node's address among the backends that an owner reports as excluded. Older agents ignore it.
 const HINT_PREFIX: &str = "down://";
 
-/// The addresses of the nodes whose kernel has stopped answering.
+/// The nodes whose kernel has stopped answering.
 #[derive(Default)]
-pub(super) struct DeadHosts(BTreeSet<IpAddr>);
+pub(super) struct DeadHosts {
+    addresses: BTreeSet<IpAddr>,
+    /// The previous agent's, and until when they count. A new agent needs a moment to notice an API outage.
+    inherited: Option<(BTreeSet<IpAddr>, Instant)>,
+}
 
 impl DeadHosts {
+    pub(super) fn inherit(addresses: BTreeSet<IpAddr>, now: Instant) -> Self {
+        Self { addresses: BTreeSet::new(), inherited: Some((addresses, now + RESET_AFTER)) }
+    }
+
+    /// What the next agent must [inherit](Self::inherit).
+    pub(super) fn to_hand_over(&self) -> BTreeSet<IpAddr> {
+        let inherited = self.inherited.iter().flat_map(|(addresses, _)| addresses);
+        self.addresses.iter().chain(inherited).copied().collect()
+    }
+
     /// The nodes in this host's tables. With eBPF, a non-owner's tables must agree with the owner's.
     pub(super) fn targets(view: &View) -> BTreeSet<IpAddr> {
         let has_tables = view.forwards.is_none() || plan::is_entry(view);
@@ -46,10 +60,13 @@ impl DeadHosts {
         pace: &Pace,
         now: Instant,
     ) -> bool {
+        self.inherited.take_if(|(_, deadline)| *deadline <= now);
+
         let mut dead = BTreeSet::new();
         for peer in peers {
             let was_dead = self.contains(peer);
-            let stays_dead = was_dead && is_unconfirmed(&peer.id);
+            let stays_dead =
+                (was_dead || self.is_inherited(peer, probes)) && is_unconfirmed(&peer.id);
             if !stays_dead && !has_just_failed(peer, down, probes, pace, now) {
                 continue;
             }
@@ -60,16 +77,25 @@ impl DeadHosts {
             dead.extend(&peer.addresses);
         }
 
-        let has_changed = self.0 != dead;
-        self.0 = dead;
+        let has_changed = self.addresses != dead;
+        self.addresses = dead;
         has_changed
+    }
+
+    /// A data plane that answers shows that its host has not rebooted.
+    fn is_inherited(&self, peer: &Peer, probes: &Probes) -> bool {
+        let Some((addresses, _)) = &self.inherited else { return false };
+        let has_answered = |address| matches!(probes.get(address), Some(Probe::Answered(_)));
+
+        peer.addresses.iter().any(|address| addresses.contains(address))
+            && !peer.addresses.iter().any(has_answered)
     }
 
     /// Asks the peers to probe the dead nodes now. In a large cluster, only owners probe all nodes often.
     pub(super) fn hints(&self) -> impl Iterator<Item = String> {
         /// The list must fit into one message.
         const MAX_HINTS: usize = 256;
-        self.0.iter().take(MAX_HINTS).map(|address| format!("{HINT_PREFIX}{address}"))
+        self.addresses.iter().take(MAX_HINTS).map(|address| format!("{HINT_PREFIX}{address}"))
     }
 
     /// The addresses in an owner's [hints](Self::hints).
@@ -78,12 +104,12 @@ impl DeadHosts {
     }
 
     pub(super) fn contains(&self, peer: &Peer) -> bool {
-        peer.addresses.iter().any(|address| self.0.contains(address))
+        peer.addresses.iter().any(|address| self.addresses.contains(address))
     }
 
     /// Changes the observations to what they will become.
     pub(super) fn mark(&self, probes: &mut Probes, hops: &mut Hops) {
-        mark(self.0.iter(), probes, hops);
+        mark(self.addresses.iter(), probes, hops);
     }
 }
 

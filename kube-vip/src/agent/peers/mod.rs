@@ -12,9 +12,12 @@ mod silences;
 mod stale;
 mod unheard;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::debug;
 
 use self::dead_hosts::DeadHosts;
 use self::silences::{Observations, Silences};
@@ -22,19 +25,35 @@ use self::stale::StalePeers;
 use self::unheard::UnheardPeers;
 use super::sources::Sources;
 use super::state::State;
+use crate::linux::{StateFile, run_dir};
 use crate::plan::{self, Pace};
 use crate::sources::neighbours::Hops;
 use crate::view::View;
 
-#[derive(Default)]
 pub(super) struct PeerVerdicts {
     dead_hosts: DeadHosts,
+    /// Hands the dead hosts to the next agent.
+    file: StateFile,
+    saved: BTreeSet<IpAddr>,
     silences: Silences,
     stale: StalePeers,
     unheard: UnheardPeers,
 }
 
 impl PeerVerdicts {
+    pub(super) fn new(instance: &str) -> Self {
+        let file = StateFile::new(&run_dir(), instance, "dead-hosts", "");
+        let (saved, _age): (BTreeSet<_>, _) = file.read().unwrap_or_default();
+        Self {
+            dead_hosts: DeadHosts::inherit(saved.clone(), Instant::now()),
+            file,
+            saved,
+            silences: Silences::default(),
+            stale: StalePeers::default(),
+            unheard: UnheardPeers::default(),
+        }
+    }
+
     /// Returns whether a peer has become stale or dead, or has recovered.
     pub(super) fn tick(&mut self, state: &State, sources: &Sources) -> bool {
         let hops = sources.hops.borrow().clone();
@@ -62,6 +81,9 @@ impl PeerVerdicts {
             |node: &str| group.is_some_and(|group| group.is_absent_in_outage(node));
         let peers = &state.config.remote_peers;
         let has_changed = self.dead_hosts.update(peers, &down, &probes, is_unconfirmed, &pace, now);
+        if group.is_some() {
+            self.save_dead_hosts();
+        }
 
         let observations = Observations {
             config: &state.config,
@@ -81,6 +103,18 @@ impl PeerVerdicts {
         let has_become_stale =
             may_return && self.stale.update(&state.view, &probes, now.into_std());
         has_changed || have_silences_changed || has_become_stale
+    }
+
+    fn save_dead_hosts(&mut self) {
+        let addresses = self.dead_hosts.to_hand_over();
+        if addresses == self.saved {
+            return;
+        }
+
+        if let Err(error) = self.file.write(&addresses) {
+            debug!(%error, "failed to save the dead hosts");
+        }
+        self.saved = addresses;
     }
 
     /// Changes the probes and next hops of dead hosts to what they will become.

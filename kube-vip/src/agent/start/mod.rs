@@ -166,7 +166,7 @@ pub(super) async fn run(
         last_iteration: LoopIteration::since(Instant::now()),
         configs,
         sources,
-        peers: PeerVerdicts::default(),
+        peers: PeerVerdicts::new(&instance),
         convergence: Convergence::default(),
         inheritance: Inheritance::new(&state.view, Instant::now()),
         election,
