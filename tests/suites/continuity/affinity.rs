@@ -1,10 +1,11 @@
-//! A client with session affinity keeps its Pod while that Pod's node is briefly silent, or has no agent.
+//! A client with session affinity keeps its Pod while that Pod's node is briefly silent or has no agent, and while
+//! the Pod turns others away.
 
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Burst, Services};
+use lab::{Attempt, Burst, Services};
 use serde_json::json;
 
 use super::silence::silence;
@@ -37,6 +38,25 @@ pub(super) fn silent_node_and_absent_agent(cluster: &mut Services) -> Result<()>
     cluster.agent(&node).restart()?;
     cluster.agent(&node).wait_ready()?;
     result
+}
+
+pub(super) fn refusing_pod(cluster: &mut Services) -> Result<()> {
+    let SinglePod { owner, pod, .. } = serve_single_pod(cluster)?;
+    patch(cluster, &json!({ "spec": { "sessionAffinity": "ClientIP" } }))?;
+    sleep(SETTLE_TIME);
+    expect_pod(cluster, &pod)?;
+    cluster.run_pod(&owner, "web")?;
+    sleep(SETTLE_TIME);
+
+    cluster.set_listening(&pod, false)?;
+    for _ in 0..10 {
+        let attempt = Attempt::to(cluster.client.host(), (web()[0], 80).into(), SETTLE_TIME)?;
+        ensure!(attempt == Attempt::Refused, "{attempt:?} while the Pod reloads");
+        sleep(Duration::from_millis(200));
+    }
+
+    cluster.set_listening(&pod, true)?;
+    expect_pod(cluster, &pod).context("after a reload")
 }
 
 fn expect_pod(cluster: &Services, pod: &str) -> Result<()> {

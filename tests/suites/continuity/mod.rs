@@ -4,6 +4,7 @@ mod affinity;
 mod hiccups;
 mod links;
 mod moves;
+mod records;
 mod removals;
 mod restarts;
 mod silence;
@@ -73,6 +74,19 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
             ("a death beside an absent agent", silence::death_beside_absent_agent),
             ("a quick reboot", silence::quick_reboot),
             ("a reboot", silence::reboot_without_api),
+        ],
+    )
+}
+
+#[test]
+fn sessions_and_records_last_as_under_kube_proxy() -> Result<()> {
+    run(
+        &[],
+        &[
+            ("abandoned connections", records::abandoned_connections),
+            ("one socket for many VIPs", records::one_socket_for_many_vips),
+            ("a Pod with sessions reloads", affinity::refusing_pod),
+            ("a restart after a reboot", silence::restart_after_reboot_without_api),
         ],
     )
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Write as _};
 use std::net::TcpStream;
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -30,7 +30,26 @@ pub(super) fn only_pod(cluster: &mut Services) -> Result<()> {
         sleep(Duration::from_secs(2));
     }
     clients.expect_unbroken()?;
-    expect_reset_after_death(cluster, &node)
+    expect_no_reset_after_death(cluster, &node)
+}
+
+/// No other Pod could take the clients, so neither old nor new ones are turned away.
+fn expect_no_reset_after_death(cluster: &Services, node: &str) -> Result<()> {
+    let held = clients::hold(&cluster.client, &web(), 80)?;
+    silence(&cluster.lab, node)?;
+    sleep(RESET_TIME + SETTLE_TIME);
+
+    thread::scope(|scope| {
+        let mut requests = Vec::new();
+        for (_, mut connection) in held {
+            requests.push(scope.spawn(move || connection.who().map(drop)));
+        }
+        requests.push(scope.spawn(|| clients::hold(&cluster.client, &web(), 80).map(drop)));
+
+        sleep(Duration::from_millis(500));
+        cluster.lab.heal()?;
+        requests.into_iter().try_for_each(|request| request.join().expect("a client has panicked"))
+    })
 }
 
 pub(super) fn diagnosis_of_only_pod(cluster: &mut Services) -> Result<()> {
@@ -132,6 +151,27 @@ pub(super) fn reboot_without_api(cluster: &mut Services) -> Result<()> {
     result
 }
 
+/// Only the previous agent has seen the node go, and kube-proxy still has its Pod.
+pub(super) fn restart_after_reboot_without_api(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    let node = other_node(&owner);
+    let pod = cluster.pods().iter().find(|pod| pod.node().name() == node).context("no Pod")?;
+    let pod = pod.name().to_owned();
+
+    cluster.server.process().kill()?;
+    cluster.power_off(node)?;
+    cluster.set_listening(&pod, false)?;
+    sleep(Duration::from_secs(2));
+    cluster.power_on(node)?;
+    sleep(SETTLE_TIME);
+
+    cluster.agent(&owner).restart()?;
+    sleep(2 * SETTLE_TIME);
+    let result = clients::hold(&cluster.client, &web(), 80);
+    cluster.server.restart()?;
+    result.map(drop)
+}
+
 #[test]
 fn a_plain_host_keeps_its_connections_for_fifteen_seconds() -> Result<()> {
     Cluster::run(3, lab::web, |cluster| {
@@ -141,7 +181,7 @@ fn a_plain_host_keeps_its_connections_for_fifteen_seconds() -> Result<()> {
 
         silence(&cluster.lab, "n2")?;
         sleep(LONG_SILENCE + Duration::from_secs(1));
-        let requests = std::thread::spawn(move || {
+        let requests = thread::spawn(move || {
             late.iter_mut().try_for_each(|(_, connection)| connection.who().map(drop))
         });
         sleep(Duration::from_secs(1));

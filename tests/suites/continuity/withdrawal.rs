@@ -220,6 +220,27 @@ fn a_withdrawn_route_leaves_the_frontends_in_place() -> Result<()> {
     })
 }
 
+#[test]
+fn routes_stay_for_an_unready_pod_if_that_is_allowed() -> Result<()> {
+    Routed::start(3, &[("svc_allow_without_endpoints", "true")])?.explain(|routed| {
+        let pod = routed.cluster.run_pod("n1", "web")?;
+        let metadata = "annotations: {kube-vip.io/loadbalancerIPs: '10.99.0.1,fd99::1'}";
+        routed.cluster.serve("web", "web", metadata)?;
+        routed.expect_paths(&ROUTED_VIPS, &["n1", "n2", "n3"])?;
+        for address in ROUTED_VIPS {
+            routed.cluster.expect_all_pods(address)?;
+        }
+        let held = clients::hold(&routed.cluster.client, &ROUTED_VIPS, 80)?;
+
+        routed.cluster.set_ready(&pod, false)?;
+        sleep(SETTLE_TIME);
+        for (backend, mut connection) in held {
+            ensure!(connection.who()? == backend, "another Pod has answered");
+        }
+        Ok(())
+    })
+}
+
 /// Waits until new connections are refused at addresses that `owner` answers for.
 fn expect_withdrawn(cluster: &Services, owner: &str) -> Result<()> {
     for address in web() {
