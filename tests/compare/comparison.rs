@@ -100,7 +100,14 @@ fn run(mode: Mode, options: Options) -> Result<Vec<Record>> {
         Some(Sequence { scenario, faults }) => {
             vec![Round { scenarios: vec![scenario; COPIES], faults }]
         }
-        None => generate::rounds(options.seed, mode, options.size),
+        None => {
+            let mut rounds = generate::rounds(options.seed, mode, options.size);
+            // Its bounds need an idle machine, which a run beside other tests lacks.
+            if options.is_strict && options.size.fault_sequences > 0 && mode.has_bpf() {
+                rounds.insert(0, generate::lone_silences());
+            }
+            rounds
+        }
     };
     if rounds.is_empty() {
         return Ok(Vec::new());
@@ -174,7 +181,6 @@ impl Comparison {
 
         let all = self.run(round)?;
         let pause = all.iter().map(|judged| judged.record.longest_pause).max().unwrap_or(0);
-        let is_strict = self.options.is_strict && pause <= MAX_PAUSE;
         if pause > MAX_PAUSE {
             println!("the machine is overloaded, and paused the test for {} s", seconds(pause));
         }
@@ -183,7 +189,8 @@ impl Comparison {
             self.totals.add(&judged.record, &judged.findings);
 
             for suspect in suspects(&round.sequence(index), self.ruleset_seed, judged) {
-                let is_certain = suspect.class == Class::Failure && is_strict;
+                let is_strict = self.options.is_strict || suspect.symptom == Symptom::TwoOwners;
+                let is_certain = suspect.class == Class::Failure && is_strict && pause <= MAX_PAUSE;
                 if is_certain || self.options.replay.is_some() {
                     self.fail(suspect);
                 } else {

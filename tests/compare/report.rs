@@ -7,7 +7,7 @@ use crate::names::name;
 use crate::plan::sequence::FaultKind;
 use crate::record::{Exchange, Flow, Record};
 use crate::time::{Millis, seconds};
-use crate::verdict::{Class, Finding, Symptom, is_kept_out};
+use crate::verdict::{Class, Excuses, Finding, Symptom, is_kept_out};
 
 /// The number of flows that are shown for one symptom.
 const EXAMPLES: usize = 3;
@@ -32,6 +32,8 @@ pub(crate) struct Totals {
     /// The attempts that a firewall stopped in the reference.
     kept_out: usize,
     findings: BTreeMap<(Class, Symptom), usize>,
+    pub excuses: Excuses,
+    excuses_beside_faults: Excuses,
 }
 
 impl Totals {
@@ -49,6 +51,11 @@ impl Totals {
         for finding in findings {
             *self.findings.entry((finding.class, finding.symptom)).or_default() += 1;
         }
+
+        self.excuses.add(record);
+        if !record.outages.is_empty() {
+            self.excuses_beside_faults.add(record);
+        }
     }
 }
 
@@ -59,6 +66,13 @@ impl fmt::Display for Totals {
         if self.kept_out > 0 {
             write!(out, ", whose firewall stopped {} attempts", self.kept_out)?;
         }
+        write!(
+            out,
+            "\n  {}% of {} requests were allowed to fail; in rounds with faults, {}%",
+            self.excuses.percent(),
+            self.excuses.requests,
+            self.excuses_beside_faults.percent(),
+        )?;
         for ((class, symptom), count) in &self.findings {
             write!(out, "\n{count:>8} {:<15} {class}", name(symptom))?;
         }

@@ -5,7 +5,8 @@ use lab::SeededRng;
 
 use super::Mode;
 use super::sequence::{
-    Client, Family, Fault, FaultKind, Label, Node, Operation, Place, Round, Scenario, Step,
+    Client, Family, Fault, FaultKind, Label, Node, Operation, Place, PodAddress, Round, Scenario,
+    Slot, Step,
 };
 use super::settings::{self, Setting};
 use super::state::State;
@@ -69,6 +70,28 @@ pub(crate) fn rounds(seed: u64, mode: Mode, size: Size) -> Vec<Round> {
         remaining -= count;
     }
     rounds
+}
+
+/// A round in which only the owner of the shared Lease and then another node fall silent. It has the tightest bounds.
+pub(crate) fn lone_silences() -> Round {
+    let mut scenarios = Vec::new();
+    for place in [Place::Link, Place::Routed] {
+        for family in Family::ALL {
+            let mut scenario =
+                Scenario { clients: vec![Client { place, family }], steps: Vec::new() };
+            if family == Family::V6 {
+                scenario.steps.push(lasting(0, Operation::Set(settings::DUAL_STACK)));
+            }
+            for node in Node::ALL {
+                let slot = Slot { node, address: PodAddress::A };
+                scenario.steps.push(lasting(0, Operation::Start(slot, Label::Blue)));
+            }
+            scenarios.push(scenario);
+        }
+    }
+
+    let silence = |at, node| temporary(at, 5000, Fault { kind: FaultKind::Silence, node });
+    Round { scenarios, faults: vec![silence(4000, Node::N1), silence(20_000, Node::N3)] }
 }
 
 struct Generator {

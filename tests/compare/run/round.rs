@@ -214,9 +214,8 @@ impl Labs {
         let mut reference = reference.finish()?;
         let events = owners.finish(&self.ours)?;
 
-        // A port goes to kube-proxy while an agent is away, and its connections stay there.
-        let are_all_proxied = round.faults.iter().any(|step| step.action.kind.stops_agent())
-            || !self.mode.elects_per_service() && instances.iter().any(Instance::uses_kube_proxy);
+        let are_all_proxied =
+            !self.mode.elects_per_service() && instances.iter().any(Instance::uses_kube_proxy);
 
         let mut records = Vec::new();
         for instance in instances {

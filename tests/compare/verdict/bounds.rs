@@ -14,6 +14,9 @@ const FAST_FAILOVER: Millis = 400;
 /// The same, if a move ends connections.
 const SLOW_FAILOVER: Millis = 3000;
 
+/// Replaces the margin where a silence is all that happens.
+const LONE_SILENCE_MARGIN: Millis = 600;
+
 /// The longest silence that must end no connection.
 pub(crate) const MAX_HICCUP: Millis = 2000;
 
@@ -100,18 +103,40 @@ impl Record {
 
     /// Whether a fault of the link may hold up traffic that does not end on the faulty node.
     pub(super) fn is_failing_over(&self, outage: &Outage, target: Target, span: Span) -> bool {
-        let bound = if self.mode == Mode::Bgp {
-            BFD_TIMEOUT
-        } else if self.shares_lease_with_proxy || self.may_use_kube_proxy(target, outage.span) {
-            SLOW_FAILOVER
-        } else {
-            FAST_FAILOVER
-        };
-
         // Otherwise the address stays, and traffic resumes with the node.
-        let failed_over = Span::new(outage.span.from + bound + MARGIN, outage.span.to);
+        let failed_over =
+            Span::new(outage.span.from + self.failover_time(outage, target), outage.span.to);
         outage.fault.kind == FaultKind::Loss
             || !(failed_over.contains(span.from) && failed_over.contains(span.to))
+    }
+
+    /// Includes the margin.
+    fn failover_time(&self, outage: &Outage, target: Target) -> Millis {
+        let margin = if self.has_only_silences() { LONE_SILENCE_MARGIN } else { MARGIN };
+        if self.mode == Mode::Bgp {
+            return BFD_TIMEOUT + margin;
+        }
+
+        // A port goes to kube-proxy while an agent is away, and its connections stay there.
+        let detection = outage.span.from + FAST_FAILOVER;
+        let mut absences = self.outages.iter().filter(|other| other.fault.kind.stops_agent());
+        let follows_absence = absences.any(|absence| absence.span.from <= detection);
+
+        if follows_absence
+            || self.shares_lease_with_proxy
+            || self.may_use_kube_proxy(target, outage.span)
+        {
+            return SLOW_FAILOVER + MARGIN;
+        }
+        FAST_FAILOVER + margin
+    }
+
+    /// Whether nothing but silences happens, to a Service on the plain lab.
+    pub(super) fn has_only_silences(&self) -> bool {
+        self.changes.len() == 1
+            && self.surroundings.is_empty()
+            && !self.outages.is_empty()
+            && self.outages.iter().all(|outage| outage.fault.kind == FaultKind::Silence)
     }
 
     /// Whether the target may be left to kube-proxy.

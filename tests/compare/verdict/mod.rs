@@ -14,7 +14,7 @@ mod tests;
 pub(crate) use self::admission::is_kept_out;
 pub(crate) use self::bounds::MAX_HICCUP;
 pub(crate) use self::differences::Difference;
-pub(crate) use self::requests::{can_serve, lasting_failures};
+pub(crate) use self::requests::{Excuses, can_serve, lasting_failures};
 use crate::names::name;
 use crate::record::{Flow, Ownership, Record};
 use crate::time::{Millis, Span};
@@ -102,7 +102,7 @@ fn two_owners(record: &Record) -> Vec<Finding> {
 
         findings.push(Finding {
             symptom: Symptom::TwoOwners,
-            class: if is_healing { Class::Listed(Difference::Failover) } else { Class::Timing },
+            class: if is_healing { Class::Listed(Difference::Failover) } else { Class::Failure },
             at: event.at,
             detail: format!("two nodes answered one request for address {}", event.address),
         });

@@ -46,6 +46,35 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
     findings
 }
 
+/// Of the requests to a Service with working Pods, those whose failure would not count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Excuses {
+    pub requests: usize,
+    pub excused: usize,
+}
+
+impl Excuses {
+    pub(crate) fn add(&mut self, record: &Record) {
+        for flow in record.ours.iter().filter(|flow| !flow.traffic.is_session()) {
+            if is_denied(record, flow) {
+                continue;
+            }
+
+            for exchange in &flow.exchanges {
+                if is_servable(record, flow, Span::at(exchange.span.from)) {
+                    let counts = classify(record, flow, exchange).is_some_and(Class::is_suspect);
+                    self.requests += 1;
+                    self.excused += usize::from(!counts);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn percent(self) -> usize {
+        100 * self.excused / self.requests.max(1)
+    }
+}
+
 /// Returns `None` if the request was allowed to fail.
 fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Option<Class> {
     let target = flow.target;
@@ -84,7 +113,10 @@ fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Option<Class> 
         if !has_entry_node(record, target, span) {
             return Some(Class::Listed(Difference::Failover));
         }
-        if let Some(class) = record.class_of_move(target, span) {
+        // A silence has had its bound, so a late move excuses nothing.
+        if !record.has_only_silences()
+            && let Some(class) = record.class_of_move(target, span)
+        {
             return Some(class);
         }
     }

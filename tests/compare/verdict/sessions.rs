@@ -3,7 +3,7 @@
 use super::bounds::{ONE_WAY_TIME, RESET_AFTER};
 use super::requests::has_entry_node;
 use super::{Class, Difference, Finding, MARGIN, Symptom, describe};
-use crate::plan::sequence::{FaultKind, Protocol};
+use crate::plan::sequence::{FaultKind, Node, Protocol};
 use crate::plan::settings;
 use crate::plan::state::State;
 use crate::record::{Flow, PodId, Record, Reply, Traffic};
@@ -193,7 +193,8 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     }
 
     let ends = [target.client.place.node(), record.pod(reply.pod).map(|pod| pod.slot.node)];
-    if ends.into_iter().flatten().any(|node| record.is_dead(node, span)) {
+    let dead = ends.into_iter().flatten().find(|node| record.is_dead(*node, span));
+    if dead.is_some_and(|node| !is_needless_reset(record, interruption, node)) {
         return Class::Listed(Difference::DeadNode);
     }
 
@@ -413,7 +414,22 @@ fn is_proxied(record: &Record, interruption: &Interruption<'_>) -> bool {
         || states.any(|state| state.has(settings::ANNOUNCE_ONLY) && state.has(settings::LOCAL))
 }
 
-/// The clients of a dead node need a reset in order to reconnect.
+/// Whether an outside client has lost its connection to a silent node that has had all of the Service's Pods.
+fn is_needless_reset(record: &Record, interruption: &Interruption<'_>, node: Node) -> bool {
+    let Interruption { flow, span, symptom, .. } = *interruption;
+    let has_rebooted = record.outages.iter().any(|outage| outage.fault.kind == FaultKind::Reboot);
+    let has_all_pods = record.states(record.with_lag(span)).iter().all(|state| {
+        let service = state.service_at(flow.target, Protocol::Tcp);
+        service.is_some_and(|service| service.endpoints().all(|pod| pod.slot.node == node))
+    });
+
+    symptom == Symptom::TcpLost
+        && flow.target.client.place.is_external()
+        && has_all_pods
+        && !has_rebooted
+}
+
+/// The clients of a dead node need a reset in order to reach another Pod.
 fn missing_reset(record: &Record, flow: &Flow) -> Option<Finding> {
     let is_external = flow.target.client.place.is_external();
     if flow.traffic != Traffic::BusyTcp || !is_external || !record.has_capped_backoff {
@@ -431,13 +447,14 @@ fn missing_reset(record: &Record, flow: &Flow) -> Option<Finding> {
     let symptom = Symptom::NotReset;
     let waiting = Interruption { flow, reply, span, symptom, outcome: String::new() };
 
-    // Without an announced address, no node gets the segments to answer.
-    let is_announced = record.states(record.with_lag(span)).iter().all(|state| {
+    let has_other_pod = record.states(record.with_lag(span)).iter().all(|state| {
         let service = state.service_at(flow.target, Protocol::Tcp);
-        service.is_some_and(|service| service.usable_endpoints().next().is_some())
+        service.is_some_and(|service| {
+            service.active_endpoints().any(|pod| pod.slot.node != outage.fault.node)
+        })
     });
     if record.pod(reply.pod)?.slot.node != outage.fault.node
-        || !is_announced
+        || !has_other_pod
         || !has_entry_node(record, flow.target, span)
         || is_proxied(record, &waiting)
     {

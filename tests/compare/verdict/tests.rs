@@ -139,15 +139,57 @@ fn requests_recover_within_the_margin() {
 
 #[test]
 fn requests_avoid_a_silent_node_although_the_reference_fails() {
-    let steps = "0 scale 2; 1+8 silence n1";
+    let steps = "0 scale 2; 0.5 set label=changed; 1+8 silence n1";
     let late = [(Symptom::RequestFailed, Class::Timing)];
     assert_eq!(verdict(steps, Traffic::TcpRequests, "0xx1111111", "0xxxxxxxx0"), []);
     assert_eq!(verdict(steps, Traffic::TcpRequests, "0xxxxx1111", "0xxxxxxxx0"), late);
 }
 
 #[test]
-fn a_silent_nodes_connections_are_reset_neither_early_nor_late() {
+fn a_lone_silence_may_cost_a_second_even_if_the_address_moves_later() {
+    let steps = "0 scale 2; 1.1+8 silence n1";
+    assert_eq!(verdict(steps, Traffic::UdpRequests, "00x1111111", "00xxxxxxxx"), []);
+
+    let mut slow = record(steps, Traffic::UdpRequests, "00xx111111", "00xxxxxxxx");
+    let ownership = Ownership::MovedFrom(Node::N1);
+    slow.address_events.push(AddressEvent { address: 0, family: Family::V4, at: 3500, ownership });
+    assert_eq!(summary(&slow), [(Symptom::RequestFailed, Class::Timing)]);
+}
+
+#[test]
+fn only_an_earlier_fault_of_an_agent_slows_a_failover() {
+    let ours = "0000000xxxxx111111111111";
+    let reference = "0000000xxxxxxxxx00000000";
+    let before = "0 scale 2; 1+0 kill-agent n3; 7+8 silence n1";
+    let after = "0 scale 2; 7+8 silence n1; 22+0 kill-agent n3";
+
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(verdict(before, Traffic::UdpRequests, ours, reference), []);
+    assert_eq!(verdict(after, Traffic::UdpRequests, ours, reference), late);
+}
+
+#[test]
+fn the_excused_share_counts_requests_that_have_succeeded() {
+    let mut excuses = Excuses::default();
+    excuses.add(&record("0 scale 2", Traffic::UdpRequests, STEADY, STEADY));
+    assert_eq!(excuses, Excuses { requests: 10, excused: 0 });
+
+    excuses.add(&record("0+20 silence n1", Traffic::UdpRequests, STEADY, STEADY));
+    assert_eq!(excuses.percent(), 50);
+}
+
+#[test]
+fn the_only_pods_connections_are_not_reset() {
     let steps = "1+21 silence n1";
+    let waits = "00---------------------00";
+    let lost = [(Symptom::TcpLost, Class::Failure)];
+    assert_eq!(verdict(steps, Traffic::BusyTcp, waits, waits), []);
+    assert_eq!(verdict(steps, Traffic::BusyTcp, "00--------------x", waits), lost);
+}
+
+#[test]
+fn a_silent_nodes_connections_are_reset_neither_early_nor_late() {
+    let steps = "0 scale 2; 1+21 silence n1";
     let waits = "00---------------------00";
     let early = verdict(steps, Traffic::BusyTcp, "00--x", waits);
     let punctual = verdict(steps, Traffic::BusyTcp, "00--------------x", waits);
