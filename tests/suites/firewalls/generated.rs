@@ -1,6 +1,7 @@
 //! Under generated rulesets, kube-vip serves exactly the clients whom kube-proxy alone serves.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ fn rulesets(client: IpAddr) -> Rulesets {
     }
 }
 
-pub(super) fn compare(cluster: &mut Services, count: u64) -> Result<()> {
+pub(super) fn compare(cluster: &mut Services, seeds: Range<u64>) -> Result<()> {
     serve(cluster, &["n1", "n2"])?;
     let client = IpAddr::from(cluster.lab.host("c1").v4());
     let rulesets = rulesets(client);
@@ -41,7 +42,7 @@ pub(super) fn compare(cluster: &mut Services, count: u64) -> Result<()> {
     })?;
 
     let mut expected = Vec::new();
-    for seed in 0..count {
+    for seed in seeds {
         let ruleset = rulesets.generate(seed);
         on_all_nodes(cluster, &format!("nft '{clear}; {ruleset}'"))?;
         expected.push((ruleset, answers(cluster, client)?));

@@ -7,6 +7,7 @@ mod networks;
 mod rules;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -35,7 +36,7 @@ fn rules_keep_their_effect() -> Result<()> {
         ("a chain like firewalld's", rules::chain_like_firewalld),
         ("Cilium's deny list", rules::deny_list_of_cilium),
         ("a full queue", rules::full_queue),
-        ("generated rulesets", |cluster| generated::compare(cluster, 6)),
+        ("generated rulesets", |cluster| generated::compare(cluster, 0..6)),
     ])
 }
 
@@ -67,10 +68,25 @@ fn variants_of_delivery_at_xdp() -> Result<()> {
     check_delivery(&[("vip_xdpmode", "generic")])
 }
 
+// In one lab, 200 rulesets would exceed a test's time limit.
 #[test]
-fn variants_of_200_generated_rulesets() -> Result<()> {
-    let (cluster, _proxies) = start(&[])?;
-    cluster.explain(|cluster| generated::compare(cluster, 200))
+fn variants_of_generated_rulesets_from_0() -> Result<()> {
+    check_rulesets(0..50)
+}
+
+#[test]
+fn variants_of_generated_rulesets_from_50() -> Result<()> {
+    check_rulesets(50..100)
+}
+
+#[test]
+fn variants_of_generated_rulesets_from_100() -> Result<()> {
+    check_rulesets(100..150)
+}
+
+#[test]
+fn variants_of_generated_rulesets_from_150() -> Result<()> {
+    check_rulesets(150..200)
 }
 
 #[test]
@@ -79,6 +95,11 @@ fn real_release_keeps_translated_connections() -> Result<()> {
     let released = std::env::var("KUBE_VIP_RELEASED").context("KUBE_VIP_RELEASED is not set")?;
     let (cluster, _proxies) = start(&[("vip_datapath", "netfilter")])?;
     cluster.explain(|cluster| delivery::rollback(cluster, released.as_ref()))
+}
+
+fn check_rulesets(seeds: Range<u64>) -> Result<()> {
+    let (cluster, _proxies) = start(&[])?;
+    cluster.explain(|cluster| generated::compare(cluster, seeds))
 }
 
 fn check_delivery(settings: &[(&str, &str)]) -> Result<()> {
