@@ -98,7 +98,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
 fn compare(objects: &Path, packets: u64) -> Result<Found> {
     let mut cargo: Command = build::cargo("test");
     cargo
-        .args(["--package", "kube-vip-model", "--test", "differential", "programs_do"])
+        .args(["--package", "kube-vip-model", "--test", "differential", "programs_match_the_model"])
         .env("KUBE_VIP_BPF_DIR", objects)
         .env("KUBE_VIP_MODEL_PACKETS", packets.to_string())
         .env("KUBE_VIP_MODEL_SHRINK", "0");
