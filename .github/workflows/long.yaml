@@ -3,6 +3,7 @@ on:
   schedule:
     - cron: "43 2 * * 2,5"
   workflow_dispatch:
+  workflow_call:
 permissions:
   contents: read
 jobs:
@@ -16,6 +17,8 @@ jobs:
           - "--long"
           - "--full --unit"
           - "cluster::"
+          - "surroundings:: -- --ignored"
+          - "outage::load -- --ignored"
           - "kernels::host -- --ignored"
           - "kernels::stacked -- --ignored"
           - "kernels::cards -- --ignored"
@@ -73,12 +76,15 @@ jobs:
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       - name: Build the last release
         run: |
-          git worktree add ../released "$(git describe --tags --abbrev=0 --match 'v*' || echo b106e8d0)"
+          # HEAD itself may have the tag of the release that is being tested.
+          git worktree add ../released "$(git describe --tags --abbrev=0 --match 'v*' HEAD^ || echo bf82aa9e)"
           cd ../released
           cargo xtask build
           echo "KUBE_VIP_RELEASED=$PWD/target/debug/kube-vip" >>"$GITHUB_ENV"
       - run: cargo xtask test outage::mixed -- --ignored
       - run: cargo xtask test services::sessions -- --ignored
+      - run: cargo xtask test coexistence::upgrade -- --ignored
+      - run: cargo xtask test firewalls::real -- --ignored
   mutants:
     runs-on: ubuntu-24.04
     timeout-minutes: 240

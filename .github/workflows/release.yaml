@@ -9,6 +9,10 @@ env:
 jobs:
   test:
     uses: ./.github/workflows/test.yaml
+  lint:
+    uses: ./.github/workflows/lint.yaml
+  long:
+    uses: ./.github/workflows/long.yaml
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -52,7 +56,7 @@ jobs:
       - run: mkdir -p target/package && tar -C target/package -xf packages.tar
       - run: cargo xtask test --files target/package --agent target/package/*-linux-amd64 ${{ matrix.arguments }}
   publish:
-    needs: [test, test-packages]
+    needs: [test, lint, long, test-packages]
     # The runner's image has cargo, docker, gh, helm and skopeo.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
