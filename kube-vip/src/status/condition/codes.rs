@@ -222,7 +222,7 @@ codes! {
             "kube-vip status -o wide",
         /// The network drops forwarded packets, so a tunnel, NAT or the service proxy is used.
         PathDegraded(SourceFiltering, Warning, Degraded):
-            "allow the hosts to send from any address, in the switch's or the cloud's port security",
+            "allow any source address in the port security, or invalid connection states in a stateful firewall",
         /// The network drops packets that have a VIP as their source.
         RepliesBlocked(SourceFiltering, Error, Fail):
             "allow the VIPs in the port security",
