@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{DataPlane, ForwardingPath, Frontend, nat};
 use crate::config::{Peer, TransportAddr};
-use crate::view::{Probe, View};
+use crate::view::{LastOwned, Probe, View};
 
 /// Hosts are named by all their paths in [`DataPlane::nodes`] and [`DataPlane::detours`].
 #[derive(Debug, Default)]
@@ -16,11 +16,15 @@ pub struct OpenFlows {
     pub lost: BTreeMap<TransportAddr, BTreeSet<String>>,
     /// The ports that return from a service proxy which dropped their traffic. Their UDP flows start afresh.
     pub dropped_by_proxy: BTreeSet<TransportAddr>,
+    /// The service proxy's UDP sessions at these addresses are still in use, unless another owner is known.
+    #[doc(hidden)]
+    pub last_owned: LastOwned,
 }
 
 impl OpenFlows {
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
-        let mut flows = Self::default();
+        let last_owned = view.config.features.data.get().cloned().unwrap_or_default();
+        let mut flows = Self { last_owned, ..Self::default() };
         for peer in view.config.probed_peers() {
             if is_unattended(view, peer) {
                 flows.unattended.extend(paths_to(dataplane, &peer.id));

@@ -42,6 +42,11 @@ pub enum Silence {
     Rebooted,
 }
 
+/// The addresses of the Services that named this node in `kube-vip.io/vipHost` when the agent started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct LastOwned(pub Arc<BTreeSet<IpAddr>>);
+
 #[derive(Debug, Default, PartialEq, Eq)]
 struct InheritedAddresses(BTreeSet<IpAddr>);
 

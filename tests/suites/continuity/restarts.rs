@@ -83,6 +83,9 @@ pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
 
     let clients = Clients::start(&cluster.client, &web(), 80)?;
     let sessions = Sessions::open(cluster.lab.host("c1"), &web().map(|vip| (vip, 80).into()))?;
+
+    // Go kube-vip removes its addresses when it exits, unless it is killed.
+    cluster.lab.host(&owner).shell(&format!("ip address del {v4}/32 dev eth0"))?;
     cluster.agent(&owner).restart()?;
     wait_until_owner(cluster.agent(&owner))?;
     expect_served(cluster)?;

@@ -1,5 +1,6 @@
 //! Builds this node's configuration from a snapshot of the cluster.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -26,6 +27,7 @@ use crate::sources::kubernetes::routing;
 use crate::sources::kubernetes::watches::{ClusterWatches, Delta, Snapshot};
 use crate::sources::kubernetes::{agentless, capacity, network, node_name, services};
 use crate::sources::links::Links;
+use crate::view::LastOwned;
 
 impl Node {
     /// Evaluates incrementally if that is possible, and otherwise in full.
@@ -328,6 +330,23 @@ impl Node {
             .map_limits
             .get_or_init(|| capacity::for_services(&config.limits, snapshot.services));
         config.limits = limits.clone();
+
+        if let Some((services, _)) = snapshot.services {
+            let last_owned = self.last_owned.get_or_init(|| self.owned_addresses(services));
+            Arc::make_mut(&mut config.features).data.set(last_owned.clone());
+        }
+    }
+
+    fn owned_addresses(&self, services: &Services) -> LastOwned {
+        let mut addresses = BTreeSet::new();
+        for service in services.values() {
+            if service.annotations.get("vipHost") == Some(&self.manager.node) {
+                let published = service.ingress.iter();
+                addresses
+                    .extend(published.filter_map(|ingress| ingress.place.parse::<IpAddr>().ok()));
+            }
+        }
+        LastOwned(Arc::new(addresses))
     }
 
     /// A copy of `base` with all Services; `None` until they and their tunnels are known.

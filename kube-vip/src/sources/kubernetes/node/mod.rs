@@ -34,6 +34,7 @@ use crate::config::{Config, ConfigError, DhcpBindings, FeatureData, Limits, Serv
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::links::Links;
 use crate::sources::{Change, Source};
+use crate::view::LastOwned;
 
 /// Watches shared with other parts of the agent, so that each resource is watched only once.
 pub struct Watches {
@@ -120,6 +121,7 @@ pub(crate) async fn follow_with_features(
         feature_steps: Mutex::default(),
         wireguard: wireguard::Input::default(),
         map_limits: OnceLock::new(),
+        last_owned: OnceLock::new(),
         max_flows: options.max_flows,
         catalog: Mutex::default(),
         nodes_digest: AtomicU64::default(),
@@ -196,6 +198,7 @@ struct Node {
     /// The map sizes, fixed by the first evaluation.
     map_limits: OnceLock<Limits>,
     max_flows: u32,
+    last_owned: OnceLock<LastOwned>,
     /// The state of the last Service evaluation.
     catalog: Mutex<Catalog>,
     /// The [`digest`] at the last full evaluation.

@@ -21,6 +21,7 @@ use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
 use crate::drivers::dataplane::ebpf::sys::SysError;
 use crate::linux::netfilter::{Connection, Filter};
 use crate::plan::DataPlane;
+use crate::view::LastOwned;
 
 /// A new agent has planned all existing ports within this time.
 const STARTUP_TIME: Duration = Duration::from_secs(10);
@@ -40,6 +41,8 @@ pub(super) struct Adoption {
     spent: Duration,
     /// All ports that the proxy had connections for when the whole table was last read.
     in_use: BTreeSet<TransportAddr>,
+    /// Empty after the agent's start.
+    last_owned: LastOwned,
     /// The new ports of this update that have such connections.
     pub(super) ports: BTreeSet<TransportAddr>,
 }
@@ -52,6 +55,7 @@ impl Adoption {
         desired: &DataPlane,
         new_ports: impl Iterator<Item = TransportAddr>,
         removed: &RemovedPorts,
+        last_owned: &LastOwned,
     ) -> Result<(), SysError> {
         let first_update = self.first_update.get_or_insert_with(Instant::now);
         let is_starting = first_update.elapsed() < STARTUP_TIME;
@@ -59,6 +63,7 @@ impl Adoption {
         if !has_service_proxy {
             return Ok(());
         }
+        self.last_owned = if is_starting { last_owned.clone() } else { LastOwned::default() };
 
         let now = Instant::now();
         if self.period_start.is_none_or(|start| now > start + BUDGET_PERIOD) {
@@ -75,7 +80,7 @@ impl Adoption {
             ports.retain(|port| is_likely(port) || self.in_use.contains(port));
         }
 
-        self.ports = adopt(tables, desired, &ports, &mut self.in_use)?;
+        self.ports = self.adopt(tables, desired, &ports)?;
         if ports.len() > MAX_SEARCHES {
             self.spent += now.elapsed();
         }
@@ -89,41 +94,50 @@ impl Adoption {
         desired: &DataPlane,
     ) -> Result<(), SysError> {
         let pending = std::mem::take(&mut self.ports);
-        let ports = adopt(tables, desired, &pending, &mut self.in_use)?;
+        let ports = self.adopt(tables, desired, &pending)?;
         if !ports.is_empty() {
             info!(ports = ports.len(), "keeping the service proxy's open connections");
         }
         Ok(())
     }
-}
 
-/// Returns those of `ports` that have connections.
-fn adopt(
-    tables: &FlowTables,
-    desired: &DataPlane,
-    ports: &BTreeSet<TransportAddr>,
-    in_use: &mut BTreeSet<TransportAddr>,
-) -> Result<BTreeSet<TransportAddr>, SysError> {
-    let mut used = BTreeSet::new();
-    if ports.is_empty() {
-        return Ok(used);
-    }
-
-    for flow in proxied_flows(ports, in_use) {
-        // A former owner's entry would draw the session away from its present Pod.
-        let is_held = desired.vips.get(&flow.vip.ip()).is_some_and(|vip| vip.held);
-        let may_be_stale = flow.is_udp() && !is_held;
-        if is_local(desired, flow.client.ip()) || may_be_stale {
-            continue;
+    /// Returns those of `ports` that have connections.
+    fn adopt(
+        &mut self,
+        tables: &FlowTables,
+        desired: &DataPlane,
+        ports: &BTreeSet<TransportAddr>,
+    ) -> Result<BTreeSet<TransportAddr>, SysError> {
+        let mut used = BTreeSet::new();
+        if ports.is_empty() {
+            return Ok(used);
         }
 
-        match flow.vip {
-            SocketAddr::V4(_) => record::<V4>(tables, &flow)?,
-            SocketAddr::V6(_) => record::<V6>(tables, &flow)?,
+        for flow in proxied_flows(ports, &mut self.in_use) {
+            // A former owner's entry would draw the session away from its present Pod.
+            let may_be_stale = flow.is_udp() && !self.gets_clients(desired, flow.vip.ip());
+            if is_local(desired, flow.client.ip()) || may_be_stale {
+                continue;
+            }
+
+            match flow.vip {
+                SocketAddr::V4(_) => record::<V4>(tables, &flow)?,
+                SocketAddr::V6(_) => record::<V6>(tables, &flow)?,
+            }
+            used.extend(flow.port());
         }
-        used.extend(flow.port());
+        Ok(used)
     }
-    Ok(used)
+
+    /// Go kube-vip removes its addresses when it exits, but clients keep sending to its node until a successor answers.
+    fn gets_clients(&self, desired: &DataPlane, address: IpAddr) -> bool {
+        let Some(vip) = desired.vips.get(&address) else { return false };
+        let local = desired.local().map(|(name, _)| name.as_str());
+        let has_other_owner = vip.owner.is_some_and(|owner| Some(owner.as_str()) != local);
+
+        let LastOwned(last_owned) = &self.last_owned;
+        vip.held || (last_owned.contains(&address) && !has_other_owner)
+    }
 }
 
 /// Returns the connections to `ports`. If that reads the whole table, it sets `in_use` to all ports that have any.

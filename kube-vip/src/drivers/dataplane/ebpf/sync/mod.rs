@@ -418,7 +418,14 @@ impl MapSync {
 
         let changed = delta.changed.iter().map(|(port, _)| *port);
         let new_ports = changed.filter(|port| !self.ports.contains_key(port));
-        self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.removed_ports)?;
+        let last_owned = &self.open_flows.last_owned;
+        self.adoption.begin(
+            &maps.flow_tables,
+            desired,
+            new_ports,
+            &self.removed_ports,
+            last_owned,
+        )?;
 
         self.sweep_former_backends(maps, desired, closed);
         let mut local = local_backends(&specs);
