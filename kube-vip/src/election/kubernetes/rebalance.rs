@@ -20,6 +20,9 @@ pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(3);
 /// A released Lease that no other node took is kept for this long.
 pub(super) const REBALANCE_BACKOFF: Duration = Duration::from_secs(300);
 
+/// The same for its first return, whose cause may be a successor that was only starting.
+const FIRST_BACKOFF: Duration = Duration::from_secs(10);
+
 /// The action for a Lease, before it is debounced.
 struct Proposal {
     lease: LeaseName,
@@ -125,8 +128,7 @@ impl Rebalancer {
         if let Some(holder) = holder {
             let was_released = self.released.remove(lease);
             if was_released && holder == self.services.node {
-                self.keeps_until.retain(|_, until| now < *until);
-                self.keeps_until.insert(lease.clone(), now + REBALANCE_BACKOFF);
+                self.back_off(lease, now);
             }
         } else if self.surplus_since.contains_key(lease) {
             // A release counts only now, because the Lease still names this host while it is under way.
@@ -144,6 +146,14 @@ impl Rebalancer {
             return Participation::Takes;
         }
         Participation::Leaves
+    }
+
+    fn back_off(&mut self, lease: &LeaseName, now: Instant) {
+        self.keeps_until.retain(|_, until| now < *until + REBALANCE_BACKOFF);
+
+        let has_returned_before = self.keeps_until.contains_key(lease);
+        let backoff = if has_returned_before { REBALANCE_BACKOFF } else { FIRST_BACKOFF };
+        self.keeps_until.insert(lease.clone(), now + backoff);
     }
 
     /// The nodes eligible for Leases: this one and its connected, ready peers, except those marked `spared`.
@@ -260,6 +270,28 @@ mod tests {
         let mut rebalancer = rebalancer();
         assert_eq!(decide(&mut rebalancer, "web", &[Some("n1"), None, Some("n1")]), Takes);
         assert_eq!(decide(&mut rebalancer, "lock", &[Some("n1")]), Leaves);
+    }
+
+    #[test]
+    fn a_lease_that_has_come_back_once_is_soon_released_again() {
+        let mut rebalancer = rebalancer();
+        let start = Instant::now();
+
+        for (second, holder, expected) in [
+            (0, Some("n1"), Leaves),
+            (0, None, Waits),
+            (1, Some("n1"), Takes),
+            (11, Some("n1"), Leaves),
+            (11, None, Waits),
+            (12, Some("n1"), Takes),
+            (311, Some("n1"), Takes),
+            (312, Some("n1"), Leaves),
+        ] {
+            let wanted = if holder.is_some() { Leaves } else { Waits };
+            let now = start + Duration::from_secs(second);
+            let part = rebalancer.debounce(&lease("lock"), holder, wanted, Duration::ZERO, now);
+            assert_eq!(part, expected, "at {second} s");
+        }
     }
 
     #[test]
