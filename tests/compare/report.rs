@@ -32,7 +32,7 @@ pub(crate) struct Totals {
     /// The attempts that a firewall stopped in the reference.
     kept_out: usize,
     findings: BTreeMap<(Class, Symptom), usize>,
-    pub excuses: Excuses,
+    excuses: Excuses,
     excuses_beside_faults: Excuses,
 }
 
