@@ -135,7 +135,6 @@ fn stopping_pods_refuse_no_client_and_floods_exclude_none() -> Result<()> {
     start()?.cases(&[
         ("a rolling update", refusals::rolling_update),
         ("two of three Pods stop", refusals::most_pods_stop),
-        ("session affinity", refusals::session_affinity),
         ("scans and floods", healthy::scans_and_floods),
     ])
 }

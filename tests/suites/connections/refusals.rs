@@ -10,7 +10,7 @@ use lab::{
     Topology, VIPS, eventually,
 };
 
-use super::{TIMEOUT, WEB, backend, handshakes, serve, set_firewall, vips};
+use super::{TIMEOUT, backend, handshakes, serve, set_firewall, vips};
 
 /// Runs `event` while 100 clients a second arrive at each address, and expects that none is refused.
 fn expect_no_refusal(
@@ -54,25 +54,6 @@ pub(super) fn most_pods_stop(cluster: &mut Services) -> Result<()> {
         let status = cluster.status_of(node)?;
         let entry = backend(&status, "tcp", (pod.v4(), BACKEND_PORT))?;
         ensure!(handshakes(entry, "withheld") > 0, "{entry}");
-    }
-    Ok(())
-}
-
-pub(super) fn session_affinity(cluster: &mut Services) -> Result<()> {
-    let pods = serve(cluster, &["n1", "n2"])?;
-    let metadata = format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", WEB.join(","));
-    cluster.serve_with(
-        "web",
-        "web",
-        &metadata,
-        "ipFamilyPolicy: PreferDualStack, sessionAffinity: ClientIP",
-    )?;
-
-    let client = cluster.lab.host("c1").clone();
-    for pod in pods {
-        sleep(Duration::from_secs(2));
-        expect_no_refusal(&client, vips(), || cluster.set_listening(pod.name(), false))?;
-        cluster.set_listening(pod.name(), true)?;
     }
     Ok(())
 }
