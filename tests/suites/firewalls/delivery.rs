@@ -71,7 +71,8 @@ pub(super) fn refusing_pod(cluster: &mut Services) -> Result<()> {
 }
 
 pub(super) fn sessions(cluster: &mut Services) -> Result<()> {
-    const SOURCE_PORT: u16 = 20_001;
+    /// Outside the ephemeral range, so that no earlier burst has a flow from it.
+    const SOURCE_PORT: u16 = 5001;
 
     serve(cluster, &["n1", "n1"])?;
     let client = cluster.lab.host("c1").clone();

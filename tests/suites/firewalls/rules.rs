@@ -145,7 +145,8 @@ pub(super) fn closed_forward_chain(cluster: &mut Services) -> Result<()> {
 }
 
 pub(super) fn chain_like_firewalld(cluster: &mut Services) -> Result<()> {
-    const SOURCE_PORT: u16 = 20_000;
+    /// Outside the ephemeral range, so that no earlier burst has a flow from it.
+    const SOURCE_PORT: u16 = 5000;
 
     serve(cluster, &NODES)?;
     annotate(cluster, "datapath", "fast")?;
