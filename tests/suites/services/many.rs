@@ -147,7 +147,8 @@ fn a_handover_rebuilds_only_the_tables_with_a_pod_on_the_stopped_node() -> Resul
     const SINGLE_STACK: &str = "ipFamilyPolicy: SingleStack";
     const PORTS_PER_SERVICE: usize = 2;
 
-    Services::start(&[])?.explain(|cluster| {
+    // A data plane that stays would keep serving its Pods.
+    Services::start(&[("vip_keeponexit", "false")])?.explain(|cluster| {
         let vip: IpAddr = WEB[0].parse()?;
         for node in NODES {
             cluster.run_pod(node, "web")?;
