@@ -81,8 +81,9 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
 #[test]
 fn sessions_and_records_last_as_under_kube_proxy() -> Result<()> {
     run(
-        &[],
+        &[("vip_maxflows", "500000")],
         &[
+            ("a larger flow table", records::configured_capacity),
             ("abandoned connections", records::abandoned_connections),
             ("one socket for many VIPs", records::one_socket_for_many_vips),
             ("a Pod with sessions reloads", affinity::refusing_pod),

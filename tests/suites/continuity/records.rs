@@ -11,6 +11,19 @@ use super::{SETTLE_TIME, SinglePod, TIMEOUT, serve_single_pod, web};
 
 const IDLE_TIMEOUT_SECONDS: u64 = 8;
 
+/// With `vip_maxflows=500000`.
+pub(super) fn configured_capacity(cluster: &mut Services) -> Result<()> {
+    let SinglePod { node, .. } = serve_single_pod(cluster)?;
+
+    eventually(TIMEOUT, "the capacity of the flow table", || {
+        let status = cluster.status_of(&node)?;
+        let tables = status["tables"].as_array().context("no tables")?;
+        let flows = tables.iter().find(|table| table["name"] == "flows").context("no flows")?;
+        ensure!(flows["capacity"] == 500_000, "{flows}");
+        Ok(())
+    })
+}
+
 pub(super) fn abandoned_connections(cluster: &mut Services) -> Result<()> {
     let SinglePod { node, .. } = serve_single_pod(cluster)?;
     let host = cluster.lab.host(&node);
