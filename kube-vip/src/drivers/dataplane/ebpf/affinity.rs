@@ -275,8 +275,7 @@ impl SessionTable {
             let Some(clients) = self.ports.get_mut(&session.port) else { continue };
             let Session { port, client, server, seen } = session;
             let before = clients.last.get(&client).copied();
-            // Break ties by backend address, so that all hosts agree.
-            if before.is_some_and(|it| (seen, server, here) <= (it.seen, it.server, it.here)) {
+            if before.is_some_and(|last| !clients.is_later(&session, here, &last)) {
                 continue;
             }
             let same = before.filter(|before| before.server == server);
@@ -367,6 +366,18 @@ impl Clients {
         let entries = self.recipe.iter().flat_map(|recipe| recipe.entries());
         let serving = entries.filter(|entry| entry.weight > 0 && !entry.is_down);
         serving.map(|entry| SocketAddr::new(entry.address, entry.port)).collect()
+    }
+
+    /// Times are whole seconds. Within one, a client has moved to the backend that still serves. The address decides
+    /// otherwise, so that all hosts agree.
+    fn is_later(&self, session: &Session, here: bool, last: &LastConnection) -> bool {
+        if session.seen != last.seen || session.server == last.server {
+            return (session.seen, here) > (last.seen, last.here);
+        }
+
+        let serving = self.serving_backends();
+        let rank = |server| (serving.contains(&server), server);
+        rank(session.server) > rank(last.server)
     }
 
     fn has_backend(&self, server: SocketAddr) -> bool {
@@ -512,6 +523,20 @@ mod tests {
         let again = Session { seen: 200_000, ..first };
         sessions.note([again], true);
         assert_eq!(sessions.news(), [again]);
+    }
+
+    #[test]
+    fn a_client_that_moves_within_a_second_keeps_its_new_backend() {
+        let (sessions, came) = visited(&[1, 2]);
+        let first = *came.iter().find(|session| session.server == server(2)).unwrap();
+
+        sessions.configure_frontend(PORT, DAY, &recipe(&[1]));
+        sessions.note([Session { server: server(1), ..first }], true);
+
+        let both = recipe(&[1, 2]);
+        sessions.configure_frontend(PORT, DAY, &both);
+        let entries = sessions.due().remove(0);
+        assert_eq!(selected_backend(&both, &entries, first.client), 1);
     }
 
     #[test]
