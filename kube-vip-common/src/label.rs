@@ -3,14 +3,16 @@
 //! At TC it is the packet's priority. XDP has no such field, and uses the source MAC address.
 
 use crate::address::Address;
-use crate::flow::UNTRANSLATED;
+use crate::flow::{STATE, UNTRANSLATED};
 use crate::hash::FlowHash;
 
 /// The start of a source MAC address that holds a label. It is locally administered (RFC 9542 §2.1.1).
 pub const MAC_PREFIX: [u8; 2] = [0x02, 0x6b];
 
 /// The bits of a flow record's flags that repeat those of its label.
-const FLAG_BITS: u16 = 0xff00;
+const FLAG_BITS: u16 = 0xf000;
+
+const _: () = assert!(FLAG_BITS & STATE == 0, "a segment must not change the label");
 
 /// Keeps labels apart from 0, and from the priorities that sockets use.
 const HIGH_BIT: u32 = 1 << 31;
