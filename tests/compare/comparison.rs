@@ -94,22 +94,6 @@ pub(crate) fn replay_in(mode: Mode, surroundings: &str, sequence: &str) -> Resul
     run(mode, options)
 }
 
-/// Replays a sequence in these surroundings, and returns when its last difference showed.
-pub(crate) fn last_difference(mode: Mode, surroundings: &str, sequence: &str) -> Result<Millis> {
-    let mut options = Options::from_environment()?;
-    options.surroundings = surroundings.parse()?;
-    let Sequence { scenario, faults } = sequence.parse()?;
-    let round = Round { scenarios: vec![scenario; COPIES], faults };
-
-    let mut last = 0;
-    for judged in Comparison::start(mode, options)?.run(&round)? {
-        for finding in judged.findings.iter().filter(|finding| finding.class.is_suspect()) {
-            last = last.max(judged.sequence_time(finding));
-        }
-    }
-    Ok(last)
-}
-
 /// Returns the records of the last round.
 fn run(mode: Mode, options: Options) -> Result<Vec<Record>> {
     let rounds = match options.replay.clone() {

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::comparison::{last_difference, replay_in};
+use crate::comparison::replay_in;
 use crate::names::name;
 use crate::plan::Mode;
 use crate::plan::sequence::{Node, Place};
@@ -27,12 +27,8 @@ fn a_source_filter_fails_no_client() -> Result<()> {
 
 #[test]
 #[ignore = "needs two cores for about a minute"]
-fn a_missing_route_fails_only_the_first_clients() -> Result<()> {
-    // A known fault: only clients can show which routes a node lacks.
-    let sequence = format!("{SERVICE}; 12+0 set label=changed");
-    let last = last_difference(Mode::Tc, "missing-route", &sequence)?;
-    ensure!(last <= 5000, "clients still fare worse after {last} ms");
-    Ok(())
+fn a_missing_route_fails_no_client() -> Result<()> {
+    steady("missing-route")
 }
 
 #[test]
