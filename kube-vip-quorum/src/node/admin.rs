@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::Inner;
 use super::wire::{Request, Response};
 use crate::cluster::{Command, Host, NodeId, Refused, Vip};
-use crate::grant::MoveError;
+use crate::grant::{LeaderState, MoveError};
 use crate::transport::Lane;
 
 /// An admin command for the leader.
@@ -106,7 +106,21 @@ impl Inner {
 
     /// Executes a command as the leader.
     pub(super) async fn execute(&self, order: &AdminCommand) -> Result<(), AdminError> {
+        // A description repeats the host's drain, so no drain may be written between its read and its write.
+        let _writing = match order {
+            AdminCommand::Drain { .. } | AdminCommand::Describe { .. } => {
+                Some(self.host_records.lock().await)
+            }
+            _ => None,
+        };
+
+        // Until a leader has applied an entry of its own term, its state may lack committed entries.
         let applied = self.applied.borrow().clone();
+        let tenure = self.lead().as_ref().map(LeaderState::id);
+        if tenure.is_none() || applied.tenure != tenure {
+            return Err(not_leading());
+        }
+
         let cluster = &applied.cluster;
         let named = |name: &String| {
             cluster.named(name).map(|(node, host)| (node, host.clone())).ok_or_else(|| {

@@ -133,6 +133,8 @@ struct Inner {
     standing: watch::Sender<NodeStatus>,
     /// Serializes membership changes.
     membership: tokio::sync::Mutex<()>,
+    /// Serializes the commands that change a member's record.
+    host_records: tokio::sync::Mutex<()>,
     /// When this host last campaigned because of a leadership transfer.
     named: Mutex<Option<Boot>>,
     wake: Notify,
@@ -190,6 +192,7 @@ impl Node {
             applied: store.machine().applied(),
             standing: watch::Sender::new(NodeStatus::default()),
             membership: tokio::sync::Mutex::default(),
+            host_records: tokio::sync::Mutex::default(),
             named: Mutex::default(),
             wake: Notify::new(),
             ask: Notify::new(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use hosts::{Hosts, TEST_TIMEOUT, vip};
 use kube_vip_quorum::messaging::Receiver;
 use kube_vip_quorum::node::{
@@ -182,6 +183,41 @@ async fn admin_commands_work_on_any_host() {
         refused,
         AdminError::Refused("unknown host \"n9\"; the members are n1, n2, n3".to_owned())
     );
+}
+
+/// A restarted host has applied no log entry yet, so it misses its own record and describes itself again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_host_stays_drained_when_all_hosts_restart() {
+    let mut hosts = Hosts::new(3, 1);
+    hosts.start_all().await;
+    hosts.settled(3).await;
+
+    let node = hosts.node("n3").id();
+    let host = hosts.node("n3").applied().borrow().cluster.hosts[&node].clone();
+    let drain = AdminCommand::Drain { host: "n3".to_owned(), drained: true };
+    hosts.node("n1").order(drain).await.unwrap();
+
+    for _ in 0..5 {
+        for name in hosts.running() {
+            hosts.kill(&name).await;
+        }
+        hosts.start_all().await;
+
+        // Each command is retried at its own pace, so one of them arrives just after the election.
+        let mut commands = Vec::new();
+        for delay in 0..50 {
+            let describe = AdminCommand::Describe { node, host: host.clone() };
+            let n3 = hosts.node("n3");
+            commands.push(async move {
+                sleep(Duration::from_millis(delay)).await;
+                n3.order(describe).await
+            });
+        }
+        join_all(commands).await;
+
+        hosts.settled(3).await;
+        assert!(hosts.node("n3").applied().borrow().cluster.hosts[&node].drained);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
