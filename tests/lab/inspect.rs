@@ -86,6 +86,17 @@ impl Host {
         Ok(links[0]["xdp"]["prog"]["id"].as_u64())
     }
 
+    /// The IDs of the programs at an interface's XDP and TCX hooks.
+    pub fn programs(&self, interface: &str) -> Result<Vec<u64>> {
+        let mut ids = Vec::from_iter(self.xdp_program(interface)?);
+        for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
+            let (_, programs) = self
+                .in_net(|| Ok(SchedClassifier::query_tcx(interface, hook).unwrap_or_default()))?;
+            ids.extend(programs.iter().map(|program| u64::from(program.id())));
+        }
+        Ok(ids)
+    }
+
     /// Whether a balancer is attached to an interface, at any hook.
     pub fn has_balancer(&self, interface: &str) -> Result<bool> {
         let at_tcx = self.in_net(|| {

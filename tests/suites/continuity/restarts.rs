@@ -108,6 +108,9 @@ pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
 pub(super) fn changes_during_start(cluster: &mut Services) -> Result<()> {
     let node = other_node(&serve_on_all_nodes(cluster)?);
     let logged = cluster.agent(node).log().len();
+
+    // As after an upgrade, there are no programs to reuse.
+    cluster.lab.host(node).shell("rm -r /sys/fs/bpf/kube-vip/*/v1/object/*/*")?;
     cluster.agent(node).restart()?;
     eventually(TIMEOUT, "the first list", || {
         ensure!(cluster.agent(node).log()[logged..].contains("has listed Services"));

@@ -161,6 +161,7 @@ fn an_agent_killed_and_started_again_works_with_one_clean_set_of_objects() -> Re
             let before = objects(victim)?;
             println!("{victim}: {before:?} (pins, hooks, XDP)");
             ensure!(before.2, "{victim} has no balancer");
+            let programs = cluster.lab.host(victim).programs("eth0")?;
             for _ in 0..3 {
                 let agent = cluster.agents.on(victim);
                 agent.process().kill()?;
@@ -169,6 +170,10 @@ fn an_agent_killed_and_started_again_works_with_one_clean_set_of_objects() -> Re
             }
             let after = objects(victim)?;
             ensure!(after == before, "{victim} had {before:?}, has {after:?} (pins, hooks, XDP)");
+            ensure!(
+                cluster.lab.host(victim).programs("eth0")? == programs,
+                "{victim} has verified its programs again"
+            );
             answered_by(&cluster.lab, "n1")?;
             for vip in VIPS {
                 let report = cluster.client.connect(Burst::new((vip, 80), 1500))?;

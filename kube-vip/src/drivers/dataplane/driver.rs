@@ -272,6 +272,7 @@ impl Driver {
         let Some(kernel) = &mut self.kernel else { return };
         if let Some(pins) = &kernel.pins {
             publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
+            object.pin_programs(&limits, pins.maps());
         }
         // Readers keep the map handles and ring buffer mappings that they already have.
         let maps = &mut object.maps;

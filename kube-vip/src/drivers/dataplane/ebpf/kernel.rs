@@ -114,6 +114,7 @@ impl Kernel {
         let mut map_sync = MapSync::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
         if let Some(pins) = &pins {
             pins.record_object(&fingerprint());
+            object.pin_programs(&limits, pins.maps());
             map_sync.pin_tables(TablePins::create(pins));
         }
         if adopt {

@@ -38,4 +38,5 @@ pub(super) mod tables;
 pub(super) mod takeover;
 mod trace;
 pub(super) mod vacated;
+mod verified;
 pub(super) mod xdp_chain;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::panic::resume_unwind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, thread};
 
@@ -21,6 +21,7 @@ use super::maps::{self, Maps, map_fd};
 use super::signal_mask::with_signals_blocked;
 use super::sys::{self, MapInfo, map_info};
 use super::trace;
+use super::verified::{self, Originals, Variant};
 use super::{capture, context_tags};
 use crate::config::Limits;
 use crate::linux::memory;
@@ -31,8 +32,8 @@ pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBP
 pub(crate) const XDP: &str = "kube_vip_xdp";
 /// A small XDP program that needs the same kernel features as the balancer.
 const CHECK: &str = "kube_vip_check";
-const TC: &str = "kube_vip_tc";
-const EGRESS: &str = "kube_vip_egress";
+pub(super) const TC: &str = "kube_vip_tc";
+pub(super) const EGRESS: &str = "kube_vip_egress";
 const BRIDGE_PORT: &str = "kube_vip_port";
 
 /// The hook whose balancer is verified at once. The other one is loaded when it is first used.
@@ -48,6 +49,12 @@ pub enum Hook {
 pub(crate) enum Direction {
     Ingress,
     Egress,
+}
+
+impl Direction {
+    fn program(self) -> &'static str {
+        if self == Self::Ingress { TC } else { EGRESS }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +101,7 @@ pub struct Object {
     pub maps: Maps,
     /// Whether the XDP program can tail-call the next instance's program.
     pub(crate) hands_on: bool,
+    originals: Originals,
 }
 
 impl Object {
@@ -165,6 +173,13 @@ impl Object {
             }
         }
         let mut programs = loader.load(object)?;
+
+        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: hands_on };
+        let originals = match pins {
+            Some(pins) => verified::reuse(&mut programs, hook, variant, pins),
+            None => Originals::new(),
+        };
+
         let tables = Arc::new(FlowTables::new(&programs, limits, pins)?);
         thread::scope(|scope| {
             let installed = scope.spawn(|| tables.install());
@@ -178,7 +193,13 @@ impl Object {
             sizes::all().for_each(|(_, spec)| drop(programs.take_map(spec.name)));
         }
         memory::return_freed();
-        Ok(Self { maps, programs, hands_on })
+        Ok(Self { maps, programs, hands_on, originals })
+    }
+
+    /// Lets the next agent reuse the programs, which were loaded with `limits` and the maps in `maps`.
+    pub(crate) fn pin_programs(&self, limits: &Limits, maps: &Path) {
+        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: self.hands_on };
+        verified::pin(&self.programs, variant, maps);
     }
 
     /// Loads the XDP program on first use.
@@ -219,7 +240,20 @@ impl Object {
         &mut self,
         direction: Direction,
     ) -> Result<&mut SchedClassifier, LoadError> {
-        self.load_classifier(if direction == Direction::Ingress { TC } else { EGRESS })
+        self.load_classifier(direction.program())
+    }
+
+    /// Makes the next use of a classifier load another copy of it. Links keep the present one.
+    pub(crate) fn unload_classifier(&mut self, direction: Direction) -> Result<(), LoadError> {
+        let name = direction.program();
+        if let Some(original) = self.originals.remove(name)
+            && let Some(program) = self.programs.program_mut(name)
+        {
+            *program = original;
+            return Ok(());
+        }
+
+        self.classifier(direction)?.unload().map_err(|error| load_error(name, &error))
     }
 
     pub(crate) fn bridge_port(&mut self) -> Result<&mut SchedClassifier, LoadError> {
@@ -231,7 +265,7 @@ impl Object {
         let program: &mut SchedClassifier =
             program.try_into().map_err(|error| load_error(name, &error))?;
         if program.fd().is_err() {
-            with_signals_blocked(|| program.load()).map_err(|error| load_error(name, &error))?;
+            with_signals_blocked(|| load_tc(name, program))?;
         }
         Ok(program)
     }
@@ -261,17 +295,32 @@ fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
     let xdp = xdp.ok_or(LoadError::Missing(name))?;
     let egress = egress.ok_or(LoadError::Missing(EGRESS))?;
     thread::scope(|scope| {
-        let egress = scope.spawn(|| egress.load().map_err(|error| load_error(EGRESS, &error)));
-        let load_tc =
-            |()| tc.map_or(Ok(()), SchedClassifier::load).map_err(|error| load_error(TC, &error));
-        let loaded = load_xdp(xdp).and_then(load_tc);
+        let egress = scope.spawn(|| load_tc(EGRESS, egress));
+        let mut loaded = load_xdp(xdp);
+        if loaded.is_ok()
+            && let Some(tc) = tc
+        {
+            loaded = load_tc(TC, tc);
+        }
+
         let egress = egress.join().unwrap_or_else(|panic| resume_unwind(panic));
         loaded.and(egress)
     })
 }
 
+fn load_tc(name: &'static str, program: &mut SchedClassifier) -> Result<(), LoadError> {
+    if program.fd().is_ok() {
+        return Ok(());
+    }
+    program.load().map_err(|error| load_error(name, &error))
+}
+
 /// An `EINVAL` without a verifier log means that the kernel does not know the multi-buffer flag.
 fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
+    if program.fd().is_ok() {
+        return Ok(());
+    }
+
     program.load().map_err(|error| match &error {
         ProgramError::LoadError { io_error, verifier_log }
             if io_error.raw_os_error() == Some(libc::EINVAL)

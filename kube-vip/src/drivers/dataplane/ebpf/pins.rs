@@ -38,7 +38,7 @@ pub(crate) const TCX_INGRESS: &str = "ingress/tcx";
 pub(crate) const TCX_EGRESS: &str = "egress-tcx";
 const INGRESS: &str = "ingress";
 
-/// Holds a directory named after the fingerprint of the running programs.
+/// Holds a directory named after the fingerprint of the running programs, with their pins.
 const OBJECT: &str = "object";
 
 /// The staging directory of the new data plane during a takeover.
@@ -187,9 +187,8 @@ impl Pins {
 
     /// Records which programs run, for [`has_other_object`].
     pub(crate) fn record_object(&self, fingerprint: &str) {
-        let directory = self.version.join(OBJECT);
-        let _ = remove_tree(&directory);
-        let _ = std::fs::create_dir_all(directory.join(fingerprint));
+        let _ = remove_tree(&self.version.join(OBJECT));
+        let _ = std::fs::create_dir_all(object_directory(&self.version, fingerprint));
     }
 
     /// Unpins, and so detaches, the links of all interfaces except the given ones.
@@ -377,7 +376,12 @@ fn link_field(link: &Path, field: &str) -> Option<u32> {
     info.lines().find_map(|line| line.strip_prefix(field)?.trim().parse().ok())
 }
 
-/// Whether the programs over the maps in `place` are known to have another fingerprint.
+/// The directory for the programs with this fingerprint, beside the maps in `maps`.
+pub(super) fn object_directory(maps: &Path, fingerprint: &str) -> PathBuf {
+    maps.join(OBJECT).join(fingerprint)
+}
+
+/// Whether the programs over the maps in `directory` are known to have another fingerprint.
 pub(crate) fn has_other_object(directory: &Path, fingerprint: &str) -> bool {
     entries(&directory.join(OBJECT)).iter().any(|it| !it.ends_with(fingerprint))
 }
@@ -426,7 +430,7 @@ fn close(directory: &Path) -> io::Result<()> {
     }
 }
 
-fn remove_tree(path: &Path) -> io::Result<()> {
+pub(super) fn remove_tree(path: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

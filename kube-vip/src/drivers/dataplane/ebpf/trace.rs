@@ -9,7 +9,7 @@ use tracing::{Level, enabled, warn};
 
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
-fn is_enabled() -> bool {
+pub(super) fn is_enabled() -> bool {
     enabled!(target: "kube_vip_ebpf::ingress::trace", Level::TRACE)
 }
 

@@ -126,7 +126,7 @@ impl TcLink {
             Handle::Tcx { program: attached, pin, .. } => {
                 // TCX takes no program twice (kernel/bpf/mprog.c, `bpf_mprog_attach`), so a copy is loaded.
                 if id(program)? == *attached {
-                    program.unload()?;
+                    object.unload_classifier(self.direction)?;
                     program = object.classifier(self.direction)?;
                 }
                 let link = replace_pin(

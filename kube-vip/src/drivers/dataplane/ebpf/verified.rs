@@ -1,0 +1,90 @@
+//! Keeps the verified programs pinned, so that a restarted agent of the same build skips the verifier.
+//!
+//! The verifier takes seconds on a slow or busy host. The election starts after it, so a short Lease would expire
+//! meanwhile, and its addresses would move.
+//!
+//! The pins lie in the directory of the maps that the programs use, and are removed with it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+use aya::Ebpf;
+use aya::programs::{Program, ProgramError, SchedClassifier, Xdp};
+use aya_obj::programs::XdpAttachType;
+use tracing::debug;
+
+use super::object::{EGRESS, Hook, TC, XDP, fingerprint};
+use super::pins::{object_directory, remove_tree};
+use super::{sys, trace};
+
+/// The global variables that differ between loads of one object on one kernel.
+#[derive(Clone, Copy)]
+pub(super) struct Variant {
+    pub(super) has_ipv6: bool,
+    pub(super) has_tail_calls: bool,
+}
+
+impl Variant {
+    /// `None` while tracing, because each load has a log of its own.
+    fn directory(self, maps: &Path) -> Option<PathBuf> {
+        if trace::is_enabled() {
+            return None;
+        }
+
+        let family = if self.has_ipv6 { "dual_stack" } else { "ipv4" };
+        let suffix = if self.has_tail_calls { "" } else { "_without_tail_calls" };
+        Some(object_directory(maps, &fingerprint()).join(format!("{family}{suffix}")))
+    }
+}
+
+/// The unloaded programs for which pinned ones were substituted. Only they can be loaded again.
+pub(super) type Originals = BTreeMap<&'static str, Program>;
+
+/// Substitutes the pinned programs for those that `hook` needs. The others are left to the verifier.
+pub(super) fn reuse(programs: &mut Ebpf, hook: Hook, variant: Variant, maps: &Path) -> Originals {
+    let mut originals = Originals::new();
+    let Some(directory) = variant.directory(maps) else { return originals };
+
+    let ingress = if hook == Hook::Xdp { XDP } else { TC };
+    for name in [ingress, EGRESS] {
+        let Some(program) = programs.program_mut(name) else { continue };
+        match open(name, &directory.join(name)) {
+            Ok(pinned) => _ = originals.insert(name, std::mem::replace(program, pinned)),
+            Err(error) => debug!(%error, program = name, "found no verified program to reuse"),
+        }
+    }
+    originals
+}
+
+fn open(name: &str, pin: &Path) -> Result<Program, ProgramError> {
+    if name == XDP {
+        Xdp::from_pin(pin, XdpAttachType::Interface).map(Program::Xdp)
+    } else {
+        SchedClassifier::from_pin(pin).map(Program::SchedClassifier)
+    }
+}
+
+/// Pins the programs that are loaded, in place of any earlier ones.
+pub(super) fn pin(programs: &Ebpf, variant: Variant, maps: &Path) {
+    if let Err(error) = replace_pins(programs, variant, maps) {
+        debug!(%error, "failed to pin the programs; the next agent will verify them again");
+    }
+}
+
+fn replace_pins(programs: &Ebpf, variant: Variant, maps: &Path) -> io::Result<()> {
+    let all_variants = object_directory(maps, &fingerprint());
+    remove_tree(&all_variants)?;
+    std::fs::create_dir_all(&all_variants)?;
+
+    let Some(directory) = variant.directory(maps) else { return Ok(()) };
+    std::fs::create_dir(&directory)?;
+
+    for name in [XDP, TC, EGRESS] {
+        if let Some(Ok(fd)) = programs.program(name).map(Program::fd) {
+            sys::pin(&directory.join(name), fd.as_fd())?;
+        }
+    }
+    Ok(())
+}
