@@ -148,6 +148,12 @@ impl Selector {
         self.ports().next().is_some()
     }
 
+    /// Like [`Rule::matches`], for either IP version.
+    pub fn matches(&self, destination: &TransportAddr) -> bool {
+        let mut lists = self.destinations.iter();
+        lists.all(|regions| regions.iter().any(|region| region.contains(destination)))
+    }
+
     pub fn has_verdict(&self) -> bool {
         matches!(self.action, Action::Accept | Action::Deny | Action::Branch)
     }
@@ -164,9 +170,7 @@ impl Rule {
 
     /// Whether the destination is among those that the rule names, even if only to exclude them.
     pub fn matches(&self, destination: &TransportAddr) -> bool {
-        let mut lists = self.selector.destinations.iter();
-        self.has_family_of(destination.0)
-            && lists.all(|regions| regions.iter().any(|region| region.contains(destination)))
+        self.has_family_of(destination.0) && self.selector.matches(destination)
     }
 
     /// Whether it sees the VIP if netfilter translates the packet.

@@ -330,10 +330,17 @@ impl Tracer<'_> {
         Filter::open().and_then(|filter| filter.rules(table, inspect)).is_err() || may_admit
     }
 
-    /// Whether a rule names the port, and decides by the source address.
+    /// Whether a rule decides by the source address who reaches the backend.
     fn selects_clients(&self, case: &Case<'_>, rule: &Selector) -> bool {
         if rule.sources == Sources::All || !rule.has_verdict() {
             return false;
+        }
+
+        // With policy Cluster, a rule for all Pods may be meant for the nodes, whose addresses kube-proxy uses.
+        let backend = case.port.backend_address(case.backend.address);
+        if self.inputs.has_local_policy(case.port) && rule.names_address() && rule.matches(&backend)
+        {
+            return true;
         }
 
         let names = |port: u16| rule.ports().any(|range| range.contains(&port));

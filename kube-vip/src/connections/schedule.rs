@@ -152,6 +152,17 @@ impl Entry {
         matches!(self.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }))
     }
 
+    fn meets_firewall(&self) -> bool {
+        matches!(
+            self.path.result.as_ref().map(|evidence| &evidence.verdict),
+            Some(
+                Verdict::Fails(Fault::Firewall(_))
+                    | Verdict::Restricted(Fault::Firewall(_))
+                    | Verdict::AllowList(Fault::Firewall(_))
+            )
+        )
+    }
+
     fn fails(&self) -> bool {
         self.evidence().is_some_and(|evidence| evidence.blocking_fault().is_some())
     }
@@ -290,7 +301,19 @@ impl Schedule {
     }
 
     pub(super) fn set_traffic(&mut self, traffic: impl Fn(Target) -> Option<Traffic>) {
-        self.0.iter_mut().for_each(|(target, entry)| entry.traffic = traffic(*target));
+        let mut blocked = BTreeSet::new();
+        for ((port, backend), entry) in &self.0 {
+            if entry.meets_firewall() {
+                blocked.insert(port.backend_address(*backend));
+            }
+        }
+
+        // Frontends share a backend's counters. A rule that stops one of them explains the failures.
+        for (&(port, backend), entry) in &mut self.0 {
+            let is_explained =
+                !entry.meets_firewall() && blocked.contains(&port.backend_address(backend));
+            entry.traffic = if is_explained { None } else { traffic((port, backend)) };
+        }
     }
 
     /// Finds the Pods whose clients fail for lack of a route. Returns those for which a route has appeared.

@@ -33,6 +33,7 @@ fn rules_keep_their_effect() -> Result<()> {
         ("a ban on the owner only", rules::ban_on_the_owner),
         ("rules for the Pods", rules::rules_for_the_pods),
         ("a closed FORWARD chain", rules::closed_forward_chain),
+        ("an allow list with policy Local", rules::allow_list_with_policy_local),
         ("a chain like firewalld's", rules::chain_like_firewalld),
         ("Cilium's deny list", rules::deny_list_of_cilium),
         ("a full queue", rules::full_queue),

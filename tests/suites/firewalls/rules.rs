@@ -144,6 +144,41 @@ pub(super) fn closed_forward_chain(cluster: &mut Services) -> Result<()> {
     result
 }
 
+/// As `ufw route allow from CLIENT to PODS` writes it. A Service with policy Cluster shares the Pods.
+pub(super) fn allow_list_with_policy_local(cluster: &mut Services) -> Result<()> {
+    const LOCAL: &str = "10.77.0.111";
+
+    serve(cluster, &NODES)?;
+    let metadata = format!("annotations: {{kube-vip.io/loadbalancerIPs: {LOCAL}}}");
+    cluster.serve_with("local", "web", &metadata, "externalTrafficPolicy: Local")?;
+    let vip = LOCAL.parse()?;
+    cluster.expect_all_pods(vip)?;
+
+    let admit = format!("FORWARD -s {} -d 10.244.0.0/16 -j ACCEPT", cluster.lab.host("c1").v4());
+    let commands = format!("iptables -A {admit}; iptables -P FORWARD DROP");
+    let result = with_firewall(cluster, &commands, |cluster| {
+        expect_path(cluster, "netfilter", "filter FORWARD` forwards only")?;
+
+        let denied = Burst::new((vip, 80), COUNT).source(BANNED4).at_once(COUNT);
+        let report = cluster.client.connect(denied.timeout(Duration::from_secs(4)))?;
+        ensure!(report.answers() == 0, "{BANNED4} was served by {:?}", report.by_host);
+
+        for agent in &cluster.agents {
+            let report = agent.cli(&["doctor", "default/local"])?;
+            ensure!(report.contains("filter FORWARD"), "the chain is not named: {report}");
+
+            let report = agent.cli(&["doctor", "default/web"])?;
+            ensure!(!report.contains("got no answer"), "the wrong Service is blamed: {report}");
+
+            let status = agent.cli(&["status"])?;
+            ensure!(!status.contains("not ready"), "{status}");
+        }
+        expect_served(cluster, vip)
+    });
+    on_all_nodes(cluster, &format!("iptables -D {admit}"))?;
+    result
+}
+
 pub(super) fn chain_like_firewalld(cluster: &mut Services) -> Result<()> {
     /// Outside the ephemeral range, so that no earlier burst has a flow from it.
     const SOURCE_PORT: u16 = 5000;
