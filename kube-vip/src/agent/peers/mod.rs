@@ -111,10 +111,10 @@ impl PeerVerdicts {
             return;
         }
 
-        if let Err(error) = self.file.write(&addresses) {
-            debug!(%error, "failed to save the dead hosts");
+        match self.file.write(&addresses) {
+            Ok(()) => self.saved = addresses,
+            Err(error) => debug!(%error, "failed to save the dead hosts; retrying"),
         }
-        self.saved = addresses;
     }
 
     /// Changes the probes and next hops of dead hosts to what they will become.
