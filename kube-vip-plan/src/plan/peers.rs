@@ -66,6 +66,9 @@ fn unusable_reason(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Optio
 
 /// Like [`unusable_reason`], for any host.
 pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
+    if view.untested_peers().contains(&peer.id) {
+        return Some(format!("the path to the new agent of {} is being tested", peer.id));
+    }
     if view.config.may_have_agent(&peer.id) {
         return unusable_reason(digest, &view.probes, peer, v4);
     }

@@ -109,6 +109,7 @@ fn has_same_observations(old: &View, new: &View) -> bool {
         && old.outdated_ports() == new.outdated_ports()
         && old.proxy_ports() == new.proxy_ports()
         && old.stateful_paths() == new.stateful_paths()
+        && old.untested_peers() == new.untested_peers()
         && delivery::requests(old) == delivery::requests(new)
         && forward_filters(old).eq(forward_filters(new))
         && old.dead_links() == new.dead_links()

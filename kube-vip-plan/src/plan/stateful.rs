@@ -89,11 +89,14 @@ pub(super) fn is_affected(view: &View, balancer: &LoadBalancer) -> bool {
     follows_test(balancer) && delivery::requested(view, &balancer.name) != Datapath::Fast
 }
 
-/// The results for an IP family, or for the other family if this one is not probed.
+/// The results for an IP family, or for the other family while this one has none.
 fn sides(view: &View, peer: &Peer, v4: bool) -> StatefulSides {
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
-    let probed = addresses.find(|address| view.probes.contains_key(address));
+    let probed = addresses
+        .find(|address| view.probes.get(address).is_some_and(|probe| *probe != Probe::Pending));
 
+    // The results of an earlier agent count before the first probe.
+    let probed = probed.or_else(|| primary_address(peer, v4));
     probed.and_then(|address| view.stateful_paths().get(&address)).copied().unwrap_or_default()
 }
 

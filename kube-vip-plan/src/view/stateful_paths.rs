@@ -1,9 +1,10 @@
 //! The results of the TCP test. They are stored like the observations in `transient`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::View;
+use super::{Probe, View};
+use crate::config::Peer;
 
 /// By peer address, only for paths with a stateful firewall.
 pub type StatefulPaths = BTreeMap<IpAddr, StatefulSides>;
@@ -16,7 +17,38 @@ pub struct StatefulSides {
     pub at_peer: bool,
 }
 
+/// The nodes whose agent has appeared, and whose paths have no result yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct UntestedPeers(BTreeSet<String>);
+
 impl View {
+    pub(crate) fn untested_peers(&self) -> &BTreeSet<String> {
+        static NONE: UntestedPeers = UntestedPeers(BTreeSet::new());
+        &self.config.features.data.get().unwrap_or(&NONE).0
+    }
+
+    /// Keeps avoiding the nodes that had no agent in the `previous` view, until their paths are tested.
+    #[doc(hidden)]
+    pub fn find_untested_peers(&mut self, previous: &Self) {
+        let mut untested = BTreeSet::new();
+        for peer in self.config.probed_peers() {
+            let was_avoided = !previous.config.may_have_agent(&peer.id)
+                || previous.untested_peers().contains(&peer.id);
+            if was_avoided && !self.has_probe_results(peer) {
+                untested.insert(peer.id.clone());
+            }
+        }
+
+        if untested != *self.untested_peers() {
+            self.set_observation(UntestedPeers(untested));
+        }
+    }
+
+    fn has_probe_results(&self, peer: &Peer) -> bool {
+        let mut probes = peer.addresses.iter().filter_map(|address| self.probes.get(address));
+        probes.clone().next().is_some() && probes.all(|probe| *probe != Probe::Pending)
+    }
+
     #[doc(hidden)]
     pub fn stateful_paths(&self) -> &StatefulPaths {
         static NONE: StatefulPaths = StatefulPaths::new();

@@ -23,6 +23,7 @@ pub(super) fn check(cluster: &mut Services, hypervisors: &[Hypervisor]) -> Resul
     cluster.agent(owner).restart()?;
     cluster.agent(owner).wait_ready()?;
     connections.extend(open(cluster).context("after a restart")?);
+    ensure!(owner_and_standby(cluster)? == [owner, standby], "the restart has moved the Lease");
 
     annotate(cluster, "datapath", "fast")?;
     expect_path(cluster, "fast", "kube-vip.io/datapath")?;
@@ -40,7 +41,7 @@ pub(super) fn check(cluster: &mut Services, hypervisors: &[Hypervisor]) -> Resul
     expect_open(&mut connections)
 }
 
-fn expect_proxy(cluster: &Services, owner: &str) -> Result<()> {
+pub(super) fn expect_proxy(cluster: &Services, owner: &str) -> Result<()> {
     eventually(TIMEOUT, "the owner's reason", || {
         let choice = cluster.status_of(owner)?["kubernetes"]["datapaths"]["default/web"].take();
         ensure!(choice["path"] == "proxy", "{choice}");

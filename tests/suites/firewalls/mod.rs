@@ -4,6 +4,7 @@ mod delivery;
 mod generated;
 mod hypervisors;
 mod networks;
+mod rollout;
 mod rules;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -57,6 +58,17 @@ fn services_work_behind_hypervisors_and_in_other_networks() -> Result<()> {
         ("a session on several ports", networks::session_on_several_ports),
         ("an absent standby", networks::absent_standby),
     ])
+}
+
+#[test]
+fn a_rollout_behind_hypervisors_fails_no_client() -> Result<()> {
+    let lab = two_nodes()?;
+    let _hypervisors = lab.hypervisors()?;
+
+    // The owner's address must stay while it has no agent, as it would under Go kube-vip.
+    let long_lease = [("vip_leaseduration", "30"), ("vip_renewdeadline", "20")];
+    let (cluster, _proxies) = start_in(lab, &long_lease)?;
+    cluster.explain(rollout::check)
 }
 
 #[test]

@@ -130,6 +130,7 @@ impl Agent {
         view.drained = should_withdraw_routes(state);
 
         if let Some(cluster) = &state.cluster {
+            view.find_untested_peers(&state.view);
             view.set_expects_services(self.sources.expects_services);
             view.set_redirects_pods(cluster.options.redirects_pods);
             view.set_datapath(cluster.options.datapath);

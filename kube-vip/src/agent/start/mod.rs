@@ -238,10 +238,13 @@ async fn start_sources(
     }
 
     // The first plan must not return to a node that the previous agent knew to be dead.
-    if is_inherited {
-        if cluster.is_some() && Pace::of(view).is_small() {
-            peers::monitor(view, &sources);
-        }
+    if is_inherited && cluster.is_some() && Pace::of(view).is_small() {
+        peers::monitor(view, &sources);
+    }
+
+    // Clients may already be arriving, as on a node where Go kube-vip has just exited.
+    if is_inherited || !view.ports.is_empty() {
+        sources.await_next_hops(&view.config).await;
         sources.start_probes(view).await;
     }
     Ok(sources)

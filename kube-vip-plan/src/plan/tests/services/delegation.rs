@@ -97,6 +97,24 @@ fn a_standby_behind_a_stateful_firewall_keeps_serving_an_owner_without_one() {
 }
 
 #[test]
+fn a_node_whose_agent_has_appeared_is_used_once_its_path_is_tested() {
+    let (mut view, port) = beside_proxy(&[2]);
+    let mut previous = view.clone();
+    let peer = view.config.remote_peers[0].id.clone();
+    Arc::make_mut(&mut previous.config).features.agentless_nodes = BTreeSet::from([peer]).into();
+
+    view.probes.clear();
+    for (probe, waits) in
+        [(None, true), (Some(Probe::Pending), true), (Some(Probe::Answered(answer(&view))), false)]
+    {
+        view.probes.extend(probe.map(|probe| (address(2), probe)));
+        view.find_untested_peers(&previous);
+        assert_eq!(is_delegated(&view, port), waits, "{probe:?}");
+        previous = view.clone();
+    }
+}
+
+#[test]
 fn terminating_pods_and_vips_cause_no_delegation() {
     let (mut view, port) = beside_proxy(&[1, 3]);
     Arc::make_mut(&mut balancer(&mut view, port).backends)[1].weight = 0;
