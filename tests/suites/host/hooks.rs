@@ -95,6 +95,10 @@ fn runs_before_foreign_programs<T>(
         expect_served(cluster)?;
         ensure!(is_fenced(), "n2 announced the VIP");
 
+        // n2 then runs the programs that its predecessor has loaded.
+        cluster.agents.on("n2").restart()?;
+        cluster.agents.on("n2").wait_for(&balancers)?;
+
         let _later = cluster.lab.nodes().map(&attach).collect::<Result<Vec<_>>>()?;
         eventually(3 * TIMEOUT, "our programs to be first again", || expect_served(cluster))?;
         ensure!(is_fenced(), "n2 announced the VIP");
