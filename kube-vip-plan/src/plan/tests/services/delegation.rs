@@ -101,7 +101,8 @@ fn a_node_whose_agent_has_appeared_is_used_once_its_path_is_tested() {
     let (mut view, port) = beside_proxy(&[2]);
     let mut previous = view.clone();
     let peer = view.config.remote_peers[0].id.clone();
-    Arc::make_mut(&mut previous.config).features.agentless_nodes = BTreeSet::from([peer]).into();
+    let features = Arc::make_mut(&mut Arc::make_mut(&mut previous.config).features);
+    features.agentless_nodes = BTreeSet::from([peer]).into();
 
     view.probes.clear();
     for (probe, waits) in
