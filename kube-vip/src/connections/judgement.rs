@@ -171,6 +171,9 @@ impl Judgement {
                 }
                 (fault, Severity::Note, "")
             }
+            (Verdict::Restricted(fault @ Fault::Firewall(_)), _) => {
+                (fault, Severity::Warning, ", unless another rule admits the client")
+            }
             (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) => {
                 (fault, Severity::Warning, "")
             }

@@ -166,6 +166,10 @@ pub(super) fn allow_list_with_policy_local(cluster: &mut Services) -> Result<()>
         for agent in &cluster.agents {
             let report = agent.cli(&["doctor", "default/local"])?;
             ensure!(report.contains("filter FORWARD"), "the chain is not named: {report}");
+            ensure!(
+                report.contains("admits the client") || report.contains("clients that it lists"),
+                "all clients seem to fail: {report}"
+            );
 
             let report = agent.cli(&["doctor", "default/web"])?;
             ensure!(!report.contains("got no answer"), "the wrong Service is blamed: {report}");
