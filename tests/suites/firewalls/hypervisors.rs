@@ -1,7 +1,11 @@
 //! Each node is behind a stateful firewall of its own.
 
+use std::net::IpAddr;
+use std::thread::sleep;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
-use lab::{Burst, Hypervisor, Services, eventually};
+use lab::{Burst, Hypervisor, Services, ask_by_datagram, eventually};
 
 use super::delivery::{expect_open, open};
 use super::{
@@ -39,6 +43,37 @@ pub(super) fn check(cluster: &mut Services, hypervisors: &[Hypervisor]) -> Resul
     expect_served(cluster, VIP4)?;
     expect_served(cluster, VIP6)?;
     expect_open(&mut connections)
+}
+
+/// As under Go kube-vip, the new owner's service proxy serves a session at once. Ends with the owner unplugged.
+pub(super) fn proxied_session_outlives_the_owner(cluster: &mut Services) -> Result<()> {
+    /// Outside the ephemeral range, so that no earlier burst has a flow from it.
+    const SOURCE_PORT: u16 = 5002;
+
+    let [owner, standby] = owner_and_standby(cluster)?;
+    cluster.run_pod(standby, "web")?;
+    cluster.serve("web", "web", &addresses())?;
+    annotate(cluster, "announce-only", "true")?;
+    expect_path(cluster, "proxy", "")?;
+    await_kube_proxy(cluster)?;
+
+    // Sessions are reported within 3 s.
+    let client = cluster.lab.host("c1").clone();
+    let ask = |vip: IpAddr| ask_by_datagram(&client, (vip, 80).into(), SOURCE_PORT);
+    eventually(TIMEOUT, "the Pod behind kube-proxy", || ask(VIP4).and(ask(VIP6)))?;
+    for _ in 0..4 {
+        ask(VIP4)?;
+        ask(VIP6)?;
+        sleep(Duration::from_secs(1));
+    }
+
+    cluster.lab.unplug(owner)?;
+    for vip in [VIP4, VIP6] {
+        cluster.owner_other_than(vip, owner)?;
+        client.forget(vip)?;
+        ask(vip).context("after the failover")?;
+    }
+    Ok(())
 }
 
 pub(super) fn expect_proxy(cluster: &Services, owner: &str) -> Result<()> {

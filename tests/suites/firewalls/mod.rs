@@ -61,14 +61,17 @@ fn services_work_behind_hypervisors_and_in_other_networks() -> Result<()> {
 }
 
 #[test]
-fn a_rollout_behind_hypervisors_fails_no_client() -> Result<()> {
+fn clients_outlast_changes_of_agents_behind_hypervisors() -> Result<()> {
     let lab = two_nodes()?;
     let _hypervisors = lab.hypervisors()?;
 
     // The owner's address must stay while it has no agent, as it would under Go kube-vip.
     let long_lease = [("vip_leaseduration", "30"), ("vip_renewdeadline", "20")];
     let (cluster, _proxies) = start_in(lab, &long_lease)?;
-    cluster.explain(rollout::check)
+    cluster.cases(&[
+        ("a rollout", rollout::check),
+        ("a session through kube-proxy", hypervisors::proxied_session_outlives_the_owner),
+    ])
 }
 
 #[test]

@@ -162,6 +162,11 @@ impl<'a> Finder<'a> {
         let Some((_, is_routed)) = self.slot(flow) else { return Vec::new() };
 
         let mut hosts = self.hosts(flow);
+        // A successor's own proxy can serve the client at once. A report would lead it to this host, which may be dead.
+        if self.is_left_to_owners_proxy(flow) {
+            return hosts;
+        }
+
         hosts.extend(self.standby(flow));
         // The owner keeps the packets of empty slots, and those for NAT or the service proxy.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
@@ -173,6 +178,13 @@ impl<'a> Finder<'a> {
         hosts.sort_unstable();
         hosts.dedup();
         hosts
+    }
+
+    fn is_left_to_owners_proxy(&self, flow: &Flow) -> bool {
+        let Some(entry) = flow.port().and_then(|port| self.snapshot.frontends.get(&port)) else {
+            return false;
+        };
+        entry.frontend.delegated.is_some() && !entry.frontend.routed
     }
 
     /// The host of a flow's slot in the table without this host.
@@ -188,7 +200,7 @@ impl<'a> Finder<'a> {
         let port = flow.port()?;
         let frontend = self.snapshot.frontends.get(&port)?;
         // Each node's table points to its own service proxy, so packets stay on the owner, as with an empty slot.
-        if frontend.frontend.delegated.is_some() && !frontend.frontend.routed {
+        if self.is_left_to_owners_proxy(flow) {
             return Some((0, false));
         }
         let slots = self.tables.entry(port).or_insert_with(|| frontend.nodes());
