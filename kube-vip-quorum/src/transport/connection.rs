@@ -20,6 +20,11 @@ use crate::cluster::NodeId;
 /// after a peer is back.
 const USER_TIMEOUT: Duration = Duration::from_millis(400);
 
+/// A larger message can fill the peer's receive window. The user timeout also limits how long that may stay closed
+/// (Linux `tcp_timer.c`, `tcp_probe_timer`), so a connection with such messages needs a longer one.
+const LARGE_MESSAGE: usize = 64 << 10;
+const LARGE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Size limit of a handshake message, which normally has a few hundred bytes.
 const MAX_HELLO: usize = 1024;
 
@@ -86,6 +91,11 @@ impl Writer {
         for chunk in message.chunks()? {
             let sealed = lock(&self.session).seal(&chunk)?;
             bytes.extend_from_slice(&block(&sealed));
+        }
+
+        if bytes.len() > LARGE_MESSAGE {
+            let socket = SockRef::from(self.stream.as_ref());
+            socket.set_tcp_user_timeout(Some(LARGE_MESSAGE_TIMEOUT))?;
         }
         Ok(self.stream.write_all(&bytes).await?)
     }

@@ -420,3 +420,27 @@ async fn an_unresponsive_peer_is_disconnected() {
     assert_eq!(second, Err(CallError::Broken));
     timeout(TEST_TIMEOUT, mute).await.expect("a second connection was made").unwrap();
 }
+
+#[tokio::test]
+async fn a_large_message_outlasts_a_pause_of_its_receiver() {
+    let protection = Protection::Insecure;
+    let listener = TcpListener::bind((HOME, 0)).await.unwrap();
+    let outgoing = connection::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (incoming, _) = listener.accept().await.unwrap();
+
+    let (initiated, responded) = tokio::join!(
+        connection::initiate(outgoing, &protection, (Some(1), 0), hello(2)),
+        connection::respond(incoming, &protection, hello(1)),
+    );
+    let (_answers, mut writer, _) = initiated.unwrap();
+    let (mut reader, _writer, _) = responded.unwrap();
+
+    let message = frame::Message { kind: frame::Kind::Request, number: 1, body: vec![7; 1 << 20] };
+    let read_late = async {
+        sleep(Duration::from_millis(1200)).await;
+        timeout(TEST_TIMEOUT, reader.next()).await
+    };
+    let (sent, received) = tokio::join!(writer.send(&message), read_late);
+    sent.unwrap();
+    assert!(received.unwrap().unwrap().body == message.body);
+}
