@@ -15,7 +15,7 @@ use crate::linux::reverse_path;
 use crate::sources::firewall::is_managed;
 use crate::sources::links::Links;
 use crate::status::{Condition, Severity};
-use crate::view::firewall::{Selector, Sources};
+use crate::view::firewall::{Action, Selector, Sources};
 use crate::view::{Link, Mac};
 
 /// Clients behind a router that no host is: the dummy address (RFC 7600) and the discard prefix (RFC 6666).
@@ -338,8 +338,11 @@ impl Tracer<'_> {
 
         // With policy Cluster, a rule for all Pods may be meant for the nodes, whose addresses kube-proxy uses.
         let backend = case.port.backend_address(case.backend.address);
-        if self.inputs.has_local_policy(case.port) && rule.names_address() && rule.matches(&backend)
-        {
+        let admits_to_pod = rule.action == Action::Accept
+            && !rule.is_negated
+            && rule.names_address()
+            && rule.matches(&backend);
+        if admits_to_pod && self.inputs.has_local_policy(case.port) {
             return true;
         }
 
