@@ -107,7 +107,7 @@ pub(super) async fn run(
     host.addresses.end_with(signals.received());
 
     let view = View::beginning(Arc::clone(&config), ports, links);
-    let mut sources = start_sources(&view, cluster.as_ref(), host.is_inherited).await?;
+    let mut sources = start_sources(&view, cluster.as_ref(), &host).await?;
 
     // The backlog is not validated yet, and a changed instance name will be refused.
     let (backlog, mut changes) = collector.finish().await?;
@@ -217,7 +217,7 @@ pub(super) async fn run(
 async fn start_sources(
     view: &View,
     cluster: Option<&Cluster>,
-    is_inherited: bool,
+    host: &FencedHost,
 ) -> anyhow::Result<Sources> {
     let mut sources = Sources::start(&view.config, &view.ports).await?;
     sources.expects_services =
@@ -238,12 +238,14 @@ async fn start_sources(
     }
 
     // The first plan must not return to a node that the previous agent knew to be dead.
-    if is_inherited && cluster.is_some() && Pace::of(view).is_small() {
+    if host.is_inherited && cluster.is_some() && Pace::of(view).is_small() {
         peers::monitor(view, &sources);
     }
 
     // Clients may already be arriving, as on a node where Go kube-vip has just exited.
-    if is_inherited || !view.ports.is_empty() {
+    let has_programs = host.dataplane.unavailable.is_none();
+    let forwards_services = has_programs && sources.expects_services && !view.ports.is_empty();
+    if host.is_inherited || forwards_services {
         sources.await_next_hops(&view.config).await;
         sources.start_probes(view).await;
     }
