@@ -130,6 +130,10 @@ pub const THROUGH_NETFILTER: u32 = 1 << 11;
 #[doc(hidden)]
 pub const AWAITS_BACKEND: u32 = 1 << 12;
 
+/// Flag of [`Frontend`]: the service proxy of any node reaches all backends, and replies for them.
+#[doc(hidden)]
+pub const PROXY_CAN_SERVE: u32 = 1 << 13;
+
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
 
 #[deprecated = "renamed to `CACHE_BUCKETS`"]

@@ -84,6 +84,10 @@ pub const EXCLUDES_BACKENDS: u32 = 1 << 16;
 #[doc(hidden)]
 pub const USES_NETFILTER: u32 = 1 << 17;
 
+/// `SOURCE_RANGES` lists networks to which this host has no route.
+#[doc(hidden)]
+pub const LACKS_ROUTES: u32 = 1 << 18;
+
 assert_size!(Settings: 40);
 
 #[deprecated = "renamed to `REDIRECT_WITHOUT_AGENT`"]

@@ -20,6 +20,15 @@ assert_size!(Source: 20);
 /// Maximum number of ranges across all frontends.
 pub const RANGES: usize = 1 << 18;
 
+/// Stands for the frontend in the ranges to which this host has no route.
+///
+/// Each IP version has its own, because an IPv6 prefix can cover the mapped addresses.
+#[doc(hidden)]
+#[inline(always)]
+pub const fn unrouted_id(is_ipv4: bool) -> u32 {
+    if is_ipv4 { u32::MAX } else { u32::MAX - 1 }
+}
+
 /// The trie prefix length for a CIDR prefix length.
 #[inline(always)]
 pub const fn bits(v4: bool, prefix: u32) -> u32 {

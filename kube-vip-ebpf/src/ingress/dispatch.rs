@@ -6,14 +6,14 @@ use kube_vip_common::stats::Reason;
 
 use super::verdict::{
     BEGIN, CLASSIFY, CLIENT_PORT, DECAPSULATE, DIRECT, DIRECT_PORT, ERROR, FIRST_FRAGMENT, FOLLOW,
-    GUARDED, KIND, LOCATED, MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, REDIRECT,
-    REFUSE, RESUME, SLOW_PATH, STRAY, TUNNEL, UNBALANCED, UNESTABLISHED, UNKNOWN,
+    GUARDED, KIND, LOCATED, MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, PROXY,
+    REDIRECT, REFUSE, RESUME, SLOW_PATH, STRAY, TUNNEL, UNBALANCED, UNESTABLISHED, UNKNOWN,
 };
 use super::{
     Action, Verdict, classify, client_port, create_flow, decapsulate, direct, direct_port,
     egress_reply, error, fragments, guarded, located, loops, nat, nat_begin, nat_error, nat_miss,
     nat_open, nat_port, nat_reply, netfilter, open, probe, refuse, resume, second_chance,
-    slow_path, stray, tunnel, unbalanced, uncopied, visit,
+    slow_path, stray, tunnel, unbalanced, uncopied, unrouted, visit,
 };
 use crate::family::Family;
 use crate::hook::Hook;
@@ -53,8 +53,17 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         if word & KIND == RESUME {
             word = resume::run::<F>(packet, word & !KIND);
             if word & KIND == OPEN {
+                word = unrouted::steer::<F>(packet, word);
+            }
+            if word & KIND == OPEN {
                 word = visit::run::<F>(packet, word);
             }
+        } else if word & KIND == OPEN {
+            word = unrouted::steer::<F>(packet, word);
+        }
+
+        if word & KIND == PROXY {
+            word = unrouted::proxy::<F>(packet, word & !KIND);
         }
         if word & KIND == OPEN {
             word = open::run::<F>(packet, word & !KIND);
@@ -205,6 +214,9 @@ fn unknown_connection<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u
     word = stray::run::<F>(packet, word & !KIND);
     if word & KIND == UNKNOWN {
         word = uncopied::run::<F>(packet, word & !KIND);
+    }
+    if word & KIND == UNKNOWN {
+        word = unrouted::steer::<F>(packet, word);
     }
     if word & KIND == UNKNOWN {
         word = second_chance::run::<F>(packet, word & !KIND);

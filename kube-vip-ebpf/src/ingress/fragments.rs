@@ -11,7 +11,7 @@ use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
 use super::verdict::{KIND, TUNNEL};
-use super::{Action, TunnelTarget, Verdict, is_for_other_host, visit};
+use super::{Action, TunnelTarget, Verdict, is_for_other_host, unrouted, visit};
 use crate::budget;
 use crate::count;
 use crate::family::{Family, Payload};
@@ -113,7 +113,7 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
 
     if fate.verdict & KIND == TUNNEL && node::is_tunnelled(&ethernet.src_addr) {
         let next = mark::ttl(TunnelTarget::unpack(fate.verdict).position);
-        if mark_progress(F::ttl(ip).into(), next.into()) == BACKWARD {
+        if mark_progress(F::ttl(ip).into(), next.into(), vip.owner) == BACKWARD {
             count::reason(Reason::BackToSender);
             return None;
         }
@@ -122,7 +122,9 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     if fate.verdict != PASS {
         let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
         let next_mac = [a, b, c, d, e, f];
-        if next_mac == ethernet.src_addr && mark_progress(F::ttl(ip).into(), fate.ttl) != FORWARD {
+        if next_mac == ethernet.src_addr
+            && mark_progress(F::ttl(ip).into(), fate.ttl, vip.owner) != FORWARD
+        {
             count::reason(Reason::BackToSender);
             return None;
         }
@@ -156,11 +158,14 @@ const FORWARD: u32 = 2;
 /// Compares the TTLs with which a fragment arrives and would leave. A global function, which the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn mark_progress(arrived: u32, next: u32) -> u32 {
+extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
     let Some(arrived) = mark::position(arrived as u8) else { return UNCERTAIN };
     let Some(next) = mark::position(next as u8) else { return UNCERTAIN };
 
-    if visit::is_return(arrived, next) || next > arrived + 1 {
+    let is_unrouted = (arrived, next) == (0, unrouted::RETURNED)
+        && owner != node::THIS_NODE.into()
+        && maps::lacks_routes();
+    if is_unrouted || visit::is_return(arrived, next) || next > arrived + 1 {
         FORWARD
     } else if next > arrived && !visit::is_visit(next) {
         UNCERTAIN

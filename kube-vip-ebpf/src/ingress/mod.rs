@@ -14,6 +14,7 @@
 //!                      │                                   ├─> fragments: follow the first fragment
 //!                      │                                   └─> nat_error, error: ICMP errors
 //!                      ├─ resume: datagram without an established flow ─> deliver, forward
+//!                      ├─ unrouted: no route to the client, return to the owner ─> its service proxy
 //!                      ├─ visit: look for its session on other hosts
 //!                      ├─ open: new local flow ─> create_flow ─> deliver
 //!                      │                          ├─ netfilter: instead, only label it for the DNAT rule
@@ -99,6 +100,7 @@ pub mod tunnel;
 pub mod unbalanced;
 pub mod uncopied;
 mod unreachable;
+pub mod unrouted;
 mod verdict;
 pub mod visit;
 pub mod vlan;

@@ -54,7 +54,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
 /// Replies come from the frontend, so both directions have the same record, and no other flow has their tuple.
 #[inline(always)]
-fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
+pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
     let (_, _, id) = F::parts(endpoint);
     let reply = &record::reply_tuple::<F>(client, ports, endpoint);

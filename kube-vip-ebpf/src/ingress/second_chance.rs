@@ -35,7 +35,7 @@ pub(super) const NO_RANK: u32 = u32::MAX;
 
 /// The position of a segment that goes back to its sender, which may then try one more host. A sender that only
 /// routes it lowers the position by one, which still allows no second return.
-const RETURNED: u8 = mark::LAST - 1;
+pub(super) const RETURNED: u8 = mark::LAST - 1;
 
 /// `None` if the headers cannot be parsed.
 #[inline(always)]
@@ -175,7 +175,7 @@ extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_r
 }
 
 #[inline(always)]
-fn is_owner<F: Family>(ip: &F::Header) -> bool {
+pub(super) fn is_owner<F: Family>(ip: &F::Header) -> bool {
     maps::vip(&F::address(F::destination(ip))).is_some_and(|vip| vip.owner == THIS_NODE.into())
 }
 
@@ -220,7 +220,7 @@ pub(super) fn send_back<F: Family>(
 /// The host that reported the connection as a stray, or [`NO_NODE`]. Not an `Option`, whose uninitialised payload
 /// the verifier would reject.
 #[inline(always)]
-fn stray_node<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
+pub(super) fn stray_node<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
     maps::in_place(F::strays(), &flow).map_or(NO_NODE, |stray| stray.node as u16)
 }

@@ -72,6 +72,7 @@ pub(super) const CLIENT_PORT: u64 = 23 << 56;
 pub(super) const RESUME: u64 = 24 << 56;
 pub(super) const DIRECT: u64 = 25 << 56;
 pub(super) const DIRECT_PORT: u64 = 26 << 56;
+pub(super) const PROXY: u64 = 27 << 56;
 pub(super) const KIND: u64 = 0x7f << 56;
 /// Flag of a packed verdict: the packet is a first fragment.
 pub(crate) const FIRST_FRAGMENT: u64 = 1 << 63;
@@ -138,6 +139,12 @@ impl Verdict {
     #[inline(always)]
     pub const fn open(chosen: Chosen) -> Self {
         Self::new(OPEN | chosen.pack())
+    }
+
+    /// The first packet of a flow that the backend's host has returned.
+    #[inline(always)]
+    pub(super) const fn proxy(chosen: Chosen) -> Self {
+        Self::new(PROXY | chosen.pack())
     }
 
     /// Record a new flow with this source port towards the backend; 0 keeps the recorded or original port.

@@ -242,17 +242,17 @@ fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
 }
 
 #[inline(always)]
-fn can_visit<F: Family>(ip: &F::Header, node: u16, visited: u32) -> bool {
+pub(super) fn can_visit<F: Family>(ip: &F::Header, node: u16, visited: u32) -> bool {
     node > THIS_NODE && reachable_rank::<F>(ip, node).is_some_and(|rank| rank != visited)
 }
 
 #[inline(always)]
-fn sender(ethernet: &EthHdr) -> u16 {
+pub(super) fn sender(ethernet: &EthHdr) -> u16 {
     maps::peer(ethernet.src_addr).map_or(NO_NODE, |node| node as u16)
 }
 
 /// Hosts are compared by rank, because one may have several paths in `NODES`.
 #[inline(always)]
-fn rank(node: u16) -> u32 {
+pub(super) fn rank(node: u16) -> u32 {
     NODES.get(node.into()).map_or(NO_RANK, |node| node.rank)
 }

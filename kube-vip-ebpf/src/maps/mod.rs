@@ -30,7 +30,7 @@ use kube_vip_common::node::{FAR, Node, Peer, PeerKey, Uplink};
 use kube_vip_common::pool::{CHUNK_CELLS, MAX_CHUNKS, PooledTable};
 use kube_vip_common::rate::{Allowance, Client};
 use kube_vip_common::settings::{
-    HAS_AFFINITIES, HAS_UNATTENDED_PEER, MIGRATING_FLOWS, PARTITIONED, REPLICATES,
+    HAS_AFFINITIES, HAS_UNATTENDED_PEER, LACKS_ROUTES, MIGRATING_FLOWS, PARTITIONED, REPLICATES,
     SKIP_UDP_SOCKETS, Settings,
 };
 use kube_vip_common::source::{RANGES, Source};
@@ -181,7 +181,7 @@ pub static NEW_FLOWS: Array<NewFlows, { Group::ALL.len() }> = Array::new();
 #[btf_map]
 pub static LOW_BUDGETS: RingBuf<u32, { 64 << 10 }> = RingBuf::new();
 
-/// Allowed client CIDRs of restricted frontends. The values are unused.
+/// Allowed client CIDRs of restricted frontends, and the networks without a route. The values are unused.
 #[btf_map]
 pub static SOURCE_RANGES: LpmTrie<Source, u32, RANGES> = LpmTrie::new();
 
@@ -230,6 +230,10 @@ pub static WITHHELD: Array<refusal::Withheld, 1> = Array::new();
 /// The frontends with a refusing backend that the agent has failed to exclude. The values are unused.
 #[btf_map]
 pub static NO_RETRY: HashMap<FrontendKey, u32, 1024, NO_PREALLOC> = HashMap::new();
+
+/// The frontends whose flows this host has returned for lack of a route, with the last client. The agent zeroes that.
+#[btf_map]
+pub static UNROUTED: HashMap<FrontendKey, Address, 1024, NO_PREALLOC> = HashMap::new();
 
 /// The record of the packet that is being captured; too large for the stack.
 #[btf_map]
@@ -453,6 +457,12 @@ pub fn lacks_reports() -> bool {
 #[inline(always)]
 pub fn has_service_proxy() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & SKIP_UDP_SOCKETS != 0)
+}
+
+/// Whether this host has no route to some clients.
+#[inline(always)]
+pub fn lacks_routes() -> bool {
+    SETTINGS.get(0).is_some_and(|settings| settings.flags & LACKS_ROUTES != 0)
 }
 
 /// Clears `FILTER`, so that no packet is balanced.

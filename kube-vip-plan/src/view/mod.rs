@@ -10,6 +10,7 @@ mod service_proxy;
 mod stateful_paths;
 mod transient;
 mod unreachable;
+mod unrouted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -182,6 +182,13 @@ impl Agent {
             cluster.reporter.sessions(&state.drivers.sessions());
         }
 
+        // ICMP errors find a returned connection only by its report.
+        if connections.verdicts().has_returned_flows
+            && let Some(peers) = &state.drivers.peers
+        {
+            peers.report_strays();
+        }
+
         self.peers.tick(state, &self.sources)
     }
 

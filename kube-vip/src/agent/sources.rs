@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease::Liveness;
 use tokio::sync::{Notify, mpsc, watch};
@@ -23,7 +24,7 @@ use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
 use crate::sources::probes::saved::SavedPaths;
 use crate::sources::probes::{self, Notifier};
-use crate::sources::service_proxy;
+use crate::sources::{service_proxy, unrouted};
 use crate::view::firewall::Firewall;
 use crate::view::{DeadLinks, Hop, Probe, Probes, StatefulPaths, Targets, View};
 
@@ -68,6 +69,7 @@ pub(super) struct Sources {
     planned_rules: watch::Sender<firewall::Planned>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
+    pub(super) unrouted_networks: watch::Receiver<Vec<IpNet>>,
     /// Notified when a feature has a new observation.
     pub(super) features: Arc<Notify>,
 }
@@ -122,6 +124,7 @@ impl Sources {
             planned_rules: watch::Sender::default(),
             balanced,
             features: Arc::default(),
+            unrouted_networks: watch::Sender::default().subscribe(),
             has_service_proxy: watch::Sender::default().subscribe(),
         })
     }
@@ -140,6 +143,11 @@ impl Sources {
         } else {
             self.firewall = firewall::follow(balanced);
         }
+    }
+
+    pub(super) async fn watch_routes(&mut self) -> anyhow::Result<()> {
+        self.unrouted_networks = unrouted::follow().await?;
+        Ok(())
     }
 
     /// Starts detecting a service proxy such as kube-proxy.
@@ -299,6 +307,7 @@ impl Sources {
             Ok(()) = self.has_service_proxy.changed() => {}
             Ok(()) = self.firewall.changed() => {}
             Ok(()) = self.firewall_rules.changed() => {}
+            Ok(()) = self.unrouted_networks.changed() => {}
             () = self.features.notified() => {}
         }
     }
@@ -312,6 +321,7 @@ impl Sources {
         self.stateful_paths.mark_unchanged();
         self.health.mark_unchanged();
         self.has_service_proxy.mark_unchanged();
+        self.unrouted_networks.mark_unchanged();
         self.firewall.mark_unchanged();
         self.firewall_rules.mark_unchanged();
     }

@@ -3,7 +3,7 @@
 //! A policy, a scan or a flood hits all backends alike. What hits only some of them is a fault.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use super::report::{Amount, Evidence, Traffic};
 use super::{Backend, Fault, Port, Verdict};
@@ -100,31 +100,6 @@ pub(super) fn keep_sessions(all: &mut BTreeMap<SocketAddr, Judgement>) {
     for judgement in all.values_mut() {
         if matches!(judgement.evidence.verdict, Verdict::Fails(Fault::Refused | Fault::Silent)) {
             judgement.effect = Effect::None;
-        }
-    }
-}
-
-/// Leaves a port to the owner's service proxy if only the owner has a route to its clients.
-///
-/// That hides the clients, so it waits for the results of all nodes, which may allow an exclusion instead.
-pub(super) fn reply_through_owner(
-    all: &mut BTreeMap<SocketAddr, Judgement>,
-    backends: &BTreeMap<SocketAddr, Backend>,
-    routed_clients: &[IpAddr],
-) {
-    let has_result = |backend: &Backend| {
-        let mut of_node = all.values().filter(|judgement| judgement.backend.node == backend.node);
-        of_node.any(|judgement| judgement.evidence.verdict != Verdict::Listens)
-    };
-    if routed_clients.is_empty() || !backends.values().all(has_result) {
-        return;
-    }
-
-    for Judgement { evidence, effect, .. } in all.values_mut() {
-        let is_routed =
-            evidence.unrouted_client.is_some_and(|client| routed_clients.contains(&client));
-        if is_routed && *effect != Effect::Excluded {
-            evidence.verdict = Verdict::NeedsProxy(Fault::NoDefaultRoute);
         }
     }
 }

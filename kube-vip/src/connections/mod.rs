@@ -23,6 +23,7 @@ mod schedule;
 mod tests;
 mod trace;
 mod udp_requests;
+mod unrouted;
 mod verdicts;
 
 pub(crate) use self::fault::{Fault, Packets};

@@ -70,14 +70,11 @@ pub(super) struct Evidence {
     /// The Pods on other nodes that this node's service proxy needs, and that do not answer it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreachable: Vec<SocketAddr>,
-    /// A client that has failed because this node has no route to it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) unrouted_client: Option<IpAddr>,
 }
 
 impl From<Verdict> for Evidence {
     fn from(verdict: Verdict) -> Self {
-        Self { verdict, traffic: None, unreachable: Vec::new(), unrouted_client: None }
+        Self { verdict, traffic: None, unreachable: Vec::new() }
     }
 }
 
@@ -118,6 +115,9 @@ pub(super) struct Report {
     pub(super) fault: Option<Fault>,
     /// The answer to a peer's `fault`.
     pub(super) forwards: bool,
+    /// For each frontend, a client that this host has returned to the owner for lack of a route.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) unrouted_clients: Vec<(Port, IpAddr)>,
     /// The clients to which a peer has no route, while this host has one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) routed_clients: Vec<IpAddr>,

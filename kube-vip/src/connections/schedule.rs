@@ -1,7 +1,6 @@
 //! Decides which backends this host probes and when, and keeps the results. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -109,18 +108,10 @@ pub(super) struct Entry {
     listener: Probe<Result<(), Fault>>,
     path: Probe<Evidence>,
     traffic: Option<Traffic>,
-    /// Kept until there is a route, because clients that avoid the backend leave no counts.
-    unrouted_client: Option<IpAddr>,
-    next_route_check: Instant,
 }
 
 impl Entry {
     fn evidence(&self) -> Option<Evidence> {
-        if self.unrouted_client.is_some() {
-            let verdict = Verdict::Fails(Fault::NoDefaultRoute);
-            return Some(Evidence { unrouted_client: self.unrouted_client, ..verdict.into() });
-        }
-
         let path = self.path.result.clone();
         let evidence = match &self.listener.result {
             // A rule that stops the host's own connections too is the more precise cause.
@@ -139,17 +130,6 @@ impl Entry {
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
         self.evidence().map(|evidence| evidence.verdict)
-    }
-
-    /// Datagrams are easily forged, so they count only once TCP clients have `proven` that the node lacks a route.
-    fn may_lack_route(&self, port: Port, proven: bool) -> bool {
-        if !self.backend.is_pod || self.unrouted_client.is_some() {
-            return false;
-        }
-        if port.is_udp() {
-            return proven && !self.has_answered;
-        }
-        matches!(self.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }))
     }
 
     fn meets_firewall(&self) -> bool {
@@ -238,8 +218,6 @@ impl Schedule {
             listener: Probe::new(now),
             path: Probe::new(now),
             traffic: None,
-            unrouted_client: None,
-            next_route_check: now,
         });
         let (listener, path) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
@@ -292,7 +270,6 @@ impl Schedule {
     pub(super) fn clear_failures(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
         for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
             (entry.has_refused, entry.has_answered) = (false, true);
-            entry.unrouted_client = None;
             entry.listener.finish(Ok(()), now);
             entry.path.result.take_if(|evidence| {
                 evidence.rejects_clients() || matches!(evidence.verdict, Verdict::Fails(_))
@@ -314,42 +291,6 @@ impl Schedule {
                 !entry.meets_firewall() && blocked.contains(&port.backend_address(backend));
             entry.traffic = if is_explained { None } else { traffic((port, backend)) };
         }
-    }
-
-    /// Finds the Pods whose clients fail for lack of a route. Returns those for which a route has appeared.
-    pub(super) fn check_routes(
-        &mut self,
-        waiting_clients: impl Fn(&Backend) -> BTreeSet<IpAddr>,
-        has_route: impl Fn(IpAddr) -> bool,
-        now: Instant,
-    ) -> Vec<Target> {
-        /// Finding a client reads a whole flow table.
-        const INTERVAL: Duration = Duration::from_secs(5);
-
-        let proven = self.0.values().any(|entry| entry.unrouted_client.is_some());
-        let mut has_looked = false;
-        let mut repaired = Vec::new();
-        for (target, entry) in &mut self.0 {
-            if entry.unrouted_client.take_if(|client| has_route(*client)).is_some() {
-                entry.path.result = None;
-                entry.traffic = None;
-                repaired.push(*target);
-            }
-
-            let (port, _) = *target;
-            if !has_looked && entry.next_route_check <= now && entry.may_lack_route(port, proven) {
-                has_looked = true;
-
-                // A one-way UDP server is suspect for ever.
-                entry.next_route_check = now + entry.path.backoff(TRACE_INTERVAL).max(INTERVAL);
-
-                // The table has each flow in both directions.
-                let mut clients = waiting_clients(&entry.backend);
-                clients.remove(&port.address().ip());
-                entry.unrouted_client = clients.into_iter().find(|client| !has_route(*client));
-            }
-        }
-        repaired
     }
 
     /// Ends the alarms that have had no client for long, unless they have an effect that keeps the clients away.

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::judgement::{Effect, Judgement, compare, keep_sessions, reply_through_owner};
+use super::judgement::{Effect, Judgement, compare, keep_sessions};
 use super::report::{Report, Target};
 use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
-use crate::config::Protocol;
 use crate::plan::{self, ForwardingPath, Frontend};
 use crate::status::condition::Code;
 use crate::status::{Condition, Severity};
@@ -22,6 +21,8 @@ pub(crate) struct Verdicts {
     pub(crate) faulty_nodes: BTreeMap<String, Fault>,
     /// A peer has shown that it forwards.
     pub(crate) has_working_peer: bool,
+    /// This host's service proxy gets flows whose slots belong to a peer.
+    pub(crate) has_returned_flows: bool,
 }
 
 impl Verdicts {
@@ -30,49 +31,85 @@ impl Verdicts {
         inputs: &Inputs,
         reports: impl Iterator<Item = (&'a str, &'a Report)>,
     ) -> Self {
-        let (mut merged, mut backends) = (Self::default(), BTreeMap::new());
-        let mut routed_clients = BTreeMap::new();
-        for (host, report) in reports {
-            routed_clients.insert(host, &report.routed_clients);
+        let reports: Vec<_> = reports.collect();
+        let mut merged = Self::default();
+        let mut backends = BTreeMap::new();
+        for &(host, report) in &reports {
             merged.faulty_nodes.extend(report.fault.clone().map(|fault| (host.to_owned(), fault)));
             merged.has_working_peer |= report.forwards && host != inputs.host();
+
             for ((port, address), evidence) in &report.verdicts {
-                let backend =
-                    backends.entry(*port).or_insert_with(|| inputs.backends(*port)).get(address);
-                let Some(&backend) = backend.filter(|it| inputs.prober(*port, it) == host) else {
-                    continue;
-                };
-                if let Some(fault) =
-                    evidence.blocking_fault().filter(|_| report.alarms.contains(port))
+                let of_port = backends.entry(*port).or_insert_with(|| inputs.backends(*port));
+                if let Some(backend) = of_port.get(address)
+                    && inputs.prober(*port, backend) == host
                 {
-                    *merged.alarms.entry(*port).or_default() |= fault.needs_trace();
+                    let judgement = Judgement::new(*backend, host, evidence.clone());
+                    merged.add(*port, judgement, report.alarms.contains(port));
                 }
-                let judgement = Judgement::new(backend, host, evidence.clone());
-                merged.ports.entry(*port).or_default().insert(*address, judgement);
             }
         }
+
+        let unrouted = merged.add_unrouted_pods(inputs, &reports);
         for (port, judgements) in &mut merged.ports {
+            let count = backends.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
             let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
-            compare(judgements, may_exclude.then(|| backends[port].len() / 2));
+            compare(judgements, may_exclude.then_some(count / 2));
             if inputs.has_sticky_pods(*port) {
                 keep_sessions(judgements);
             }
 
-            if inputs.has_service_proxy
-                && !inputs.has_local_policy(*port)
-                && let Some(clients) = routed_clients.get(inputs.entry_host(*port))
-            {
-                reply_through_owner(judgements, &backends[port], clients);
+            for (address, judgement) in judgements.iter_mut() {
+                if unrouted.contains(&(*port, *address)) && judgement.effect != Effect::Excluded {
+                    judgement.evidence.verdict = Verdict::NeedsProxy(Fault::NoDefaultRoute);
+                }
             }
 
             let refusals = judgements
                 .values()
                 .filter(|judgement| judgement.evidence.verdict == Verdict::Fails(Fault::Refused));
-            if may_exclude && refusals.count() == backends[port].len() {
+            if may_exclude && refusals.count() == count {
                 merged.refusing.insert(*port);
             }
         }
         merged
+    }
+
+    fn add(&mut self, port: Port, judgement: Judgement, affects_clients: bool) {
+        if affects_clients && let Some(fault) = judgement.evidence.blocking_fault() {
+            *self.alarms.entry(port).or_default() |= fault.needs_trace();
+        }
+        self.ports.entry(port).or_default().insert(judgement.backend.address, judgement);
+    }
+
+    /// Adds and returns the Pods with a client to which only the owner has a route.
+    ///
+    /// The owner's service proxy serves such clients, but hides them. So the Pod is excluded if that is possible.
+    fn add_unrouted_pods(
+        &mut self,
+        inputs: &Inputs,
+        reports: &[(&str, &Report)],
+    ) -> BTreeSet<Target> {
+        let mut pods = BTreeSet::new();
+        for &(host, report) in reports {
+            for &(port, client) in &report.unrouted_clients {
+                let of_owner = reports.iter().find(|(name, _)| *name == inputs.entry_host(port));
+                if of_owner.is_none_or(|(_, report)| !report.routed_clients.contains(&client)) {
+                    continue;
+                }
+
+                for (address, backend) in inputs.backends(port) {
+                    let has_other_fault =
+                        self.verdict(port, address).and_then(Verdict::failure).is_some();
+                    if backend.node.as_deref() == Some(host) && !has_other_fault {
+                        let evidence = Verdict::Fails(Fault::NoDefaultRoute).into();
+                        self.add(port, Judgement::new(backend, host, evidence), true);
+                        pods.insert((port, address));
+                    }
+                }
+                self.has_returned_flows |= inputs.entry_host(port) == inputs.host();
+            }
+        }
+        pods
     }
 
     /// A backend that joins a refusing frontend has no verdict yet. The others must not return meanwhile.
@@ -169,15 +206,6 @@ impl Verdicts {
                 frontends.insert(port.key(), Arc::new(frontend));
             }
         }
-
-        for port in self.alarms.keys() {
-            if self
-                .of(*port)
-                .any(|(_, verdict)| *verdict == Verdict::NeedsProxy(Fault::NoDefaultRoute))
-            {
-                delegate_other_ports(inputs, *port, &mut frontends);
-            }
-        }
         frontends
     }
 
@@ -189,9 +217,7 @@ impl Verdicts {
     ) -> Option<Frontend> {
         let judgements = self.ports.get(&port)?.values();
         let delegated = judgements.clone().find_map(|it| match &it.evidence.verdict {
-            Verdict::NeedsProxy(fault)
-                if it.backend.route == Route::Local || it.evidence.unrouted_client.is_some() =>
-            {
+            Verdict::NeedsProxy(fault @ Fault::Firewall(_)) if it.backend.route == Route::Local => {
                 Some(
                     fault.describe(inputs.name(port), port, &it.backend, &it.host).summary().into(),
                 )
@@ -278,25 +304,4 @@ fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
     let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
     backends.insert(port.address(), proxy);
     Frontend { backends, pods: None, ..planned.clone() }
-}
-
-/// A missing route affects all ports of a Service, so their clients need not fail first.
-fn delegate_other_ports(inputs: &Inputs, port: Port, frontends: &mut Frontends) {
-    let delegated = frontends.get(&port.key()).and_then(|frontend| frontend.delegated.clone());
-    if delegated.is_none() {
-        return;
-    }
-
-    let vip = port.address().ip();
-    let on_address = inputs.frontends.starting_at(&(vip, 0, Protocol::Tcp));
-    for (key, planned) in on_address.take_while(|((address, ..), _)| *address == vip) {
-        if let Some(other) = Port::of(key)
-            && planned.delegated.is_none()
-            && inputs.name(other) == inputs.name(port)
-        {
-            let frontend =
-                Frontend { delegated: delegated.clone(), ..with_proxy(inputs, other, planned) };
-            frontends.insert(*key, Arc::new(frontend));
-        }
-    }
 }

@@ -11,7 +11,8 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use nix::sys::socket::{setsockopt, sockopt};
 use rtnetlink::packet_core::{
     DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_MULTIPART,
-    NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
@@ -202,6 +203,30 @@ pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<S
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&bytes, 0)?;
     Ok(socket)
+}
+
+/// Lists up to `limit` objects, for callers that are not async. `parse` gets each message without its header.
+pub(crate) fn dump_now<T>(
+    query: RouteNetlinkMessage,
+    limit: usize,
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> io::Result<Vec<T>> {
+    let socket = send_now(query, NLM_F_DUMP)?;
+    let mut found = Vec::new();
+    loop {
+        let (datagram, _) = socket.recv_from_full()?;
+        let mut rest = &datagram[..];
+        while !rest.is_empty() {
+            let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+            // A kernel without such objects answers with an error.
+            if matches!(message.message_type(), NLMSG_DONE | NLMSG_ERROR) || found.len() == limit {
+                return Ok(found);
+            }
+
+            found.extend(parse(message.payload()));
+            rest = rest.get(message.length().next_multiple_of(4) as usize..).unwrap_or_default();
+        }
+    }
 }
 
 fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {

@@ -2,11 +2,10 @@
 
 use std::io;
 
-use rtnetlink::packet_core::{NLM_F_DUMP, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
 
-use super::netlink::send_now;
+use super::netlink::dump_now;
 
 /// The prefix of our programs' names, which a BPF filter carries in `TCA_BPF_NAME`.
 const NAME: &[u8] = b"kube_vip_";
@@ -25,7 +24,7 @@ pub(crate) fn list(ifindex: u32, ingress: bool) -> io::Result<Vec<Filter>> {
     let mut query = TcMessage::with_index(ifindex.cast_signed());
     let minor = if ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
     query.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
-    dump(RouteNetlinkMessage::GetTrafficFilter(query), parse)
+    dump_now(RouteNetlinkMessage::GetTrafficFilter(query), usize::MAX, parse)
 }
 
 /// Whether an `ingress` qdisc has clsact's place. It runs the filters of both directions at ingress
@@ -38,25 +37,7 @@ pub(crate) fn has_ingress_qdisc(ifindex: u32) -> bool {
         (is_ours && kind.as_flattened().starts_with(b"ingress\0")).then_some(())
     };
     let query = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    dump(query, is_ingress).is_ok_and(|found| !found.is_empty())
-}
-
-fn dump<T>(query: RouteNetlinkMessage, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    let socket = send_now(query, NLM_F_DUMP)?;
-    let mut found = Vec::new();
-    loop {
-        let (datagram, _) = socket.recv_from_full()?;
-        let mut rest = &datagram[..];
-        while !rest.is_empty() {
-            let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
-            match message.message_type() {
-                // A kernel without traffic control answers with an error.
-                NLMSG_DONE | NLMSG_ERROR => return Ok(found),
-                _ => found.extend(parse(message.payload())),
-            }
-            rest = rest.get(message.length().next_multiple_of(4) as usize..).unwrap_or_default();
-        }
-    }
+    dump_now(query, 1, is_ingress).is_ok_and(|found| !found.is_empty())
 }
 
 /// Reads only `struct tcmsg` (include/uapi/linux/rtnetlink.h), so that unknown options cannot hide a filter.

@@ -18,5 +18,6 @@ pub(crate) mod preflight;
 pub mod probes;
 pub mod service_proxy;
 mod throttle;
+pub(crate) mod unrouted;
 
 pub use change::{Change, Source};

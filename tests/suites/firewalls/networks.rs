@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use lab::{Burst, Server, Services, eventually};
 use serde_json::json;
 
+use super::delivery::expect_open;
 use super::{
     COUNT, TIMEOUT, VIP4, VIP6, addresses, annotate, await_kube_proxy, expect_path, expect_served,
     owner_and_standby, serve,
@@ -30,25 +31,41 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
     client.shell(&format!("ip address add {REMOTE4} dev lo; ip address add {REMOTE6} dev lo"))?;
     cluster.lab.host(owner).shell(&routes)?;
 
-    // The first TCP clients are served when they repeat their SYN.
-    let burst = |vip, source| Burst::new((vip, 80), COUNT).source(source).at_once(COUNT);
-    cluster
-        .client
-        .connect(burst(VIP4, REMOTE4).timeout(Duration::from_secs(20)))?
-        .expect_all(COUNT)?;
-    cluster.client.send(burst(VIP4, REMOTE4))?.expect_all(COUNT)?;
+    // No SYN is repeated within this time.
+    let burst = |vip, source| {
+        Burst::new((vip, 80), COUNT).source(source).timeout(Duration::from_millis(900))
+    };
+    let remote_clients = [(VIP4, REMOTE4), (VIP6, REMOTE6)];
+    await_route_change();
 
-    eventually(TIMEOUT, "a fallback on other VIPs", || {
-        cluster.client.send(burst(VIP6, REMOTE6).timeout(Duration::from_secs(1)))?.expect_all(COUNT)
-    })?;
-    cluster.client.connect(burst(VIP6, REMOTE6))?.expect_all(COUNT)?;
-    expect_path(cluster, "proxy", "has no default route")?;
+    let mut connections = Vec::new();
+    for (vip, source) in remote_clients {
+        cluster.client.send(burst(vip, source))?.expect_all(COUNT)?;
+        let report = cluster.client.connect(burst(vip, source).hold())?;
+        report.expect_all(COUNT)?;
+        connections.extend(report.held.into_iter().map(|(_, connection)| connection));
+    }
+    expect_open(&mut connections)?;
+
+    // The Pod still sees the clients that it can answer.
+    cluster.expect_event("web", "ProxyFallback", "has no default route")?;
+    expect_served(cluster, VIP4)?;
+    expect_served(cluster, VIP6)?;
 
     cluster.lab.host(standby).shell(&routes)?;
-    expect_path(cluster, "fast", "")?;
-    let report = cluster.client.connect(Burst::new((VIP4, 80), COUNT).source(REMOTE4))?;
-    report.expect_all(COUNT)?;
-    report.expect_client(REMOTE4)
+    for (vip, source) in remote_clients {
+        eventually(TIMEOUT, "direct replies", || {
+            let report = cluster.client.connect(burst(vip, source))?;
+            report.expect_all(COUNT)?;
+            report.expect_client(source)
+        })?;
+    }
+    expect_open(&mut connections)
+}
+
+/// No report shows when an agent has read its routes, and a client would no longer be the first.
+fn await_route_change() {
+    sleep(Duration::from_secs(3));
 }
 
 /// Such a fabric moves an address to each port that sends from it.

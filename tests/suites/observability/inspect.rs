@@ -92,8 +92,9 @@ const BARE: [&str; 17] = [
 
 /// Maps that stay empty because this test uses no NAT, rate limits, source ranges, fragments or other optional
 /// features.
-const UNFILLED: [&str; 14] = [
+const UNFILLED: [&str; 15] = [
     "NO_RETRY",
+    "UNROUTED",
     "AFFINITIES",
     "DEVICES",
     "FRAGS",

@@ -242,8 +242,12 @@ async fn start_sources(
         peers::monitor(view, &sources);
     }
 
-    // Clients may already be arriving, as on a node where Go kube-vip has just exited.
     let has_programs = host.dataplane.unavailable.is_none();
+    if has_programs && sources.expects_services {
+        sources.watch_routes().await?;
+    }
+
+    // Clients may already be arriving, as on a node where Go kube-vip has just exited.
     let forwards_services = has_programs && sources.expects_services && !view.ports.is_empty();
     if host.is_inherited || forwards_services {
         sources.await_next_hops(&view.config).await;

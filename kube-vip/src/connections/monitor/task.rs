@@ -21,6 +21,7 @@ use crate::connections::path::Tracer;
 use crate::connections::refusals::Refusals;
 use crate::connections::report::{Evidence, Report, Target};
 use crate::connections::schedule::{Entry, Reason, Schedule};
+use crate::connections::unrouted::UnroutedClients;
 use crate::connections::{
     Backend, Fault, Inputs, Port, Route, Verdict, Verdicts, forwarding, listener, udp_requests,
 };
@@ -58,6 +59,7 @@ pub(super) struct Task {
     bulletin: Option<Bulletin>,
     schedule: Schedule,
     refusals: Refusals,
+    unrouted: UnroutedClients,
     /// The contents of `NO_RETRY`; `None` while they may be an earlier agent's.
     no_retry: Option<BTreeSet<TransportAddr>>,
     listeners: JoinSet<(Target, Result<(), Fault>)>,
@@ -93,6 +95,7 @@ impl Task {
             bulletin,
             schedule: Schedule::default(),
             refusals: Refusals::default(),
+            unrouted: UnroutedClients::default(),
             no_retry: None,
             listeners: JoinSet::new(),
             traces: JoinSet::new(),
@@ -117,6 +120,7 @@ impl Task {
                 () = sleep_until(beat::nearest(next_tick)) => {
                     ticks = (ticks + 1) % AUDIT_INTERVALS;
                     self.read_counters(ticks == 0);
+                    self.read_unrouted_clients(ticks == 0);
                     if ticks % 2 == 0 || self.is_idle() {
                         self.check_forwarding();
                     }
@@ -290,6 +294,7 @@ impl Task {
     fn is_quiet(&self) -> bool {
         self.schedule.entries().next().is_none()
             && self.reports.is_empty()
+            && self.unrouted.is_empty()
             && self.own_requests.is_empty()
             && self.fault.is_none()
             && !self.forwards
@@ -302,7 +307,6 @@ impl Task {
         let (requested, finished) = self.serve_requests(&inputs, now);
         self.schedule
             .set_traffic(|(port, it)| self.shared.counts().traffic(&port.backend_address(it)));
-        self.check_routes();
 
         let previous = Arc::clone(&self.shared.verdicts.borrow());
         self.schedule.end_alarms(|target| previous.has_effect(target), now);
@@ -314,6 +318,7 @@ impl Task {
             alarms: BTreeSet::from_iter(alarms.map(|(port, _)| port)).into_iter().collect(),
             fault: self.fault.clone(),
             forwards: self.forwards,
+            unrouted_clients: self.unrouted.list(),
             routed_clients: self.routed_clients(),
             requests: self.own_requests.iter().map(|(id, it)| (*id, it.ports.clone())).collect(),
             finished,
@@ -353,24 +358,31 @@ impl Task {
         self.start_probes(&inputs, now);
     }
 
-    fn check_routes(&mut self) {
-        let Some(counters) = &self.counters else { return };
-        let repaired = self.schedule.check_routes(
-            |backend| counters.waiting_clients(backend.address),
-            forwarding::has_route,
-            Instant::now(),
-        );
+    fn read_unrouted_clients(&mut self, is_audit: bool) {
+        let inputs = self.inputs();
+        let Some(counters) = self.counters.as_ref().filter(|_| inputs.has_service_proxy) else {
+            return;
+        };
 
-        for (port, backend) in repaired {
-            self.shared.counts().end_streak(&port.backend_address(backend));
+        let is_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
+        let clients = counters.take_unrouted_clients(|key| is_audit && is_gone(key));
+        let clients =
+            clients.inspect_err(|error| debug!(%error, "failed to read unrouted clients"));
+
+        let now = Instant::now();
+        for (key, client) in clients.unwrap_or_default() {
+            if let Some(port) = Port::of(&key) {
+                self.unrouted.add(port, client, now);
+            }
         }
+        self.unrouted
+            .prune(|port, client| is_gone(&port.key()) || forwarding::has_route(client), now);
     }
 
     /// See [`Report::routed_clients`].
     fn routed_clients(&self) -> Vec<IpAddr> {
-        let verdicts = self.reports.values().flat_map(|(report, _)| &report.verdicts);
-        let clients: BTreeSet<_> =
-            verdicts.filter_map(|(_, evidence)| evidence.unrouted_client).collect();
+        let unrouted = self.reports.values().flat_map(|(report, _)| &report.unrouted_clients);
+        let clients: BTreeSet<_> = unrouted.map(|(_, client)| *client).collect();
         clients.into_iter().filter(|client| forwarding::has_route(*client)).collect()
     }
 

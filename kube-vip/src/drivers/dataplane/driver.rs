@@ -355,6 +355,7 @@ impl Driver {
         if let Some(kernel) = &mut self.kernel {
             kernel.map_sync.set_open_flows(flows, view);
             kernel.map_sync.set_delivery_policy(&view.config.instance, DeliveryPolicy::of(view));
+            kernel.map_sync.set_unrouted_networks(view.unrouted_networks());
             kernel.map_sync.set_options(Options {
                 redirects_pods: view.redirects_pods(),
                 outlier_detection: view.config.outlier_detection,

@@ -250,6 +250,11 @@ impl Peers {
         }
     }
 
+    /// Reports stray connections although no table has changed.
+    pub(crate) fn report_strays(&self) {
+        self.shared.moved.notify_one();
+    }
+
     /// Whether the initial NAT flow sync from any of `owners` is pending. False after a timeout, since some peers
     /// never sync.
     pub fn awaits<'a>(&self, owners: impl Iterator<Item = &'a str>) -> bool {

@@ -1,4 +1,4 @@
-//! Reads `HANDSHAKES`, and writes `NO_RETRY`.
+//! Reads `HANDSHAKES` and `UNROUTED`, and writes `NO_RETRY`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -6,6 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use aya::Ebpf;
+use kube_vip_common::address::Address;
 use kube_vip_common::backend::{Backend, IN_USE};
 use kube_vip_common::frontend::FrontendKey;
 use kube_vip_common::handshake::Handshakes;
@@ -15,21 +16,20 @@ use super::maps::owned_fd;
 use super::object::LoadError;
 use super::records::ip_version::{V4, V6, Version};
 use super::records::servers::Servers;
-use super::sync::frontend_key;
+use super::sync::{frontend_key, frontend_port};
 use super::sys::{self, RawMap, SysError};
 use crate::config::{Protocol, TransportAddr};
 
 pub(super) const NAME: &str = "HANDSHAKES";
 pub(super) const WITHHELD: &str = "WITHHELD";
 pub(super) const NO_RETRY: &str = "NO_RETRY";
-
-/// Takes a flow's client and timestamp.
-type Visitor<'a> = &'a mut dyn FnMut(IpAddr, u32);
+pub(super) const UNROUTED: &str = "UNROUTED";
 
 pub(crate) struct HandshakeCounters {
     counters: RawMap,
     backends: OwnedFd,
     no_retry: RawMap,
+    unrouted: RawMap,
     flows: Arc<FlowTables>,
 }
 
@@ -37,7 +37,8 @@ impl HandshakeCounters {
     pub(super) fn new(programs: &Ebpf, flows: Arc<FlowTables>) -> Result<Self, LoadError> {
         let counters = RawMap::of(owned_fd(programs, NAME)?, NAME)?;
         let no_retry = RawMap::of(owned_fd(programs, NO_RETRY)?, NO_RETRY)?;
-        Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, no_retry, flows })
+        let unrouted = RawMap::of(owned_fd(programs, UNROUTED)?, UNROUTED)?;
+        Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, no_retry, unrouted, flows })
     }
 
     /// Replaces the frontends whose refusals reach the clients at once.
@@ -86,53 +87,57 @@ impl HandshakeCounters {
 
     /// The client of the newest connection that a local backend has accepted. Reads a whole flow table.
     pub(crate) fn last_client(&self, backend: SocketAddr) -> Option<IpAddr> {
-        let mut newest = None;
-        self.visit_clients(backend, true, &mut |client, time| {
-            newest = newest.max(Some((time, client)));
-        });
-        newest.map(|(_, client)| client)
-    }
-
-    /// Some clients of a local backend whose flows are not established. Reads a whole flow table.
-    pub(crate) fn waiting_clients(&self, backend: SocketAddr) -> BTreeSet<IpAddr> {
-        const MAX_CLIENTS: usize = 256;
-
-        let mut clients = BTreeSet::new();
-        self.visit_clients(backend, false, &mut |client, _| {
-            if clients.len() < MAX_CLIENTS {
-                clients.insert(client);
-            }
-        });
-        clients
-    }
-
-    fn visit_clients(&self, backend: SocketAddr, established: bool, visit: Visitor<'_>) {
         match backend {
-            SocketAddr::V4(_) => self.visit_clients_in::<V4>(backend, established, visit),
-            SocketAddr::V6(_) => self.visit_clients_in::<V6>(backend, established, visit),
+            SocketAddr::V4(_) => self.last_client_in::<V4>(backend),
+            SocketAddr::V6(_) => self.last_client_in::<V6>(backend),
         }
     }
 
-    fn visit_clients_in<V: Version>(
-        &self,
-        backend: SocketAddr,
-        established: bool,
-        visit: Visitor<'_>,
-    ) {
-        let table =
-            if established { self.flows.established::<V>() } else { self.flows.half_open::<V>() };
+    fn last_client_in<V: Version>(&self, backend: SocketAddr) -> Option<IpAddr> {
+        let table = self.flows.established::<V>();
         let servers = Servers::new(&self.backends);
+        let mut newest = None;
 
-        // Callers want only a sample, so a partial read will do.
+        // Any recent client will do, and so will a partial read.
         let _ = table.read_batches(|flows: &[V::Tuple], endpoints: &[V::Endpoint]| {
             for (flow, endpoint) in flows.iter().zip(endpoints) {
                 if let Some((server, time)) = servers.of::<V>(endpoint)
                     && server == backend
                 {
-                    visit(V::parts(flow).0.ip(), time);
+                    newest = newest.max(Some((time, V::parts(flow).0.ip())));
                 }
             }
         });
+        newest.map(|(_, client)| client)
+    }
+
+    /// The last client of each frontend that the programs have returned to the owner since the previous call.
+    ///
+    /// A frontend's entry stays until it `is_gone`, because it also leads open connections to the owner.
+    pub(crate) fn take_unrouted_clients(
+        &self,
+        is_gone: impl Fn(&TransportAddr) -> bool,
+    ) -> Result<Vec<(TransportAddr, IpAddr)>, SysError> {
+        let mut entries = Vec::new();
+        self.unrouted.read(|keys, values| {
+            let keys = keys.chunks(size_of::<FrontendKey>()).filter_map(sys::read::<FrontendKey>);
+            let clients = values.chunks(size_of::<Address>()).filter_map(sys::read::<Address>);
+            entries.extend(keys.zip(clients));
+            Ok(())
+        })?;
+
+        let map = self.unrouted.map().as_fd();
+        let mut clients = Vec::new();
+        for (key, client) in entries {
+            let port = frontend_port(&key);
+            if is_gone(&port) {
+                sys::remove(map, UNROUTED, &key)?;
+            } else if client != Address::default() {
+                sys::update(map, UNROUTED, &key, &Address::default())?;
+                clients.push((port, client.to_ip()));
+            }
+        }
+        Ok(clients)
     }
 }
 

@@ -134,6 +134,7 @@ const FIXED_MAPS: &[&str] = &[
     handshakes::NAME,
     handshakes::WITHHELD,
     handshakes::NO_RETRY,
+    handshakes::UNROUTED,
     "EVENTS",
     "EVENT_TIMES",
     "AFFINITIES",

@@ -285,6 +285,7 @@ impl Pins {
             handshakes::NAME,
             handshakes::WITHHELD,
             handshakes::NO_RETRY,
+            handshakes::UNROUTED,
             cache::NAME,
             cache::SEEDS,
         ];

@@ -7,13 +7,14 @@ use std::os::fd::AsFd as _;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_common::address::Address;
 use kube_vip_common::filter::{self, Bit, Filter};
-use kube_vip_common::frontend::Protocol;
+use kube_vip_common::frontend::{PROXY_CAN_SERVE, Protocol};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::vip::{
     ANYONE, CONFINED, EGRESS, GUARDED, HELD, OWN, PROXIED, ROUTED, SERVED, VIRTUAL, VIRTUAL_MAC,
     Vip,
 };
 
+use super::delta::Delta;
 use super::leases::NO_LEASE;
 use super::{MapSync, SyncError, flag_if, ignore_missing, map_error};
 use crate::config::TransportAddr;
@@ -145,6 +146,29 @@ impl MapSync {
         self.applied_vips = Some(inputs);
         let written = self.write_vips(maps, updates)?;
         Ok((written, unwanted))
+    }
+
+    /// Shows the egress program the service proxy's replies, which confirm the flows that a peer has returned.
+    pub(super) fn watch_proxy_replies(
+        &self,
+        maps: &mut Maps,
+        delta: &Delta,
+    ) -> Result<(), SyncError> {
+        let mut new_ports = Vec::new();
+        for (port, _) in &delta.changed {
+            let is_watched =
+                self.ports.get(port).is_some_and(|old| old.flags & PROXY_CAN_SERVE != 0);
+            if !is_watched && self.proxy_can_serve(port) {
+                new_ports.push(*port);
+            }
+        }
+        if new_ports.is_empty() {
+            return Ok(());
+        }
+
+        let mut backends = read_filter(maps, filter::BACKENDS)?;
+        set_port_bits(&mut backends, &new_ports);
+        write_filter(maps, filter::BACKENDS, &backends)
     }
 
     /// Returns the number of written entries.
@@ -279,6 +303,8 @@ impl MapSync {
 
         let mut backends = Box::new(Filter::EMPTY);
         set_port_bits(&mut backends, &self.served);
+        let proxied = self.ports.iter().filter(|(_, entry)| entry.flags & PROXY_CAN_SERVE != 0);
+        set_port_bits(&mut backends, proxied.map(|(port, _)| port));
         write_filter(maps, filter::BACKENDS, &backends)
     }
 }

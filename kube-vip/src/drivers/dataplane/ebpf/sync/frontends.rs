@@ -8,7 +8,8 @@ use std::thread::{self, ScopedJoinHandle, available_parallelism};
 
 use kube_vip_common::frontend::{
     AWAITS_BACKEND, Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HAS_SPARE_BACKEND,
-    HOST_ADDRESS, PROXY_SERVES_PODS, Protocol, RESTRICTED, SILENT, THROUGH_NETFILTER,
+    HOST_ADDRESS, PROXY_CAN_SERVE, PROXY_SERVES_PODS, Protocol, RESTRICTED, SILENT,
+    THROUGH_NETFILTER,
 };
 use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
@@ -18,7 +19,7 @@ use super::absent_nodes::AbsentNodes;
 use super::delta::Delta;
 use super::inherited_flows::{UsedSlots, used_slots};
 use super::{MapSync, SyncError, flag_if, ignore_missing, map_error};
-use crate::config::TransportAddr;
+use crate::config::{NatSource, TransportAddr};
 use crate::drivers::dataplane::ebpf::history::{PreviousTable, Words};
 use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::drivers::dataplane::ebpf::sys::{self, Length};
@@ -527,6 +528,7 @@ impl MapSync {
             | flag_if(FROM_NODE, frontend.from_node)
             | flag_if(RESTRICTED, frontend.sources.is_some())
             | flag_if(PROXY_SERVES_PODS, leaves_pods)
+            | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
             | flag_if(SILENT, frontend.silent);
 
@@ -537,6 +539,12 @@ impl MapSync {
             flags,
             interval: frontend.rate_limit.map_or(0, rate::interval),
         }
+    }
+
+    /// Whether the port belongs to a Service with policy Cluster.
+    pub(super) fn proxy_can_serve(&self, port: &TransportAddr) -> bool {
+        let service_port = self.removed_ports.service_port(port);
+        service_port.is_some_and(|balancer| balancer.nat_source != NatSource::Nobody)
     }
 
     /// The outer map keeps the old table until the id is reused, because each removal waits for an RCU grace period.
@@ -587,7 +595,7 @@ pub(crate) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
     FrontendKey { address: (*address).into(), port: *port, protocol: *protocol as u16, pad: 0 }
 }
 
-pub(super) fn port(key: &FrontendKey) -> TransportAddr {
+pub(crate) fn port(key: &FrontendKey) -> TransportAddr {
     (key.address.to_ip(), key.port, protocol_of(key.protocol))
 }
 

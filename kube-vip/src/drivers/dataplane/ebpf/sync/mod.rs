@@ -41,9 +41,9 @@ use kube_vip_common::frontend::{Frontend, Protocol};
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, THIS_NODE};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, ALL_CLIENTS, EXCLUDES_BACKENDS, HAS_UNATTENDED_PEER, LIMITS_ERRORS, LOG,
-    PARTITIONED, REDIRECT_WITHOUT_AGENT, REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, SKIP_UDP_SOCKETS,
-    Settings, TRANSLATES, USES_NETFILTER,
+    ADDRESSES_EXPIRE, ALL_CLIENTS, EXCLUDES_BACKENDS, HAS_UNATTENDED_PEER, LACKS_ROUTES,
+    LIMITS_ERRORS, LOG, PARTITIONED, REDIRECT_WITHOUT_AGENT, REPLICATES, ROUTED_VIPS,
+    ROUTES_EXPIRE, SKIP_UDP_SOCKETS, Settings, TRANSLATES, USES_NETFILTER,
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::Vip;
@@ -59,7 +59,7 @@ use self::deliveries::Deliveries;
 use self::delta::Delta;
 use self::drains::Drains;
 use self::far_nodes::FarNodes;
-pub(super) use self::frontends::key as frontend_key;
+pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
 use self::inherited_hops::InheritedHops;
 use self::removed_ports::RemovedPorts;
 use self::replaced::Replaced;
@@ -132,6 +132,7 @@ pub struct MapSync {
     is_synced: bool,
     /// The contents of `SOURCE_RANGES`.
     sources: BTreeSet<source_ranges::Range>,
+    unrouted: source_ranges::Unrouted,
     frontend_cache: FrontendCache,
     specs: BTreeMap<u32, Arc<TableSpec>>,
     /// Hosts that histories in the tables may name.
@@ -245,6 +246,7 @@ impl MapSync {
             partial: BTreeSet::new(),
             is_synced: false,
             sources: BTreeSet::new(),
+            unrouted: source_ranges::Unrouted::default(),
             frontend_cache: FrontendCache::default(),
             specs: BTreeMap::new(),
             remembered: BTreeSet::new(),
@@ -434,6 +436,7 @@ impl MapSync {
         self.assign_lease_indices(addresses, desired)?;
         let served = local.into_iter().chain(closed_ports(desired, closed));
         let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
+        self.watch_proxy_replies(maps, &delta)?;
 
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
         if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
@@ -480,7 +483,7 @@ impl MapSync {
         let touched = self.update_ref_counts(specs, &delta.gone, was_synced);
         self.mark_down(maps, &touched)?;
 
-        let ranges_change = !was_synced || delta.restricted;
+        let ranges_change = !was_synced || delta.restricted || self.unrouted.has_changed;
         let sources = if ranges_change { Some(self.add_sources(maps, desired)?) } else { None };
         let frontends = self.switch_frontends(maps, delta)?;
         self.remove_affinities(maps, clients)?;
@@ -520,6 +523,7 @@ impl MapSync {
             | flag_if(ROUTED_VIPS, desired.vips.values().any(|vip| vip.routed))
             | flag_if(ROUTES_EXPIRE, desired.routes_expire)
             | flag_if(USES_NETFILTER, self.deliveries.is_possible())
+            | flag_if(LACKS_ROUTES, !self.unrouted.networks.is_empty())
             | flag_if(PARTITIONED, desired.cut_off)
             | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude)
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use aya::maps::lpm_trie::Key;
 use ipnet::IpNet;
 use kube_vip_common::address::Address;
-use kube_vip_common::source::{Source, bits};
+use kube_vip_common::source::{Source, bits, unrouted_id};
 
 use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::drivers::dataplane::ebpf::maps::Maps;
@@ -16,7 +16,21 @@ pub(super) type Range = (u32, Source);
 
 const NAME: &str = "SOURCE_RANGES";
 
+/// The networks to which this host has no route. They share the map with the frontends' ranges.
+#[derive(Default)]
+pub(super) struct Unrouted {
+    pub(super) networks: Vec<IpNet>,
+    pub(super) has_changed: bool,
+}
+
 impl MapSync {
+    /// Takes effect with the next [`apply`](Self::apply).
+    pub(crate) fn set_unrouted_networks(&mut self, networks: &[IpNet]) {
+        if self.unrouted.networks != networks {
+            self.unrouted = Unrouted { networks: networks.to_vec(), has_changed: true };
+        }
+    }
+
     /// Adds the missing ranges, and returns all desired ones.
     pub(super) fn add_sources(
         &mut self,
@@ -29,6 +43,11 @@ impl MapSync {
             let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
             wanted.extend(sources.iter().map(|range| element(id, range)));
         }
+
+        for network in &self.unrouted.networks {
+            wanted.insert(element(unrouted_id(network.addr().is_ipv4()), network));
+        }
+        self.unrouted.has_changed = false;
 
         let new: Vec<Range> = wanted.difference(&self.sources).copied().collect();
         for range in new {

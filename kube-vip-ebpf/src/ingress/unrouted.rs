@@ -1,0 +1,198 @@
+//! Serves the clients to which a backend's host has no route.
+//!
+//! That host returns their packets to the owner, which leaves them to its service proxy. The proxy hides the client,
+//! so the replies come back through the owner. The numbers are positions in the TTL mark:
+//!
+//! ```text
+//! client ─> owner ── 0 ──> host without a route ── 1 ──> owner ─> service proxy
+//! ```
+//!
+//! Each step raises the position, so a packet cannot circle.
+
+use kube_vip_common::address::Address;
+use kube_vip_common::backend::NO_BACKEND;
+use kube_vip_common::frontend::{FrontendKey, PROXY_CAN_SERVE};
+use kube_vip_common::mark::{DELIVERED_TTL, LAST};
+use kube_vip_common::node::THIS_NODE;
+use kube_vip_common::source;
+use kube_vip_common::stats::Reason;
+use network_types::eth::EthHdr;
+
+use super::second_chance::{self, NO_NODE, is_owner, send, send_back, stray_node};
+use super::verdict::{KIND, OPEN};
+use super::{Action, Chosen, Verdict, is_for_other_host, locate, netfilter, source_ranges, visit};
+use crate::family::{Family, Ports};
+use crate::frame::{Key as _, numbers, octets};
+use crate::hook::Hook;
+use crate::maps::{self, UNROUTED};
+use crate::packet::Packet;
+use crate::{budget, count};
+
+stage!(steer[unrouted4, unrouted6, tc_unrouted4, tc_unrouted6] = raw(stage));
+stage!(proxy[proxy4, proxy6, tc_proxy4, tc_proxy6] = chosen(leave_to_proxy));
+
+/// The position at which the owner gets a packet back.
+pub(super) const RETURNED: u8 = 1;
+
+/// `word` is the verdict on the first packet of a flow, or on a segment of an unknown connection. It usually stands.
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+    let chosen = Chosen::unpack(word);
+    if !chosen.from_agent() || !maps::has_service_proxy() {
+        return word;
+    }
+    handle::<F>(packet, chosen, word & KIND == OPEN).map_or(word, Verdict::pack)
+}
+
+#[inline(always)]
+fn handle<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    chosen: Chosen,
+    is_new: bool,
+) -> Option<Verdict> {
+    let ctx = packet.context();
+    let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
+    let ports = transport.ports;
+
+    let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
+    if proxy_can_serve(high, low, rest) == 0 || is_for_other_host(ctx, ethernet) {
+        return None;
+    }
+
+    let sender = visit::sender(ethernet);
+    let position = if chosen.slot.node() == THIS_NODE {
+        return_position::<F>(ip, ports, chosen, is_new)?
+    } else if !is_new || !is_returned(ethernet, chosen) {
+        return None;
+    } else if lacks_route::<F>(ip) {
+        // No proxy can help. The backend's host then counts the client's failure, and reports it.
+        LAST
+    } else {
+        return Some(Verdict::proxy(chosen));
+    };
+
+    let verdict = send_back::<F>(ctx, ethernet, ip, sender, position)?;
+    count::reason(Reason::SecondChance);
+    Some(verdict)
+}
+
+/// The position at which the backend's host returns a packet; `None` if it keeps it.
+#[inline(always)]
+fn return_position<F: Family>(
+    ip: &F::Header,
+    ports: Ports,
+    chosen: Chosen,
+    is_new: bool,
+) -> Option<u8> {
+    // A peer without programs would route the packet to the owner again.
+    if is_owner::<F>(ip) {
+        return None;
+    }
+
+    let position = chosen.position?;
+    if position != 0 {
+        // The owner does not know the connection either, and only it can reset the client.
+        let needs_reset = !is_new && position == second_chance::RETURNED && lacks_route::<F>(ip);
+        return needs_reset.then_some(LAST);
+    }
+    if !is_new && stray_node::<F>(ip, ports) != NO_NODE {
+        return None;
+    }
+
+    let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
+    if !lacks_route::<F>(ip) {
+        // The connection may have begun before this host got its route.
+        let may_be_proxied = !is_new && has_returned_flows(high, low, rest) != 0;
+        return may_be_proxied.then_some(RETURNED);
+    }
+
+    let [client_high, client_low] = numbers(&F::address(F::source(ip)).octets);
+    core::hint::black_box(note_unrouted(high, low, rest, client_high, client_low));
+    Some(RETURNED)
+}
+
+/// Whether the packet comes back from the host of its slot.
+#[inline(always)]
+fn is_returned(ethernet: &EthHdr, chosen: Chosen) -> bool {
+    let sender_rank = visit::rank(visit::sender(ethernet));
+    chosen.position == Some(RETURNED)
+        && maps::node(chosen.slot).is_some_and(|node| node.rank == sender_rank)
+}
+
+/// Records a returned flow as one of the service proxy, and passes its first packet. `None` drops it.
+#[inline(always)]
+fn leave_to_proxy<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    chosen: Chosen,
+) -> Option<Verdict> {
+    let ctx = packet.context();
+    let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
+    let ports = transport.ports;
+
+    // The session may have begun on the slot's previous host.
+    if transport.is_udp() && chosen.slot.has_history() {
+        let reporter = stray_node::<F>(ip, ports);
+        if visit::can_visit::<F>(ip, reporter, visit::rank(visit::sender(ethernet))) {
+            count::reason(Reason::StrayLed);
+            return send::<F>(ctx, ethernet, ip, reporter, LAST);
+        }
+    }
+
+    if let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, ports) {
+        return Some(refusal);
+    }
+    if !budget::spend(F::FLOW_GROUP) {
+        count::reason(Reason::FlowTableGrowing);
+        return None;
+    }
+
+    F::set_ttl(ctx, ip, DELIVERED_TTL);
+    let flow = F::tuple(F::source(ip), F::destination(ip), ports);
+    let mut unchanged = F::endpoint(F::destination(ip), ports.destination, NO_BACKEND);
+    if netfilter::begin::<F>(&flow, &mut unchanged).is_none() {
+        count::reason(Reason::FlowTableFull);
+        return None;
+    }
+    Some(Verdict::done(Action::Pass))
+}
+
+#[inline(always)]
+fn lacks_route<F: Family>(ip: &F::Header) -> bool {
+    let [high, low] = numbers(&F::address(F::source(ip)).octets);
+    is_unrouted(source::unrouted_id(F::IS_V4), high, low) != 0
+}
+
+// Global functions, which the verifier checks only once.
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_can_serve(high: u64, low: u64, rest: u64) -> u32 {
+    maps::frontend([high, low, rest]).map_or(0, |frontend| frontend.flags & PROXY_CAN_SERVE)
+}
+
+/// `bpf_fib_lookup` would need no list, but is only for GPL programs.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_unrouted(id: u32, high: u64, low: u64) -> u32 {
+    u32::from(maps::lacks_routes() && maps::may_use(id, [high, low], source::bits(false, 128)))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn has_returned_flows(high: u64, low: u64, rest: u64) -> u32 {
+    UNROUTED.get_ptr(FrontendKey::from_words([high, low, rest])).is_some().into()
+}
+
+/// Returns 0 if the map is full.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn note_unrouted(
+    high: u64,
+    low: u64,
+    rest: u64,
+    client_high: u64,
+    client_low: u64,
+) -> u32 {
+    let client = Address { octets: octets([client_high, client_low]) };
+    UNROUTED.insert(FrontendKey::from_words([high, low, rest]), client, 0).is_ok().into()
+}

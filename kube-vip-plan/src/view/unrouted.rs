@@ -1,0 +1,35 @@
+//! The networks to which this host has no route. They are stored like the observations in `transient`.
+
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::View;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct UnroutedNetworks(Arc<[IpNet]>);
+
+impl View {
+    #[doc(hidden)]
+    pub fn unrouted_networks(&self) -> &[IpNet] {
+        match self.config.features.data.get() {
+            Some(UnroutedNetworks(networks)) => networks,
+            None => &[],
+        }
+    }
+
+    /// They matter only beside a service proxy, and in the IP versions that are served.
+    #[doc(hidden)]
+    pub fn set_unrouted_networks(&mut self, all: &[IpNet]) {
+        let mut networks = Vec::new();
+        for network in all {
+            if self.has_service_proxy && (network.addr().is_ipv4() || self.config.limits.ipv6) {
+                networks.push(*network);
+            }
+        }
+
+        if networks != self.unrouted_networks() {
+            self.set_observation(UnroutedNetworks(networks.into()));
+        }
+    }
+}

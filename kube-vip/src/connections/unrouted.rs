@@ -1,0 +1,39 @@
+//! Remembers the clients that the programs have returned to the owner, because this host has no route to them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Port;
+
+/// An excluded Pod gets no client that would show whether the route is still needed.
+const LIFETIME: Duration = Duration::from_mins(10);
+
+/// More would crowd the verdicts out of a report.
+const MAX_PORTS: usize = 128;
+
+#[derive(Default)]
+pub(super) struct UnroutedClients(BTreeMap<Port, (IpAddr, Instant)>);
+
+impl UnroutedClients {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn add(&mut self, port: Port, client: IpAddr, now: Instant) {
+        if self.0.len() < MAX_PORTS || self.0.contains_key(&port) {
+            self.0.insert(port, (client, now + LIFETIME));
+        }
+    }
+
+    /// Forgets old clients, and those for which `is_resolved` holds.
+    pub(super) fn prune(&mut self, is_resolved: impl Fn(Port, IpAddr) -> bool, now: Instant) {
+        self.0.retain(|port, (client, expires)| now < *expires && !is_resolved(*port, *client));
+    }
+
+    pub(super) fn list(&self) -> Vec<(Port, IpAddr)> {
+        self.0.iter().map(|(port, (client, _))| (*port, *client)).collect()
+    }
+}

@@ -1,0 +1,174 @@
+//! Finds the networks to which this host has no route, so that its Pods cannot answer their clients.
+//!
+//! When in doubt, a network counts as routed: a route in any table will do, since a policy rule may select it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_core::{NetlinkDeserializable as _, NetlinkHeader};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType,
+};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::throttle;
+use crate::linux::netlink::{Events, NetlinkError, dump_now};
+
+/// IPv4 routes vanish with their link or address, without an event of their own.
+const GROUPS: [MulticastGroup; 4] = [
+    MulticastGroup::Link,
+    MulticastGroup::Ipv4Ifaddr,
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv6Route,
+];
+
+/// Any event causes a dump, so losing some does no harm.
+const EVENT_BUFFER: usize = 4096;
+
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The limit for the routes of an IP version, and for the gaps between them. Beyond it, the host is a router.
+const MAX_NETWORKS: usize = 8192;
+
+#[derive(Clone, Copy)]
+struct Route {
+    destination: IpNet,
+    is_usable: bool,
+}
+
+/// Returns after the first reading, and follows the routes until all receivers are dropped.
+pub(crate) async fn follow() -> Result<watch::Receiver<Vec<IpNet>>, NetlinkError> {
+    let mut events = Events::open(&GROUPS, EVENT_BUFFER)?;
+    let (sender, receiver) = watch::channel(Vec::new());
+    let mut pause = publish(&sender).await;
+
+    tokio::spawn(async move {
+        while !sender.is_closed() {
+            sleep(pause).await;
+            drop(timeout(RESYNC_INTERVAL, events.next()).await);
+            while events.try_next().is_some() {}
+
+            pause = publish(&sender).await;
+        }
+    });
+    Ok(receiver)
+}
+
+/// Returns the pause before the next reading.
+async fn publish(sender: &watch::Sender<Vec<IpNet>>) -> Duration {
+    let started = Instant::now();
+    let networks = spawn_blocking(read).await.unwrap_or_default();
+    if *sender.borrow() != networks {
+        sender.send_replace(networks);
+    }
+    MIN_PAUSE.max(throttle::pause_after(started.elapsed(), MAX_NETWORKS))
+}
+
+/// Blocks.
+fn read() -> Vec<IpNet> {
+    let mut networks = Vec::new();
+    for (family, any) in [
+        (AddressFamily::Inet, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        (AddressFamily::Inet6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
+    ] {
+        let mut query = RouteMessage::default();
+        query.header.address_family = family;
+        let query = RouteNetlinkMessage::GetRoute(query);
+
+        match dump_now(query, MAX_NETWORKS, |payload| parse(payload, any)) {
+            Ok(routes) => networks.extend(gaps(IpNet::new_assert(any, 0), &routes)),
+            Err(error) => debug!(%error, "failed to list the routes"),
+        }
+    }
+    networks
+}
+
+/// `any` is the unspecified address of the route's IP version.
+fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
+    let mut header = NetlinkHeader::default();
+    header.message_type = libc::RTM_NEWROUTE;
+    let Ok(RouteNetlinkMessage::NewRoute(route)) =
+        RouteNetlinkMessage::deserialize(&header, payload)
+    else {
+        return Some(Route { destination: IpNet::new_assert(any, 0), is_usable: true });
+    };
+
+    // Network plugins use blackhole routes for their own ranges, and fail2ban for its bans.
+    let is_usable = match route.header.kind {
+        RouteType::Unicast => true,
+        RouteType::Unreachable if route.header.table == RouteHeader::RT_TABLE_MAIN => false,
+        _ => return None,
+    };
+
+    let mut address = any;
+    for attribute in route.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(ip)) => address = ip.into(),
+            RouteAttribute::Destination(RouteAddress::Inet6(ip)) => address = ip.into(),
+            _ => {}
+        }
+    }
+    let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
+    Some(Route { destination, is_usable })
+}
+
+/// The parts of `all` whose most specific route is missing or unusable.
+fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
+    let mut gaps = Vec::new();
+    if (1..MAX_NETWORKS).contains(&routes.len()) {
+        add_gaps(all, routes, false, &mut gaps);
+    }
+    gaps
+}
+
+/// `is_routed` is what less specific routes say about the network.
+fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Vec<IpNet>) {
+    let inside = routes.iter().filter(|route| network.contains(&route.destination));
+    let (own, smaller): (Vec<Route>, Vec<Route>) =
+        inside.partition(|route| route.destination.prefix_len() == network.prefix_len());
+    if !own.is_empty() {
+        is_routed = own.iter().any(|route| route.is_usable);
+    }
+
+    if smaller.iter().any(|route| route.is_usable != is_routed) {
+        for half in network.subnets(network.prefix_len() + 1).into_iter().flatten() {
+            add_gaps(half, &smaller, is_routed, gaps);
+        }
+    } else if !is_routed && gaps.len() < MAX_NETWORKS {
+        gaps.push(network);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A leading `!` marks an unreachable route.
+    fn gaps_between(texts: &[&str]) -> Vec<String> {
+        let mut routes = Vec::new();
+        for text in texts {
+            let destination = text.trim_start_matches('!').parse().unwrap();
+            routes.push(Route { destination, is_usable: !text.starts_with('!') });
+        }
+        gaps(IpNet::default(), &routes).iter().map(IpNet::to_string).collect()
+    }
+
+    #[test]
+    fn a_default_route_leaves_no_gap() {
+        assert!(gaps_between(&["10.0.0.0/24", "0.0.0.0/0", "!0.0.0.0/0"]).is_empty());
+        assert!(gaps_between(&["0.0.0.0/1", "128.0.0.0/1"]).is_empty());
+    }
+
+    #[test]
+    fn the_most_specific_route_decides() {
+        assert_eq!(gaps_between(&["64.0.0.0/2"]), ["0.0.0.0/2", "128.0.0.0/1"]);
+        assert_eq!(gaps_between(&["0.0.0.0/0", "!10.0.0.0/31", "10.0.0.1/32"]), ["10.0.0.0/32"]);
+    }
+}
