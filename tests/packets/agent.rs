@@ -257,7 +257,7 @@ fn peers_are_recognised_by_their_current_mac_address() {
 /// The segment as redirected to the closed port.
 fn refused(packet: &Packet) -> Vec<u8> {
     let v6 = packet.source.is_ipv6();
-    packet.clone().between(packet.source, host(v6)).ports(SOURCE, CLOSED).ttl(64).frame()
+    packet.clone().between(packet.source, host(v6)).ports(SOURCE, CLOSED).ttl(0).frame()
 }
 
 /// The kernel's RST as it leaves that port, and as it reaches the client.

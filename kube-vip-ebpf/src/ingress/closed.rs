@@ -2,10 +2,10 @@
 //!
 //! The frame has the peer's source MAC, so only the kernel's routing table knows the next hop to the client. The
 //! segment is delivered to a reserved closed port. The kernel sends the RST, and the egress program rewrites it like
-//! any reply.
+//! any reply. Behind a firewall, a rule of the agent recognises the segment by its TTL, and sends the RST instead.
 
 use kube_vip_common::backend::NO_BACKEND;
-use kube_vip_common::mark::DEFAULT_TTL;
+use kube_vip_common::mark::REFUSED_TTL;
 use kube_vip_common::node::THIS_NODE;
 use network_types::eth::EthHdr;
 
@@ -48,6 +48,6 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
 
     transport.set_destination(ctx, port, F::change(vip, here));
     F::set_destination(ctx, ip, here);
-    F::set_ttl(ctx, ip, DEFAULT_TTL);
+    F::set_ttl(ctx, ip, REFUSED_TTL);
     Some(Action::Pass)
 }

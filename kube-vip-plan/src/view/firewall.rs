@@ -16,6 +16,8 @@ use crate::config::TransportAddr;
 pub struct Firewall {
     pub rules: Vec<Rule>,
     pub has_kube_proxy: bool,
+    /// An input chain may drop packets to any of the host's ports.
+    pub drops_input: bool,
     /// Why the rules are incomplete.
     pub error: Option<String>,
 }
@@ -200,7 +202,21 @@ impl Rule {
     }
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct DropsInput(bool);
+
 impl View {
+    /// See [`Firewall::drops_input`]. It is known on plain hosts too.
+    pub fn drops_input(&self) -> bool {
+        self.config.features.data.get() == Some(&DropsInput(true))
+    }
+
+    pub fn set_drops_input(&mut self, drops_input: bool) {
+        if drops_input != self.drops_input() {
+            self.set_observation(DropsInput(drops_input));
+        }
+    }
+
     pub fn datapath(&self) -> Datapath {
         self.config.features.data.get().copied().unwrap_or_default()
     }

@@ -141,7 +141,8 @@ impl Sources {
             self.firewall_rules = firewall::follow_rules().await;
             self.firewall = firewall::follow_planned(balanced, self.planned_rules.subscribe());
         } else {
-            self.firewall = firewall::follow(balanced);
+            self.firewall_rules = firewall::follow_rules_once_needed(balanced.clone());
+            self.firewall = firewall::follow_planned(balanced, self.firewall_rules.clone());
         }
     }
 

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use kube_vip_common::stats::Reason;
 
-use super::balance::DEFAULT_TTL;
 use super::checksum::checksum;
 use super::host::{Endpoint, Host, THIS, Tuple};
 use super::packet::{
@@ -149,7 +148,7 @@ fn closed(host: &mut Host, frame: &Frame, ip: &Ip) -> Option<(Verdict, Frame)> {
     ip.change(|ip| {
         ip.destination = here;
         ip.set_port(at + 2, port);
-        ip.ttl = DEFAULT_TTL;
+        ip.ttl = 0;
     });
     Some((Verdict::Pass, Frame { rest: ip.bytes(), ..frame.clone() }))
 }

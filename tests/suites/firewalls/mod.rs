@@ -37,6 +37,7 @@ fn rules_keep_their_effect() -> Result<()> {
         ("an allow list with policy Local", rules::allow_list_with_policy_local),
         ("a chain like firewalld's", rules::chain_like_firewalld),
         ("Cilium's deny list", rules::deny_list_of_cilium),
+        ("a closed input chain", rules::closed_input_chain),
         ("a full queue", rules::full_queue),
         ("generated rulesets", |cluster| generated::compare(cluster, 0..6)),
     ])

@@ -4,9 +4,10 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Burst, Connection, Services, ask_by_datagram, eventually, who_has};
+use lab::{Burst, Connection, Server, Services, ask_by_datagram, eventually, who_has};
 use serde_json::json;
 
+use super::delivery::open;
 use super::{
     BANNED4, BANNED6, COUNT, TIMEOUT, VIP4, VIP6, annotate, expect_ban, expect_path, expect_served,
     on_all_nodes, serve,
@@ -142,6 +143,44 @@ pub(super) fn closed_forward_chain(cluster: &mut Services) -> Result<()> {
         on_all_nodes(cluster, &format!("iptables -D {rule}"))?;
     }
     result
+}
+
+/// The client's connections end at x1, so no node knows them, as after the reboot of their host.
+pub(super) fn closed_input_chain(cluster: &mut Services) -> Result<()> {
+    serve(cluster, &NODES)?;
+    let client = cluster.lab.host("c1").clone();
+    let stranger = cluster.lab.host("x1").clone();
+
+    let server = Server::on_port(&stranger, 80)?;
+    for vip in [VIP4, VIP6] {
+        stranger.shell(&format!("ip route add local {vip} dev lo"))?;
+        client.shell(&format!("ip route add {vip} via {}", stranger.address_like(vip)))?;
+    }
+    let connections = open(cluster);
+    for vip in [VIP4, VIP6] {
+        client.shell(&format!("ip route delete {vip}"))?;
+        stranger.shell(&format!("ip route delete local {vip} dev lo"))?;
+    }
+
+    let rules = format!(
+        "meta l4proto != tcp accept; ip saddr != {} accept; ip6 saddr != {} accept",
+        client.v4(),
+        client.v6()
+    );
+    let chain = nft("input", "type filter hook input priority 0; policy drop", &rules);
+    with_firewall(cluster, &chain, |_| {
+        // Unknown segments are dropped for a moment after a change of the table.
+        std::thread::sleep(Duration::from_secs(3));
+
+        for mut connection in connections? {
+            let error = connection.who().err().context("an unknown connection was served")?;
+            ensure!(format!("{error:#}").contains("reset"), "no reset: {error:#}");
+        }
+        Ok(())
+    })?;
+
+    drop(server);
+    Ok(())
 }
 
 /// As `ufw route allow from CLIENT to PODS` writes it. A Service with policy Cluster shares the Pods.

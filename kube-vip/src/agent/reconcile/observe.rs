@@ -126,6 +126,7 @@ impl Agent {
         view.health.clone_from(&self.sources.health.borrow());
         view.set_unreachable(&self.sources.checks.unreachable());
         view.has_service_proxy = *self.sources.has_service_proxy.borrow();
+        view.set_drops_input(self.sources.firewall_rules.borrow().drops_input);
         view.fenced = state.is_fenced();
         view.drained = should_withdraw_routes(state);
 

@@ -33,6 +33,7 @@ use super::fence::{Fence, FenceError};
 use super::fence_kind::FenceMechanism;
 use super::nftables::delivery::DeliveryTables;
 use super::nftables::driver::NftDataPlane;
+use super::nftables::resets::ResetRules;
 use super::nftables::{self, FenceHook, LocalClientRules};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::plan::delivery::DeliveryPolicy;
@@ -57,6 +58,8 @@ pub struct Driver {
     interfaces: Interfaces,
     sockets: Sockets,
     own_clients: LocalClientRules,
+    /// `None` until the host's firewall needs them.
+    resets: Option<ResetRules>,
     rules_refreshed: Option<Instant>,
 }
 
@@ -95,6 +98,7 @@ impl Driver {
             interfaces: Interfaces::default(),
             sockets: Sockets::default(),
             own_clients: LocalClientRules::of(""),
+            resets: None,
             rules_refreshed: None,
         }
     }
@@ -187,6 +191,9 @@ impl Driver {
     pub(crate) fn repair_deliveries(&mut self) {
         if let Some(kernel) = &mut self.kernel {
             kernel.map_sync.repair_deliveries();
+            if let Some(resets) = &mut self.resets {
+                resets.ensure(kernel.limits.ipv6);
+            }
         }
     }
 
@@ -361,6 +368,11 @@ impl Driver {
                 outlier_detection: view.config.outlier_detection,
                 has_peers,
             });
+
+            if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
+                self.resets = ResetRules::open(&view.config.instance);
+                self.repair_deliveries();
+            }
         }
     }
 

@@ -59,6 +59,8 @@ pub(crate) enum Hook<'n> {
     Input,
     /// Like [`Input`](Self::Input), after all usual chains.
     InputLast,
+    /// Like [`Input`](Self::Input), before all usual chains.
+    InputFirst,
     /// Leaving packets, after all usual filter chains.
     BeforeSourceNat,
     /// Arriving packets, after conntrack and before destination NAT.
@@ -421,6 +423,7 @@ impl Hook<'_> {
             Self::Egress(_) | Self::ArpOutput => (1, 0),
             Self::Ipv6Output => (3, 0),
             Self::Input => (1, 0),
+            Self::InputFirst => (1, -310),
             Self::InputLast => (1, 310),
             Self::BeforeSourceNat => (4, 90),
             Self::Prerouting => (0, -150),
@@ -463,6 +466,7 @@ impl Hook<'_> {
             | Self::ArpOutput
             | Self::Ipv6Output
             | Self::Input
+            | Self::InputFirst
             | Self::InputLast
             | Self::BeforeForward
             | Self::AfterForward

@@ -68,20 +68,27 @@ impl From<Arc<Firewall>> for Planned {
 
 /// Checks the ruleset after it or the frontends have changed, until the sender is gone. All frontends are taken to
 /// use the fast path.
-pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Report> {
-    let (reports, receiver) = watch::channel(Report::default());
+pub fn follow(balanced: watch::Receiver<Balanced>) -> watch::Receiver<Report> {
+    follow_planned(balanced.clone(), follow_rules_once_needed(balanced))
+}
+
+/// Like [`follow_rules`], but reads nothing before the first frontend.
+pub(crate) fn follow_rules_once_needed(
+    mut balanced: watch::Receiver<Balanced>,
+) -> watch::Receiver<Arc<Firewall>> {
+    let (rules, receiver) = watch::channel(Arc::default());
     tokio::spawn(async move {
         if balanced.wait_for(|balanced| !balanced.frontends.is_empty()).await.is_ok() {
-            keep_checking(balanced, follow_rules().await, reports).await;
+            ruleset::publish_rules(rules).await;
         }
     });
     receiver
 }
 
-/// Like [`follow`], where the plan chooses each frontend's delivery.
+/// Like [`follow`], for the given rules. They may come with the plan's choice of each frontend's delivery.
 pub(crate) fn follow_planned(
     balanced: watch::Receiver<Balanced>,
-    planned: watch::Receiver<Planned>,
+    planned: watch::Receiver<impl Clone + Into<Planned> + Send + Sync + 'static>,
 ) -> watch::Receiver<Report> {
     let (reports, receiver) = watch::channel(Report::default());
     tokio::spawn(keep_checking(balanced, planned, reports));

@@ -64,14 +64,19 @@ pub(crate) fn read() -> Result<Firewall> {
 
 /// Returns after the first reading, so that the first client already meets the rules.
 pub(crate) async fn follow_rules() -> watch::Receiver<Arc<Firewall>> {
+    let (output, receiver) = watch::channel(Arc::default());
+    publish_rules(output).await;
+    receiver
+}
+
+pub(super) async fn publish_rules(output: watch::Sender<Arc<Firewall>>) {
     let mut reader = Reader {
         filter: Filter::open().ok(),
-        output: watch::Sender::default(),
+        output,
         version: None,
         read_at: Instant::now(),
         shrunk_at: None,
     };
-    let receiver = reader.output.subscribe();
 
     let mut cost = reader.update().await;
     tokio::spawn(async move {
@@ -80,7 +85,6 @@ pub(crate) async fn follow_rules() -> watch::Receiver<Arc<Firewall>> {
             cost = reader.update().await;
         }
     });
-    receiver
 }
 
 struct Reader {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::tables::{Table, is_managed, is_read};
 use crate::linux::netfilter::ParsedRule;
-use crate::view::firewall::{Action, Firewall, Position, Rule, Shortcut, Stage};
+use crate::view::firewall::{Action, Firewall, Position, Rule, Shortcut, Sources, Stage};
 
 const PROXY_CHAIN: &str = "KUBE-FORWARD";
 
@@ -89,6 +89,8 @@ impl<'a> Walk<'a> {
         rule.position = position;
         rule.selector = parsed.selector.clone();
 
+        self.firewall.drops_input |= drops_input(&rule);
+
         let is_kept =
             if is_managed(table, chain) { is_host_policy(chain, &rule) } else { may_matter(&rule) };
 
@@ -103,6 +105,14 @@ impl<'a> Walk<'a> {
 /// Whether two rules differ at most in their handles, which change when a firewall is reloaded.
 pub(super) fn is_alike(one: &Rule, other: &Rule) -> bool {
     one.chain == other.chain && one.position == other.position && one.selector == other.selector
+}
+
+fn drops_input(rule: &Rule) -> bool {
+    let selector = &rule.selector;
+    rule.position.stage == Stage::Input
+        && selector.action == Action::Deny
+        && selector.sources != Sources::Listed
+        && !selector.names_port()
 }
 
 fn may_matter(rule: &Rule) -> bool {

@@ -47,6 +47,7 @@ pub(crate) struct Targets {
 
 pub(crate) struct DeliveryTables {
     name: String,
+    instance: String,
     /// Closing a socket after a change waits for the kernel to free the old rules.
     filter: Option<Filter>,
     ports: BTreeMap<TransportAddr, Targets>,
@@ -59,6 +60,7 @@ impl DeliveryTables {
     pub(crate) fn new(instance: &str) -> Self {
         Self {
             name: format!("{}.delivery", super::name(instance)),
+            instance: instance.to_owned(),
             filter: None,
             ports: BTreeMap::new(),
             written: Vec::new(),
@@ -110,12 +112,13 @@ impl DeliveryTables {
         self.error.is_none()
     }
 
-    /// Returns whether there were any tables.
+    /// Also removes the tables for [resets](super::resets). Returns whether there were any tables.
     pub(crate) fn remove(self) -> Result<bool, NetfilterError> {
         let Some(filter) = Filter::open_if_supported()? else { return Ok(false) };
 
         let mut has_found = false;
-        for table in tables(&self.name) {
+        let resets = super::resets::table_name(&self.instance);
+        for table in [tables(&self.name), tables(&resets)].concat() {
             if filter.has(table)? {
                 let mut batch = Batch::new();
                 batch.delete_table(table);

@@ -19,6 +19,7 @@ pub(super) mod draining;
 pub(super) mod driver;
 mod guard;
 mod local_clients;
+pub(super) mod resets;
 mod rules;
 mod tunnels;
 pub(super) mod untranslated;
