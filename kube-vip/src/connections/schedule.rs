@@ -21,6 +21,9 @@ const REFUSED_INTERVAL: Duration = Duration::from_millis(400);
 /// The first pause between traces, which change the ruleset.
 const TRACE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A firewall's drop must last this long. It may be reloading, or kube-proxy may lag behind a Service's change.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(1500);
+
 /// The pause between two probes grows up to this while their result stays the same.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -107,7 +110,18 @@ pub(super) struct Entry {
     has_answered: bool,
     listener: Probe<Result<(), Fault>>,
     path: Probe<Evidence>,
+    /// The last trace has met a firewall, and the next one decides.
+    awaits_confirmation: bool,
+    /// What the traces have assumed; `None` before the first.
+    delivery: Option<Delivery>,
     traffic: Option<Traffic>,
+}
+
+/// The settings that decide which rules a port's packets meet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Delivery {
+    uses_netfilter: bool,
+    has_local_policy: bool,
 }
 
 impl Entry {
@@ -132,9 +146,21 @@ impl Entry {
         self.evidence().map(|evidence| evidence.verdict)
     }
 
+    fn traced(&self) -> Option<&Verdict> {
+        self.path.result.as_ref().map(|evidence| &evidence.verdict)
+    }
+
+    /// Whether a new verdict would move a Pod's clients because of a firewall.
+    fn needs_confirmation(&self, verdict: &Verdict) -> bool {
+        self.backend.is_pod
+            && self.affects_clients
+            && matches!(verdict.failure(), Some(Fault::Firewall(_)))
+            && self.traced() != Some(verdict)
+    }
+
     fn meets_firewall(&self) -> bool {
         matches!(
-            self.path.result.as_ref().map(|evidence| &evidence.verdict),
+            self.traced(),
             Some(
                 Verdict::Fails(Fault::Firewall(_))
                     | Verdict::Restricted(Fault::Firewall(_))
@@ -217,6 +243,8 @@ impl Schedule {
             has_answered: true,
             listener: Probe::new(now),
             path: Probe::new(now),
+            awaits_confirmation: false,
+            delivery: None,
             traffic: None,
         });
         let (listener, path) = match reason {
@@ -317,6 +345,8 @@ impl Schedule {
     /// Repeats failed probes, and forgets what is no longer needed.
     pub(super) fn retry_and_prune(&mut self, inputs: &Inputs, now: Instant) {
         let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
+        self.forget_outdated_traces(inputs, &ports, now);
+
         let own = ports.into_iter().flat_map(|port| {
             inputs.own_backends(port).map(move |backend| ((port, backend.address), backend))
         });
@@ -339,6 +369,23 @@ impl Schedule {
         }
     }
 
+    fn forget_outdated_traces(&mut self, inputs: &Inputs, ports: &BTreeSet<Port>, now: Instant) {
+        let mut deliveries = BTreeMap::new();
+        for &port in ports {
+            let uses_netfilter = inputs.uses_netfilter(port);
+            let has_local_policy = inputs.has_local_policy(port);
+            deliveries.insert(port, Delivery { uses_netfilter, has_local_policy });
+        }
+
+        for ((port, _), entry) in &mut self.0 {
+            let current = deliveries[port];
+            if entry.delivery.replace(current).is_some_and(|old| old != current) {
+                entry.path = Probe::new(now);
+                entry.awaits_confirmation = false;
+            }
+        }
+    }
+
     /// Starts up to `limit` probes of listeners, first ones first. Each comes with whether it is expected to fail.
     pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
         let order = |entry: &Entry| match entry.listener.phase {
@@ -354,9 +401,11 @@ impl Schedule {
         self.due(order, limit).map(start).collect()
     }
 
-    pub(super) fn start_traces(&mut self, limit: usize) -> Vec<(Port, Backend)> {
+    pub(super) fn start_traces(&mut self, limit: usize, now: Instant) -> Vec<(Port, Backend)> {
         let order = |entry: &Entry| match entry.path.phase {
-            Phase::Due(since) if entry.may_trace() => Some((entry.path.result.is_some(), since)),
+            Phase::Due(since) if since <= now && entry.may_trace() => {
+                Some((entry.path.result.is_some(), since))
+            }
             _ => None,
         };
         let start = |(port, entry): (Port, &mut Entry)| {
@@ -398,11 +447,27 @@ impl Schedule {
     pub(super) fn finish_trace(
         &mut self,
         target: Target,
-        evidence: Evidence,
+        mut evidence: Evidence,
         now: Instant,
     ) -> bool {
         let entry = self.0.get_mut(&target).filter(|entry| entry.path.phase == Phase::Running);
         let Some(entry) = entry else { return false };
+
+        let is_confirmed = std::mem::take(&mut entry.awaits_confirmation);
+        if !is_confirmed && entry.needs_confirmation(&evidence.verdict) {
+            entry.awaits_confirmation = true;
+            entry.path.phase = Phase::Due(now + CONFIRMATION_DELAY);
+            entry.expires = entry.expires.max(now + CONFIRMATION_DELAY + LINGER);
+            return false;
+        }
+
+        // An allow list stays one while none of its clients is connected.
+        if let Verdict::Restricted(fault) = &evidence.verdict
+            && entry.traced() == Some(&Verdict::AllowList(fault.clone()))
+        {
+            evidence.verdict = Verdict::AllowList(fault.clone());
+        }
+
         let has_changed =
             entry.path.result.as_ref().is_some_and(|last| last.verdict != evidence.verdict);
         let has_recovered = has_changed && entry.fails();

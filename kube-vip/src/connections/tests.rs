@@ -7,6 +7,7 @@ use kube_vip_quorum::transport::MAX_APP_MESSAGE;
 use tokio::time::Instant;
 
 use super::counts::{Counts, Sign};
+use super::fault::Rule;
 use super::report::{Amount, Evidence, Report, Traffic};
 use super::schedule::{Reason, Schedule};
 use super::{Fault, Inputs, Port, Verdict, Verdicts};
@@ -284,4 +285,46 @@ fn a_refusing_frontend_is_released_when_outlier_detection_is_turned_off() {
     let released = Verdicts::merge(&inputs, HOSTS.into_iter().zip(&reports));
     assert_ne!(released, refusing);
     assert_eq!(released.clone().following(&inputs, &refusing), released);
+}
+
+/// The verdicts that a host reports after each of these traces of a Pod whose clients fail.
+fn reported_after(traces: &[Verdict]) -> Vec<Verdict> {
+    let mut pod = inputs().backends(port())[&address(0)];
+    pod.is_pod = true;
+    let target = (port(), pod.address);
+    let mut schedule = Schedule::default();
+    let mut now = Instant::now();
+
+    let mut reported = Vec::new();
+    for verdict in traces {
+        schedule.request_probes(port(), pod, Reason::Counts(Sign::Ignores), now);
+        schedule.start_listeners(1);
+        schedule.finish_listener(target, Ok(()), now);
+
+        assert_eq!(schedule.start_traces(1, now).len(), 1);
+        schedule.finish_trace(target, verdict.clone().into(), now);
+        reported.extend(schedule.get(port(), &pod).unwrap().verdict());
+        now += Duration::from_secs(3);
+    }
+    reported
+}
+
+fn firewall() -> Fault {
+    Fault::Firewall(Rule::legacy("FORWARD", true))
+}
+
+#[test]
+fn only_a_repeated_drop_by_a_firewall_changes_the_path() {
+    let dropped = || Verdict::NeedsProxy(firewall());
+    assert_eq!(
+        reported_after(&[dropped(), Verdict::Works, dropped(), dropped()]),
+        [Verdict::Listens, Verdict::Works, Verdict::Works, dropped()]
+    );
+}
+
+#[test]
+fn an_allow_list_is_remembered_while_only_denied_clients_connect() {
+    let allow_list = || Verdict::AllowList(firewall());
+    let reported = reported_after(&[allow_list(), Verdict::Restricted(firewall())]);
+    assert_eq!(reported, [allow_list(), allow_list()]);
 }

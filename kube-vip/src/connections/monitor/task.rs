@@ -457,7 +457,8 @@ impl Task {
             });
         }
         let is_free = self.traces.is_empty() && self.next_trace <= now;
-        let backends = self.schedule.start_traces(if is_free { MAX_TRACED_BACKENDS } else { 0 });
+        let backends =
+            self.schedule.start_traces(if is_free { MAX_TRACED_BACKENDS } else { 0 }, now);
         if backends.is_empty() {
             return;
         }

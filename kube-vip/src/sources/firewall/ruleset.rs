@@ -114,16 +114,15 @@ impl Reader {
 
         let old = Arc::clone(&self.output.borrow());
         firewall.has_kube_proxy |= old.has_kube_proxy;
-        if has_only_lost_rules(&old, &firewall)
+        if let Some(whole) = with_lost_rules(&old, &firewall)
             && self.shrunk_at.get_or_insert(self.read_at).elapsed() < RELOAD_TIME
         {
-            return cost;
+            firewall = whole;
+        } else {
+            self.shrunk_at = None;
+            self.version = firewall.error.is_none().then_some(version);
         }
 
-        self.shrunk_at = None;
-        if firewall.error.is_none() {
-            self.version = Some(version);
-        }
         if firewall != *old {
             self.output.send_replace(Arc::new(firewall));
         }
@@ -143,6 +142,23 @@ fn read_patiently() -> Firewall {
         }
     }
     unreadable
+}
+
+/// The rules to follow if `new` is only half loaded; `None` if it lacks nothing that matters.
+pub(super) fn with_lost_rules(old: &Firewall, new: &Firewall) -> Option<Firewall> {
+    if has_only_lost_rules(old, new) {
+        return Some(old.clone());
+    }
+
+    // A new rule counts at once. These cannot overrule it, and their return would cut off the fast path.
+    let mut whole = new.clone();
+    for rule in &old.rules {
+        let needs_netfilter = rule.closes_forwarding() || rule.selector.reads_nat_status;
+        if needs_netfilter && !new.rules.iter().any(|kept| is_alike(kept, rule)) {
+            whole.rules.push(rule.clone());
+        }
+    }
+    (whole.rules.len() > new.rules.len()).then_some(whole)
 }
 
 fn has_only_lost_rules(old: &Firewall, new: &Firewall) -> bool {
