@@ -66,6 +66,12 @@ impl Hysteresis {
         }
     }
 
+    /// A probe that counted as lost was answered after all, so the next success reopens the path.
+    pub(super) fn was_only_slow(&mut self) {
+        self.losses = 0;
+        self.hold = Duration::ZERO;
+    }
+
     /// The control probe was lost, so the losses so far may have nothing to do with this path.
     pub(super) fn inconclusive(&mut self) {
         self.losses = 0;

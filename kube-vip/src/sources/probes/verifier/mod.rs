@@ -23,6 +23,9 @@ const MAX_RETRY_FACTOR: u32 = 20;
 const TIMEOUT: Duration = ROUND;
 /// The wait for other answers after the control's: probes may take different receive queues.
 const REORDERING: Duration = Duration::from_millis(100);
+/// A virtual switch passes a new kind of packet through user space, which takes long under load. Answers to this
+/// many overdue probes still count.
+const MAX_OVERDUE: usize = 32;
 /// Losses that block a path which has never worked.
 const FIRST_LOSSES: u32 = 5;
 /// A tunnel gets longer, because the peer's agent has to admit it first.
@@ -57,6 +60,8 @@ pub(super) struct Verifier {
     /// Multiplies [`INTERVAL`].
     factor: u32,
     round: Vec<PathProbe>,
+    /// The latest probes that had no answer at the end of their round.
+    overdue: Vec<PathProbe>,
     /// The last control was answered. Until then, nothing is sent from a foreign address.
     responsive: bool,
     direct: Hysteresis,
@@ -76,6 +81,7 @@ impl Verifier {
             due: now,
             factor: 1,
             round: Vec::new(),
+            overdue: Vec::new(),
             responsive: false,
             direct: Hysteresis::default(),
             other_links: Hysteresis::default(),
@@ -151,6 +157,9 @@ impl Verifier {
             return &[];
         }
         let round = std::mem::take(&mut self.round);
+        self.overdue.extend(round.iter().filter(|probe| !probe.answered));
+        self.overdue.drain(..self.overdue.len().saturating_sub(MAX_OVERDUE));
+
         if !round.is_empty() && !self.evaluate(now, &round) {
             let paths = [&self.direct, &self.other_links, &self.tunnel, &self.replies];
             let is_blocked = paths.iter().any(|path| path.state() == PathState::Blocked);
@@ -230,16 +239,31 @@ impl Verifier {
         is_urgent || before != PathState::Blocked && self.direct.state() == PathState::Blocked
     }
 
-    /// Records an answer; false if it belongs to no probe of this round.
+    /// Records an answer; false if it belongs to no recent probe.
     pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
         let probe = self.round.iter_mut().find(|it| it.nonce == nonce && !it.answered);
-        let Some(probe) = probe else { return false };
+        let Some(probe) = probe else { return self.answered_late(nonce) };
         probe.answered = true;
         if probe.shape == Shape::Control {
             self.due = now + REORDERING;
         }
         if self.round.iter().all(|it| it.answered) {
             self.due = now;
+        }
+        true
+    }
+
+    fn answered_late(&mut self, nonce: u64) -> bool {
+        let Some(index) = self.overdue.iter().position(|probe| probe.nonce == nonce) else {
+            return false;
+        };
+
+        match self.overdue.remove(index).shape {
+            Shape::Control => {}
+            Shape::Direct => self.direct.was_only_slow(),
+            Shape::OtherLink => self.other_links.was_only_slow(),
+            Shape::Tunnel => self.tunnel.was_only_slow(),
+            Shape::Reply(_) | Shape::ServiceReply(_) => self.replies.was_only_slow(),
         }
         true
     }

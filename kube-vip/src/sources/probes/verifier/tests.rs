@@ -158,3 +158,23 @@ fn a_report_survives_a_restart_but_not_a_downgrade() {
     net.verifier.reported(net.now, None);
     assert_eq!(net.run(1, |_| false), [Blocked, Blocked]);
 }
+
+#[test]
+fn late_answers_block_no_path() {
+    let mut net = Simulation::new();
+    let mut in_flight = Vec::new();
+
+    for _ in 0..50 {
+        let now = net.verifier.due().unwrap();
+        for probe in net.verifier.poll(now).to_vec() {
+            let delay = if probe.shape == Shape::Control { Duration::ZERO } else { 3 * REORDERING };
+            in_flight.push((now + delay, probe.nonce));
+        }
+        for (_, nonce) in in_flight.extract_if(.., |(arrival, _)| *arrival <= now) {
+            net.verifier.answered(now, nonce);
+        }
+
+        let paths = net.verifier.paths();
+        assert!(![paths.direct, paths.from_vip].contains(&Blocked), "{paths:?}");
+    }
+}
