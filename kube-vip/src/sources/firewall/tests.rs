@@ -171,3 +171,18 @@ fn helpers_and_original_destinations_need_the_service_proxy() {
         });
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_half_loaded_ruleset_keeps_the_rules_that_need_netfilter() {
+    in_namespace(|| async {
+        let chain = "table inet site { chain forward { type filter hook forward priority 0";
+        nft(&format!("{chain}; ct status dnat accept; drop; }}; }}"));
+        let loaded = read().unwrap();
+
+        nft(&format!("flush ruleset; {chain}; ip saddr 10.0.0.7 drop; }}; }}"));
+        let followed = ruleset::with_lost_rules(&loaded, &read().unwrap()).unwrap();
+        assert!(followed.rules.iter().any(|rule| rule.selector.reads_nat_status));
+        assert!(followed.rules.iter().any(|rule| rule.selector.bans_clients()));
+    });
+}
