@@ -1,8 +1,8 @@
 //! Forwards a TCP segment to a peer after the NAT lookup missed. The lookup is needed for moved slots, whose
 //! connections may predate the peer's agent.
 
-use super::transport::{self, Transport};
-use super::{Chosen, Verdict, forward, pick};
+use super::transport::Transport;
+use super::{Chosen, Verdict, forward, locate, pick};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
 use crate::maps;
@@ -15,7 +15,7 @@ stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
-    let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
+    let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if !transport.opens && completes_local_handshake::<F>(ip, &transport) {
         return Some(Verdict::unestablished(chosen));
     }

@@ -19,6 +19,10 @@ const ONE_WAY_SECONDS: u32 = 2;
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
+    // Only datagrams get here. The test spares the verifier the other protocols.
+    if !transport.is_udp() {
+        return None;
+    }
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
 
     if let Some(endpoint) = local_session::<F>(&flow) {
