@@ -151,15 +151,16 @@ pub(super) fn closed_input_chain(cluster: &mut Services) -> Result<()> {
     let client = cluster.lab.host("c1").clone();
     let stranger = cluster.lab.host("x1").clone();
 
-    let server = Server::on_port(&stranger, 80)?;
+    stranger.sysctl(&[("net.ipv4.conf.all.arp_ignore", "1"), ("net.ipv4.conf.all.arp_announce", "2")])?;
     for vip in [VIP4, VIP6] {
-        stranger.shell(&format!("ip route add local {vip} dev lo"))?;
+        stranger.shell(&format!("ip address add {vip} dev lo"))?;
         client.shell(&format!("ip route add {vip} via {}", stranger.address_like(vip)))?;
     }
+    let server = Server::start(&stranger, &[(VIP4, 80).into(), (VIP6, 80).into()])?;
     let connections = open(cluster);
     for vip in [VIP4, VIP6] {
         client.shell(&format!("ip route delete {vip}"))?;
-        stranger.shell(&format!("ip route delete local {vip} dev lo"))?;
+        stranger.shell(&format!("ip address flush to {vip} dev lo"))?;
     }
 
     let rules = format!(
