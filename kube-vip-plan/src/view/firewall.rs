@@ -56,6 +56,8 @@ pub enum Stage {
     Forward,
     #[default]
     Other,
+    /// In a NAT chain of prerouting, ahead of kube-proxy's rules.
+    Nat,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

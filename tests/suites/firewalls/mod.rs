@@ -30,6 +30,7 @@ fn rules_keep_their_effect() -> Result<()> {
     let (cluster, _proxies) = start(&[])?;
     cluster.cases(&[
         ("bans before NAT", rules::bans_before_nat),
+        ("rules in NAT chains", rules::rules_in_nat_chains),
         ("a ban on new ports", rules::ban_on_new_ports),
         ("a ban on the owner only", rules::ban_on_the_owner),
         ("rules for the Pods", rules::rules_for_the_pods),

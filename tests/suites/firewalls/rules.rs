@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::delivery::open;
 use super::{
-    BANNED4, BANNED6, COUNT, TIMEOUT, VIP4, VIP6, annotate, expect_ban, expect_path, expect_served,
-    on_all_nodes, serve,
+    BANNED4, BANNED6, COUNT, TIMEOUT, VIP4, VIP6, annotate, await_kube_proxy, expect_ban,
+    expect_path, expect_served, on_all_nodes, serve,
 };
 
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -71,6 +71,32 @@ pub(super) fn bans_before_nat(cluster: &mut Services) -> Result<()> {
     }
 
     cluster.expect_event("web", "DatapathChanged", "because chain `inet site by-port`")?;
+    expect_path(cluster, "fast", "null")
+}
+
+/// fail2ban can send banned clients to another server instead of dropping them.
+pub(super) fn rules_in_nat_chains(cluster: &mut Services) -> Result<()> {
+    serve(cluster, &NODES)?;
+    await_kube_proxy(cluster)?;
+
+    let redirect = format!("PREROUTING -s {BANNED4} -d {VIP4} -p tcp -j REDIRECT --to-ports 9");
+    let ban = format!("ip6 saddr {BANNED6} tcp dport 80 drop");
+    let chain = nft("translate", "type nat hook prerouting priority -110", &ban);
+
+    let result =
+        with_firewall(cluster, &format!("{chain}; iptables -t nat -I {redirect}"), |cluster| {
+            expect_path(cluster, "proxy", "NAT chain `ip nat PREROUTING`")?;
+
+            for (vip, banned) in [(VIP4, BANNED4), (VIP6, BANNED6)] {
+                let burst = || Burst::new((vip, 80), COUNT).at_once(COUNT);
+                let denied = burst().source(banned).timeout(Duration::from_millis(300));
+                ensure!(cluster.client.connect(denied)?.answers() == 0, "{banned} was served");
+                cluster.client.connect(burst())?.expect_all(COUNT)?;
+            }
+            Ok(())
+        });
+    on_all_nodes(cluster, &format!("iptables -t nat -D {redirect}"))?;
+    result?;
     expect_path(cluster, "fast", "null")
 }
 
@@ -151,7 +177,10 @@ pub(super) fn closed_input_chain(cluster: &mut Services) -> Result<()> {
     let client = cluster.lab.host("c1").clone();
     let stranger = cluster.lab.host("x1").clone();
 
-    stranger.sysctl(&[("net.ipv4.conf.all.arp_ignore", "1"), ("net.ipv4.conf.all.arp_announce", "2")])?;
+    stranger.sysctl(&[
+        ("net.ipv4.conf.all.arp_ignore", "1"),
+        ("net.ipv4.conf.all.arp_announce", "2"),
+    ])?;
     for vip in [VIP4, VIP6] {
         stranger.shell(&format!("ip address add {vip} dev lo"))?;
         client.shell(&format!("ip route add {vip} via {}", stranger.address_like(vip)))?;

@@ -177,7 +177,7 @@ impl<'a> Entry<'a> {
                 _ => Action::Branch,
             };
         }
-        Some(ParsedRule { selector, targets, handle: None })
+        Some(ParsedRule { selector, targets, ..ParsedRule::default() })
     }
 }
 

@@ -125,9 +125,22 @@ impl Filter {
     pub(crate) fn rules(
         &self,
         table: &ListedTable,
+        each: impl FnMut(ListedRule<'_>),
+    ) -> Result<(), NetfilterError> {
+        self.rules_in(table, None, each)
+    }
+
+    /// Lists the rules of one chain, or with `None` those of all.
+    pub(crate) fn rules_in(
+        &self,
+        table: &ListedTable,
+        chain: Option<&str>,
         mut each: impl FnMut(ListedRule<'_>),
     ) -> Result<(), NetfilterError> {
-        self.dump(&listing(GET_RULE, table.number, &[&table.name]), MAX_DATAGRAM, |message| {
+        let mut names = vec![table.name.as_str()];
+        names.extend(chain);
+
+        self.dump(&listing(GET_RULE, table.number, &names), MAX_DATAGRAM, |message| {
             if let Some(chain) = attributes::text(message, 2)
                 && let Some(handle) = attributes::find(message, 3).and_then(<[u8]>::first_chunk)
                 && let Some(expressions) = attributes::find(message, 4)

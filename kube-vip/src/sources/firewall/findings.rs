@@ -6,7 +6,7 @@ use super::{Balanced, Report};
 use crate::config::{Protocol, TransportAddr};
 use crate::plan::delivery::DeliveryPolicy;
 use crate::plan::{ForwardingPath, Frontend};
-use crate::view::firewall::{Action, Firewall, Rule, Stage};
+use crate::view::firewall::{Action, Firewall, Rule, Sources, Stage};
 
 const MAX_WARNINGS: usize = 16;
 
@@ -53,6 +53,24 @@ pub(crate) fn helper_reason(rule: &Rule, port: &TransportAddr) -> Option<String>
         .then(|| format!("a rule in chain `{}` gives the port a conntrack helper", rule.chain))
 }
 
+/// Only the first NAT chain that translates a connection counts, and on both of our datapaths that is not this one.
+fn nat_rule_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
+    let selector = &rule.selector;
+    if rule.position.stage != Stage::Nat || selector.is_negated || !rule.matches(port) {
+        return None;
+    }
+
+    // Other rules are meant for the node's own ports, as Docker's are, or for its Pods' outgoing connections.
+    let (vip, ..) = *port;
+    let names_vip = selector.addresses().any(|range| *range == (vip..=vip));
+    let selects_clients = selector.names_address() && selector.sources != Sources::All;
+    let closes_port =
+        selector.action == Action::Deny && (selector.names_port() || selector.names_address());
+
+    (names_vip || selects_clients || closes_port)
+        .then(|| format!("a rule in the NAT chain `{}` applies to the port", rule.chain))
+}
+
 struct Subject<'a> {
     port: &'a TransportAddr,
     frontend: &'a Frontend,
@@ -71,7 +89,7 @@ impl Subject<'_> {
                 rule.chain
             ));
         }
-        helper_reason(rule, self.port)
+        helper_reason(rule, self.port).or_else(|| nat_rule_reason(rule, self.port))
     }
 
     fn has_backends(&self) -> bool {

@@ -60,12 +60,15 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     let name = listed.name.clone();
     let mut table = Table { family: listed.family, name, is_ipv4, chains: BTreeMap::new() };
 
-    // `nat` has no filter rules, and nearly all of kube-proxy's in iptables mode.
-    if table.name == "nat" || (is_managed(&table.name, "") && table.name != "calico") {
+    if is_managed(&table.name, "") && table.name != "calico" {
         return Ok(table);
     }
 
-    table.chains = read_rules(filter, listed)?;
+    table.chains = if table.name == "nat" {
+        read_prerouting(filter, listed)?
+    } else {
+        read_rules(filter, listed, None)?
+    };
     for (name, chain) in &mut table.chains {
         let Some(base) = filter.base_chain(listed, name)? else { continue };
         chain.stage = Some(stage_of(listed.family, &base));
@@ -78,7 +81,28 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     Ok(table)
 }
 
-fn read_rules(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<String, Chain>> {
+/// Reads only the chains that prerouting leads to, because `nat` has thousands of kube-proxy's in iptables mode.
+fn read_prerouting(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<String, Chain>> {
+    let mut chains = BTreeMap::new();
+    let mut pending = vec!["PREROUTING".to_owned(), "prerouting".to_owned()];
+    while let Some(name) = pending.pop() {
+        if chains.contains_key(&name) || !is_read(&table.name, &name) {
+            continue;
+        }
+
+        if let Some(chain) = read_rules(filter, table, Some(&name))?.remove(&name) {
+            pending.extend(chain.rules.iter().flat_map(|rule| rule.targets.clone()));
+            chains.insert(name, chain);
+        }
+    }
+    Ok(chains)
+}
+
+fn read_rules(
+    filter: &Filter,
+    table: &ListedTable,
+    chain: Option<&str>,
+) -> Result<BTreeMap<String, Chain>> {
     // A netlink socket runs one dump at a time.
     let for_sets = Filter::open()?;
     let mut sets: BTreeMap<String, Rc<ListedSet>> = BTreeMap::new();
@@ -91,7 +115,7 @@ fn read_rules(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<String, C
     };
 
     let mut chains: BTreeMap<String, Chain> = BTreeMap::new();
-    filter.rules(table, |listed| {
+    filter.rules_in(table, chain, |listed| {
         if is_read(&table.name, listed.chain) {
             let mut rule = parse_rule(listed.expressions, &mut list_set);
             rule.handle = Some(listed.handle);
@@ -108,6 +132,7 @@ fn read_rules(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<String, C
 /// Hook numbers are those of `enum nf_inet_hooks` and `enum nf_dev_hooks`.
 fn stage_of(family: &str, chain: &BaseChain) -> Stage {
     match (family, chain.hook) {
+        (_, 0) if chain.translates && chain.priority <= NAT_PRIORITY => Stage::Nat,
         _ if chain.translates => Stage::Other,
         ("netdev", 0) | ("inet", 5) => Stage::BeforeNat,
         ("netdev", _) => Stage::Other,

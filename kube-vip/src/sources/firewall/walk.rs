@@ -8,6 +8,7 @@ use crate::linux::netfilter::ParsedRule;
 use crate::view::firewall::{Action, Firewall, Position, Rule, Shortcut, Sources, Stage};
 
 const PROXY_CHAIN: &str = "KUBE-FORWARD";
+const PROXY_NAT_CHAIN: &str = "KUBE-SERVICES";
 
 /// Prefixes of the chains in which a network plugin accepts the packets of its Pods.
 const PLUGIN_CHAINS: [&str; 4] = ["cali-", "FLANNEL", "KUBE-ROUTER", "WEAVE-NPC"];
@@ -57,6 +58,10 @@ impl<'a> Walk<'a> {
                 inner.is_conditional |= selector.is_conditional;
                 self.chain(target, inner, depth + 1);
 
+                // Later rules get no packet of a Service.
+                if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
+                    position.stage = Stage::Other;
+                }
                 if target == PROXY_CHAIN {
                     self.firewall.has_kube_proxy = true;
                     position.shortcut = Some(Shortcut::ProxyMark);
@@ -85,7 +90,7 @@ impl<'a> Walk<'a> {
         let mut rule = Rule::default();
         rule.chain = Arc::clone(title);
         rule.handle = parsed.handle;
-        rule.is_ipv4 = self.table.is_ipv4;
+        rule.is_ipv4 = self.table.is_ipv4.or(parsed.is_ipv4);
         rule.position = position;
         rule.selector = parsed.selector.clone();
 
@@ -104,7 +109,10 @@ impl<'a> Walk<'a> {
 
 /// Whether two rules differ at most in their handles, which change when a firewall is reloaded.
 pub(super) fn is_alike(one: &Rule, other: &Rule) -> bool {
-    one.chain == other.chain && one.position == other.position && one.selector == other.selector
+    one.chain == other.chain
+        && one.is_ipv4 == other.is_ipv4
+        && one.position == other.position
+        && one.selector == other.selector
 }
 
 fn drops_input(rule: &Rule) -> bool {
@@ -125,6 +133,7 @@ fn may_matter(rule: &Rule) -> bool {
     selector.names_address()
         || (reads_destination && rule.sees_vip())
         || selector.action == Action::AssignHelper
+        || (selector.action == Action::Deny && rule.position.stage == Stage::Nat)
         || selector.reads_nat_status
         || selector.bans_clients()
         || rule.closes_forwarding()

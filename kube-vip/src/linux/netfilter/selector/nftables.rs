@@ -27,6 +27,9 @@ struct Parser<'a> {
     registers: Vec<Loaded>,
     selector: Selector,
     targets: Vec<String>,
+    /// The previous expression has loaded the IP version.
+    has_loaded_family: bool,
+    is_ipv4: Option<bool>,
 }
 
 pub(crate) fn parse_rule(
@@ -38,6 +41,8 @@ pub(crate) fn parse_rule(
         registers: Vec::new(),
         selector: Selector::default(),
         targets: Vec::new(),
+        has_loaded_family: false,
+        is_ipv4: None,
     };
 
     for (_, expression) in all(expressions) {
@@ -47,16 +52,23 @@ pub(crate) fn parse_rule(
             parser.selector.is_opaque = true;
         }
     }
-    ParsedRule { selector: parser.selector, targets: parser.targets, handle: None }
+    ParsedRule {
+        selector: parser.selector,
+        targets: parser.targets,
+        is_ipv4: parser.is_ipv4,
+        handle: None,
+    }
 }
 
 impl Parser<'_> {
     /// `None` if the expression is not understood.
     fn expression(&mut self, name: &str, body: &[u8]) -> Option<()> {
+        const META_NFPROTO: u32 = 15;
         const META_L4PROTO: u32 = 16;
         const OBJECT_CT_HELPER: u32 = 3;
         const FIB_BY_DESTINATION: u32 = 1 << 1;
 
+        let follows_family = std::mem::take(&mut self.has_loaded_family);
         match name {
             "counter" | "log" | "byteorder" => {}
             "limit" | "quota" | "connlimit" => self.selector.is_conditional = true,
@@ -78,12 +90,14 @@ impl Parser<'_> {
             "ct" => self.conntrack(body)?,
             "meta" => {
                 let offset = self.overwrite(body, 1)?;
+                self.has_loaded_family = number(body, 2)? == META_NFPROTO;
                 if number(body, 2)? == META_L4PROTO {
                     self.load(offset, Field::Protocol, 1);
                 }
             }
             "bitwise" => self.bitwise(body)?,
 
+            "cmp" if follows_family => self.family(body)?,
             "cmp" => self.comparison(body)?,
             "range" => {
                 let bounds = (data(body, 3)?.to_vec(), data(body, 4)?.to_vec());
@@ -168,6 +182,16 @@ impl Parser<'_> {
         let offset = self.overwrite(body, 2)?;
         if let Some(Loaded { field, .. }) = masked {
             self.registers.push(Loaded { offset, field, mask: data(body, 4)?.to_vec() });
+        }
+        Some(())
+    }
+
+    fn family(&mut self, body: &[u8]) -> Option<()> {
+        const EQUAL: u32 = 0;
+
+        self.selector.is_conditional = true;
+        if number(body, 2)? == EQUAL {
+            self.is_ipv4 = Some(data(body, 3)? == [libc::NFPROTO_IPV4 as u8]);
         }
         Some(())
     }
