@@ -97,11 +97,14 @@ impl Verdicts {
                     continue;
                 }
 
+                // An exclusion would end the Pod's UDP sessions.
+                let verdict = if port.is_udp() { Verdict::NeedsProxy } else { Verdict::Fails };
+
                 for (address, backend) in inputs.backends(port) {
                     let has_other_fault =
                         self.verdict(port, address).and_then(Verdict::failure).is_some();
                     if backend.node.as_deref() == Some(host) && !has_other_fault {
-                        let evidence = Verdict::Fails(Fault::NoDefaultRoute).into();
+                        let evidence = verdict(Fault::NoDefaultRoute).into();
                         self.add(port, Judgement::new(backend, host, evidence), true);
                         pods.insert((port, address));
                     }
