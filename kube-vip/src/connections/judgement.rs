@@ -43,9 +43,8 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
                 | Verdict::NeedsProxy(_)
         )
     });
-    let has_open_path = any(|it| {
-        matches!(it.verdict, Verdict::Works | Verdict::AllowList(_)) && !it.rejects_clients()
-    });
+    // A node behind the same allow list differs only in having had an admitted client.
+    let has_open_path = any(|it| it.verdict == Verdict::Works && !it.rejects_clients());
     let has_clients = any(|it| it.traffic == Some(Traffic::Accepted));
     let unreachable = all
         .values()

@@ -337,13 +337,14 @@ impl Tracer<'_> {
         }
 
         // With policy Cluster, a rule for all Pods may be meant for the nodes, whose addresses kube-proxy uses.
-        let backend = case.port.backend_address(case.backend.address);
-        let admits_to_pod = rule.action == Action::Accept
+        if self.inputs.has_local_policy(case.port)
+            && rule.action == Action::Accept
             && !rule.is_negated
-            && rule.names_address()
-            && rule.matches(&backend);
-        if admits_to_pod && self.inputs.has_local_policy(case.port) {
-            return true;
+        {
+            let mut pods = self.inputs.own_backends(case.port).filter(|backend| backend.is_pod);
+            if pods.any(|pod| rule.matches(&case.port.backend_address(pod.address))) {
+                return true;
+            }
         }
 
         let names = |port: u16| rule.ports().any(|range| range.contains(&port));

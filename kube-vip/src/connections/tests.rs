@@ -328,3 +328,11 @@ fn an_allow_list_is_remembered_while_only_denied_clients_connect() {
     let reported = reported_after(&[allow_list(), Verdict::Restricted(firewall())]);
     assert_eq!(reported, [allow_list(), allow_list()]);
 }
+
+#[test]
+fn denied_clients_exclude_no_backend_behind_an_allow_list() {
+    let traffic = Some(Traffic::Unanswered { amount: Amount::Many, has_real_clients: true });
+    let denying = Evidence { traffic, ..Verdict::Restricted(firewall()).into() };
+    let admitting = Verdict::AllowList(firewall()).into();
+    assert!(excluded(true, &[(1, 1, denying), (2, 2, admitting)]).is_empty());
+}

@@ -213,7 +213,7 @@ pub(super) fn closed_input_chain(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
-/// As `ufw route allow from CLIENT to PODS` writes it. A Service with policy Cluster shares the Pods.
+/// As `ufw route allow from CLIENT` writes it. A Service with policy Cluster shares the Pods.
 pub(super) fn allow_list_with_policy_local(cluster: &mut Services) -> Result<()> {
     const LOCAL: &str = "10.77.0.111";
 
@@ -223,7 +223,7 @@ pub(super) fn allow_list_with_policy_local(cluster: &mut Services) -> Result<()>
     let vip = LOCAL.parse()?;
     cluster.expect_all_pods(vip)?;
 
-    let admit = format!("FORWARD -s {} -d 10.244.0.0/16 -j ACCEPT", cluster.lab.host("c1").v4());
+    let admit = format!("FORWARD -s {} -j ACCEPT", cluster.lab.host("c1").v4());
     let commands = format!("iptables -A {admit}; iptables -P FORWARD DROP");
     let result = with_firewall(cluster, &commands, |cluster| {
         expect_path(cluster, "netfilter", "filter FORWARD` forwards only")?;
