@@ -106,6 +106,11 @@ impl DeliveryPolicy {
         self.has_kube_proxy && service_name(frontend).is_some() && datapath == Datapath::Auto
     }
 
+    /// Whether some of the frontend's connections meet this host's input chains.
+    pub fn has_host_network_pod(&self, port: &TransportAddr, frontend: &Frontend) -> bool {
+        self.routes(port, frontend).iter().any(|route| route.ends_at_host)
+    }
+
     /// The requested path, and the name of the setting that asks for it.
     fn request(&self, frontend: &Frontend) -> (Datapath, &'static str) {
         match service_name(frontend).and_then(|name| self.requests.0.get(name)) {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::{Balanced, Report};
 use crate::config::{Protocol, TransportAddr};
-use crate::plan::delivery::DeliveryPolicy;
+use crate::plan::delivery::{DeliveryPolicy, service_name};
 use crate::plan::{ForwardingPath, Frontend};
 use crate::view::firewall::{Action, Firewall, Rule, Sources, Stage};
 
@@ -34,7 +34,7 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
         let skips_owner =
             policy.is_automatic_beside_proxy(frontend) && has_remote_backend(frontend);
         unreported.retain(|rule| {
-            let partial = || subject.partial_rule(rule).filter(|_| skips_owner);
+            let partial = || subject.partial_rule(rule, policy).filter(|_| skips_owner);
             let Some(warning) = subject.blind_rule(rule).or_else(partial) else { return true };
             if report.warnings.len() < MAX_WARNINGS {
                 report.warnings.entry((rule.chain.to_string(), *port)).or_insert(warning);
@@ -113,9 +113,12 @@ impl Subject<'_> {
     }
 
     /// The warning for a rule that would keep clients out at the owner, which forwards them without netfilter.
-    fn partial_rule(&self, rule: &Rule) -> Option<String> {
-        let is_on_path =
-            matches!(rule.position.stage, Stage::BeforeNat | Stage::AfterNat | Stage::Forward);
+    fn partial_rule(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
+        let is_on_path = match rule.position.stage {
+            Stage::BeforeNat | Stage::AfterNat | Stage::Forward => true,
+            Stage::Input => policy.has_host_network_pod(self.port, self.frontend),
+            _ => false,
+        };
         let bans = rule.selector.bans_clients()
             && rule.position.shortcut.is_none()
             && (rule.matches(self.port)
@@ -128,7 +131,7 @@ impl Subject<'_> {
                  Services such as {}, or give all nodes the rule and confirm that with \
                  vip_datapath=netfilter",
                 title(rule),
-                self.frontend.name,
+                service_name(self.frontend).unwrap_or_default(),
             )
         })
     }
