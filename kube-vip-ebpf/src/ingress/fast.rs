@@ -7,7 +7,7 @@ use core::hint::cold_path;
 
 use kube_vip_common::filter::TRANSPORT;
 use kube_vip_common::flow::{CLIENT_DONE, STATE, has_ended};
-use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, PROXY_CAN_SERVE};
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend};
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::{self, DELIVERED_TTL};
 use kube_vip_common::nat::TcpFlags;
@@ -123,11 +123,10 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         });
     }
 
-    let may_lack_route = frontend.flags & PROXY_CAN_SERVE != 0 && maps::lacks_routes();
     let is_admitted = chosen.slot.node() == THIS_NODE
         && !chosen.restricted
         && frontend.interval == 0
-        && !may_lack_route;
+        && !maps::lacks_routes();
     let verdict = if is_admitted { Verdict::begin(chosen, 0) } else { Verdict::open(chosen) };
     if chosen.slot.has_history() {
         record::remove_if_closed::<F>(&flow);

@@ -1,7 +1,9 @@
 //! Serves the clients to which a backend's host has no route.
 //!
 //! That host returns their packets to the owner, which leaves them to its service proxy. The proxy hides the client,
-//! so the replies come back through the owner. The numbers are positions in the TTL mark:
+//! so the replies come back through the owner. With policy Local, the owner uses a Pod of its own instead.
+//!
+//! The numbers are positions in the TTL mark:
 //!
 //! ```text
 //! client ─> owner ── 0 ──> host without a route ── 1 ──> owner ─> service proxy
@@ -12,6 +14,7 @@
 use kube_vip_common::address::Address;
 use kube_vip_common::backend::NO_BACKEND;
 use kube_vip_common::frontend::{FrontendKey, PROXY_CAN_SERVE};
+use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::{DELIVERED_TTL, LAST};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::source;
@@ -20,7 +23,9 @@ use network_types::eth::EthHdr;
 
 use super::second_chance::{self, NO_NODE, is_owner, send, send_back, stray_node};
 use super::verdict::{KIND, OPEN};
-use super::{Action, Chosen, Verdict, is_for_other_host, locate, netfilter, source_ranges, visit};
+use super::{
+    Action, Chosen, Verdict, is_for_other_host, locate, netfilter, pick, source_ranges, visit,
+};
 use crate::family::{Family, Ports};
 use crate::frame::{Key as _, numbers, octets};
 use crate::hook::Hook;
@@ -33,6 +38,11 @@ stage!(proxy[proxy4, proxy6, tc_proxy4, tc_proxy6] = chosen(leave_to_proxy));
 
 /// The position at which the owner gets a packet back.
 pub(super) const RETURNED: u8 = 1;
+
+/// What the owner can give a returned flow to.
+const NO_SERVER: u32 = 0;
+const SERVICE_PROXY: u32 = 1;
+const LOCAL_BACKEND: u32 = 2;
 
 /// `word` is the verdict on the first packet of a flow, or on a segment of an unknown connection. It usually stands.
 #[inline(always)]
@@ -54,8 +64,7 @@ fn handle<F: Family>(
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let ports = transport.ports;
 
-    let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
-    if proxy_can_serve(high, low, rest) == 0 || is_for_other_host(ctx, ethernet) {
+    if is_for_other_host(ctx, ethernet) {
         return None;
     }
 
@@ -64,11 +73,15 @@ fn handle<F: Family>(
         return_position::<F>(ip, ports, chosen, is_new)?
     } else if !is_new || !is_returned(ethernet, chosen) {
         return None;
-    } else if lacks_route::<F>(ip) {
-        // No proxy can help. The backend's host then counts the client's failure, and reports it.
-        LAST
     } else {
-        return Some(Verdict::proxy(chosen));
+        let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
+        let server = if lacks_route::<F>(ip) { NO_SERVER } else { own_server(high, low, rest) };
+        match server {
+            SERVICE_PROXY => return Some(Verdict::proxy(chosen)),
+            LOCAL_BACKEND => return None,
+            // The backend's host then counts the client's failure, and reports it.
+            _ => LAST,
+        }
     };
 
     let verdict = send_back::<F>(ctx, ethernet, ip, sender, position)?;
@@ -166,8 +179,12 @@ fn lacks_route<F: Family>(ip: &F::Header) -> bool {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn proxy_can_serve(high: u64, low: u64, rest: u64) -> u32 {
-    maps::frontend([high, low, rest]).map_or(0, |frontend| frontend.flags & PROXY_CAN_SERVE)
+extern "C" fn own_server(high: u64, low: u64, rest: u64) -> u32 {
+    match maps::frontend([high, low, rest]) {
+        Some(frontend) if frontend.flags & PROXY_CAN_SERVE != 0 => SERVICE_PROXY,
+        Some(frontend) if pick::local(frontend, FlowHash::new(0)).is_some() => LOCAL_BACKEND,
+        _ => NO_SERVER,
+    }
 }
 
 /// `bpf_fib_lookup` would need no list, but is only for GPL programs.

@@ -21,7 +21,7 @@ pub(crate) struct Verdicts {
     pub(crate) faulty_nodes: BTreeMap<String, Fault>,
     /// A peer has shown that it forwards.
     pub(crate) has_working_peer: bool,
-    /// This host's service proxy gets flows whose slots belong to a peer.
+    /// This host serves flows whose slots belong to a peer.
     pub(crate) has_returned_flows: bool,
 }
 
@@ -60,7 +60,7 @@ impl Verdicts {
 
             for (address, judgement) in judgements.iter_mut() {
                 if unrouted.contains(&(*port, *address)) && judgement.effect != Effect::Excluded {
-                    judgement.evidence.verdict = Verdict::NeedsProxy(Fault::NoDefaultRoute);
+                    judgement.evidence.verdict = verdict_on_returned_flows(inputs, *port);
                 }
             }
 
@@ -83,7 +83,7 @@ impl Verdicts {
 
     /// Adds and returns the Pods with a client to which only the owner has a route.
     ///
-    /// The owner's service proxy serves such clients, but hides them. So the Pod is excluded if that is possible.
+    /// The owner serves such clients, but hides them or gets all their load. So the Pod is excluded if that is possible.
     fn add_unrouted_pods(
         &mut self,
         inputs: &Inputs,
@@ -98,13 +98,17 @@ impl Verdicts {
                 }
 
                 // An exclusion would end the Pod's UDP sessions.
-                let verdict = if port.is_udp() { Verdict::NeedsProxy } else { Verdict::Fails };
+                let verdict = if port.is_udp() {
+                    verdict_on_returned_flows(inputs, port)
+                } else {
+                    Verdict::Fails(Fault::NoDefaultRoute)
+                };
 
                 for (address, backend) in inputs.backends(port) {
                     let has_other_fault =
                         self.verdict(port, address).and_then(Verdict::failure).is_some();
                     if backend.node.as_deref() == Some(host) && !has_other_fault {
-                        let evidence = verdict(Fault::NoDefaultRoute).into();
+                        let evidence = verdict.clone().into();
                         self.add(port, Judgement::new(backend, host, evidence), true);
                         pods.insert((port, address));
                     }
@@ -307,4 +311,18 @@ fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
     let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
     backends.insert(port.address(), proxy);
     Frontend { backends, pods: None, ..planned.clone() }
+}
+
+/// The verdict on a Pod whose node returns some clients to the owner.
+fn verdict_on_returned_flows(inputs: &Inputs, port: Port) -> Verdict {
+    if inputs.service(port).is_some() && !inputs.has_local_policy(port) {
+        return Verdict::NeedsProxy(Fault::NoDefaultRoute);
+    }
+
+    let owner = Some(inputs.entry_host(port));
+    if inputs.backends(port).values().any(|backend| backend.node.as_deref() == owner) {
+        Verdict::OnLinkOnly(Fault::NoDefaultRoute)
+    } else {
+        Verdict::Fails(Fault::NoDefaultRoute)
+    }
 }

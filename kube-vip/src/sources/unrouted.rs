@@ -40,7 +40,8 @@ const MAX_NETWORKS: usize = 8192;
 #[derive(Clone, Copy)]
 struct Route {
     destination: IpNet,
-    is_usable: bool,
+    /// False if it says that there is no route.
+    covers: bool,
 }
 
 /// Returns after the first reading, and follows the routes until all receivers are dropped.
@@ -97,14 +98,7 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     let Ok(RouteNetlinkMessage::NewRoute(route)) =
         RouteNetlinkMessage::deserialize(&header, payload)
     else {
-        return Some(Route { destination: IpNet::new_assert(any, 0), is_usable: true });
-    };
-
-    // Network plugins use blackhole routes for their own ranges, and fail2ban for its bans.
-    let is_usable = match route.header.kind {
-        RouteType::Unicast => true,
-        RouteType::Unreachable if route.header.table == RouteHeader::RT_TABLE_MAIN => false,
-        _ => return None,
+        return Some(Route { destination: IpNet::new_assert(any, 0), covers: true });
     };
 
     let mut address = any;
@@ -116,10 +110,19 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
         }
     }
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
-    Some(Route { destination, is_usable })
+
+    // A deliberate ban is no gap, or the owner would serve the client. fail2ban makes single addresses unreachable.
+    let covers = match route.header.kind {
+        RouteType::Unicast => true,
+        _ if route.header.table != RouteHeader::RT_TABLE_MAIN => return None,
+        RouteType::Unreachable => destination.prefix_len() == destination.max_prefix_len(),
+        RouteType::BlackHole | RouteType::Prohibit => true,
+        _ => return None,
+    };
+    Some(Route { destination, covers })
 }
 
-/// The parts of `all` whose most specific route is missing or unusable.
+/// The parts of `all` whose most specific route is missing or unreachable.
 fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
     let mut gaps = Vec::new();
     if (1..MAX_NETWORKS).contains(&routes.len()) {
@@ -134,10 +137,10 @@ fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Ve
     let (own, smaller): (Vec<Route>, Vec<Route>) =
         inside.partition(|route| route.destination.prefix_len() == network.prefix_len());
     if !own.is_empty() {
-        is_routed = own.iter().any(|route| route.is_usable);
+        is_routed = own.iter().any(|route| route.covers);
     }
 
-    if smaller.iter().any(|route| route.is_usable != is_routed) {
+    if smaller.iter().any(|route| route.covers != is_routed) {
         for half in network.subnets(network.prefix_len() + 1).into_iter().flatten() {
             add_gaps(half, &smaller, is_routed, gaps);
         }
@@ -155,7 +158,7 @@ mod tests {
         let mut routes = Vec::new();
         for text in texts {
             let destination = text.trim_start_matches('!').parse().unwrap();
-            routes.push(Route { destination, is_usable: !text.starts_with('!') });
+            routes.push(Route { destination, covers: !text.starts_with('!') });
         }
         gaps(IpNet::default(), &routes).iter().map(IpNet::to_string).collect()
     }

@@ -1,10 +1,10 @@
 //! Setups that work under kube-proxy because only the owner talks to the clients.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Server, Services, eventually};
 use serde_json::json;
 
@@ -16,6 +16,9 @@ use super::{
 
 const REMOTE4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
 const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7));
+
+/// No SYN is repeated within this time.
+const FIRST_ATTEMPT: Duration = Duration::from_millis(950);
 
 pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
     let [owner, standby] = owner_and_standby(cluster)?;
@@ -31,10 +34,7 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
     client.shell(&format!("ip address add {REMOTE4} dev lo; ip address add {REMOTE6} dev lo"))?;
     cluster.lab.host(owner).shell(&routes)?;
 
-    // No SYN is repeated within this time.
-    let burst = |vip, source| {
-        Burst::new((vip, 80), COUNT).source(source).timeout(Duration::from_millis(900))
-    };
+    let burst = |vip, source| Burst::new((vip, 80), COUNT).source(source).timeout(FIRST_ATTEMPT);
     let remote_clients = [(VIP4, REMOTE4), (VIP6, REMOTE6)];
     await_route_change();
 
@@ -60,7 +60,43 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
             report.expect_client(source)
         })?;
     }
-    expect_open(&mut connections)
+    expect_open(&mut connections)?;
+
+    lost_route(cluster, standby).context("a lost route")?;
+    missing_route_with_policy_local(cluster, owner).context("policy Local")
+}
+
+fn lost_route(cluster: &Services, node: &str) -> Result<()> {
+    let socket = cluster.lab.host("c1").in_net(|| Ok(UdpSocket::bind((REMOTE4, 5003))?))?;
+    socket.set_read_timeout(Some(Duration::from_millis(500)))?;
+    let ask = || {
+        socket.send_to(b"?", (VIP4, 80))?;
+        socket.recv(&mut [0; 512])?;
+        Ok(())
+    };
+    eventually(TIMEOUT, "a session", || ask().and(ask()))?;
+
+    cluster
+        .lab
+        .host(node)
+        .shell(&format!("ip route delete {REMOTE4}; ip route delete {REMOTE6}"))?;
+    eventually(TIMEOUT, "the session's next reply", ask)
+}
+
+fn missing_route_with_policy_local(cluster: &mut Services, owner: &str) -> Result<()> {
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 112));
+
+    cluster.run_pod(owner, "web")?;
+    let metadata = format!("annotations: {{kube-vip.io/loadbalancerIPs: {VIP}}}");
+    cluster.serve_with("direct", "web", &metadata, "externalTrafficPolicy: Local")?;
+    cluster.expect_all_pods(VIP)?;
+
+    let burst = || Burst::new((VIP, 80), COUNT).source(REMOTE4).timeout(FIRST_ATTEMPT);
+    for report in [cluster.client.send(burst())?, cluster.client.connect(burst())?] {
+        report.expect_all(COUNT)?;
+        report.expect_client(REMOTE4)?;
+    }
+    Ok(())
 }
 
 /// No report shows when an agent has read its routes, and a client would no longer be the first.

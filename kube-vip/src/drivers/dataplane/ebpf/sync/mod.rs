@@ -27,6 +27,7 @@ mod replaced;
 mod snapshot;
 mod source_ranges;
 mod udp_flows;
+mod unrouted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -63,6 +64,7 @@ pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
 use self::inherited_hops::InheritedHops;
 use self::removed_ports::RemovedPorts;
 use self::replaced::Replaced;
+use self::unrouted::Unrouted;
 use super::counters::TrafficReader;
 use super::frontend_cache::FrontendCache;
 use super::ids::{CapacityError, Ids};
@@ -132,7 +134,7 @@ pub struct MapSync {
     is_synced: bool,
     /// The contents of `SOURCE_RANGES`.
     sources: BTreeSet<source_ranges::Range>,
-    unrouted: source_ranges::Unrouted,
+    unrouted: Unrouted,
     frontend_cache: FrontendCache,
     specs: BTreeMap<u32, Arc<TableSpec>>,
     /// Hosts that histories in the tables may name.
@@ -246,7 +248,7 @@ impl MapSync {
             partial: BTreeSet::new(),
             is_synced: false,
             sources: BTreeSet::new(),
-            unrouted: source_ranges::Unrouted::default(),
+            unrouted: Unrouted::default(),
             frontend_cache: FrontendCache::default(),
             specs: BTreeMap::new(),
             remembered: BTreeSet::new(),
@@ -370,6 +372,7 @@ impl MapSync {
             self.replaced.next_deadline(),
             self.removed_ports.next_deadline(),
             self.inherited_hops.next_deadline(),
+            self.unrouted.deadline,
         ];
         let earliest = deadlines.into_iter().flatten().min()?;
         Some(earliest.saturating_duration_since(Instant::now()))
@@ -448,6 +451,7 @@ impl MapSync {
         self.update_snapshot_frontends(&delta);
 
         udp_flows::end_dropped_flows(maps, &switched_ports)?;
+        self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
         self.deliveries.write(old_deliveries);

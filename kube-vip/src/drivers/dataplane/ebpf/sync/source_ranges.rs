@@ -16,21 +16,7 @@ pub(super) type Range = (u32, Source);
 
 const NAME: &str = "SOURCE_RANGES";
 
-/// The networks to which this host has no route. They share the map with the frontends' ranges.
-#[derive(Default)]
-pub(super) struct Unrouted {
-    pub(super) networks: Vec<IpNet>,
-    pub(super) has_changed: bool,
-}
-
 impl MapSync {
-    /// Takes effect with the next [`apply`](Self::apply).
-    pub(crate) fn set_unrouted_networks(&mut self, networks: &[IpNet]) {
-        if self.unrouted.networks != networks {
-            self.unrouted = Unrouted { networks: networks.to_vec(), has_changed: true };
-        }
-    }
-
     /// Adds the missing ranges, and returns all desired ones.
     pub(super) fn add_sources(
         &mut self,
