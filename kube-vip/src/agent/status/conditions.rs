@@ -64,7 +64,7 @@ fn suspects(snapshot: &Snapshot) -> Status {
 
     Status {
         vips: vips(snapshot, contested.chain(unowned.take(SAMPLE_SIZE))),
-        services: [troubled_services(snapshot), failing_proxied_services(snapshot)].concat(),
+        services: [troubled_services(snapshot), failing_services(snapshot)].concat(),
         frontends: frontends(snapshot, first.chain(degraded.take(SAMPLE_SIZE))),
         ..snapshot.head()
     }
@@ -94,13 +94,16 @@ fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
 }
 
 /// The problems of these show only in their status.
-fn failing_proxied_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
+fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let planned = &snapshot.desired.dataplane;
     let mut failing = Vec::new();
 
     for service in snapshot.config.services.values() {
         if service.troubles.is_empty()
-            && service.vips.iter().any(|vip| is_proxied_here(planned, *vip))
+            && service
+                .vips
+                .iter()
+                .any(|vip| is_proxied_here(planned, *vip) || awaits_node(snapshot, *vip))
         {
             failing
                 .extend(services(snapshot, std::iter::once(service)).into_iter().filter(may_fail));
@@ -115,6 +118,23 @@ fn failing_proxied_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
 fn may_fail(service: &ServiceStatus) -> bool {
     let mut reasons = service.troubles.iter().map(|problem| &problem.reason);
     reasons.any(|reason| service.policy == "Local" || reason != ServiceCondition::DELEGATED)
+}
+
+/// Whether a port of an address has Pods only on silent nodes.
+fn awaits_node(snapshot: &Snapshot, vip: IpAddr) -> bool {
+    let silent = snapshot.view.silent_hosts();
+    if silent.is_empty() {
+        return false;
+    }
+
+    let ports = snapshot.view.ports.starting_at(&(vip, 0, Protocol::Tcp));
+    for (_, balancer) in ports.take_while(|((address, ..), _)| *address == vip) {
+        let mut pods = balancer.backends.iter().filter(|pod| pod.weight > 0);
+        if pods.all(|pod| pod.node.is_some_and(|node| silent.contains_key(node.as_str()))) {
+            return true;
+        }
+    }
+    false
 }
 
 fn is_proxied_here(planned: &DataPlane, vip: IpAddr) -> bool {
