@@ -4,6 +4,7 @@ pub(crate) mod beat;
 mod boot_time;
 pub(crate) mod capabilities;
 pub(crate) mod command;
+pub(crate) mod cpu_time;
 pub(crate) mod descriptors;
 pub(crate) mod frames;
 pub(crate) mod locked_memory;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use kube_vip_base::Symbol;
 use kube_vip_common::node::THIS_NODE;
-use nix::time::ClockId;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -15,6 +14,7 @@ use super::Shared;
 use crate::config::{Protocol, TransportAddr};
 use crate::drivers::dataplane::{Flow, MapSnapshot, Recorded, Records, SysError};
 use crate::linux::beat;
+use crate::linux::cpu_time::timed;
 
 /// Minimum delay between scans, since tables may change many times a second.
 const MIN_SCAN_DELAY: Duration = Duration::from_millis(200);
@@ -69,17 +69,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Returns the scan's CPU time. By the wall clock, a busy host would postpone the next reports for many seconds.
+/// Returns the scan's CPU time.
 fn timed_scan(shared: &Shared, is_full: bool) -> Duration {
-    let before = cpu_time();
-    if let Err(error) = scan(shared, is_full) {
+    let (result, cost) = timed(|| scan(shared, is_full));
+    if let Err(error) = result {
         tracing::warn!("failed to scan for stray flows: {error:#}");
     }
-    cpu_time().saturating_sub(before)
-}
-
-fn cpu_time() -> Duration {
-    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
+    cost
 }
 
 /// Queues the reports of UDP sessions, and with `is_full` those of stray connections.

@@ -26,6 +26,7 @@ pub(crate) use self::ruleset::{follow_rules, read};
 pub(crate) use self::tables::is_managed;
 use crate::config::TransportAddr;
 use crate::linux::beat;
+use crate::linux::cpu_time::timed;
 use crate::plan::Frontend;
 use crate::plan::delivery::DeliveryPolicy;
 use crate::view::ProxyPorts;
@@ -104,7 +105,7 @@ async fn keep_checking(
         let frontends = balanced.borrow_and_update().clone();
         let Planned { firewall, policy } = planned.borrow_and_update().clone().into();
 
-        let work = spawn_blocking(move || ruleset::timed(|| check(&firewall, &frontends, &policy)));
+        let work = spawn_blocking(move || timed(|| check(&firewall, &frontends, &policy)));
         let Ok((report, cost)) = work.await else { return };
         publish(&reports, report);
 

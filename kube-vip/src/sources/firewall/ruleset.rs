@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use nix::time::ClockId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -13,6 +12,7 @@ use tracing::debug;
 use super::tables::{read_legacy, read_nftables};
 use super::walk::{add_table, is_alike};
 use crate::linux::beat;
+use crate::linux::cpu_time::timed;
 use crate::linux::netfilter::{Filter, LegacyTable};
 use crate::view::firewall::Firewall;
 
@@ -165,10 +165,4 @@ fn has_only_lost_rules(old: &Firewall, new: &Firewall) -> bool {
     let mut remaining = old.rules.iter();
     new.rules.len() < old.rules.len()
         && new.rules.iter().all(|rule| remaining.any(|known| is_alike(known, rule)))
-}
-
-pub(super) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
-    let before = used();
-    (work(), used().saturating_sub(before))
 }

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use super::ruleset::{Version, timed};
+use super::ruleset::Version;
 use super::*;
 use crate::config::Protocol;
 use crate::linux::netfilter::Filter;

@@ -14,10 +14,11 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::FlowTables;
 use crate::drivers::dataplane::ebpf::sys;
+use crate::linux::cpu_time::timed;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Large tables are counted less often: the pause is at least this multiple of the time taken.
+/// Large tables are counted less often: the pause is at least this multiple of the CPU time.
 const PAUSE_FACTOR: u32 = 100;
 
 /// Stops the thread on drop, after any growth in progress.
@@ -71,9 +72,8 @@ fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
                 }
             }
             if is_due {
-                let began = Instant::now();
-                Group::ALL.into_iter().for_each(|group| tables.check(group, 0));
-                due = Instant::now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+                let (_, cost) = timed(|| Group::ALL.map(|group| tables.check(group, 0)));
+                due = Instant::now() + INTERVAL.max(cost * PAUSE_FACTOR);
             }
         }
     });

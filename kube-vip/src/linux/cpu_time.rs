@@ -1,0 +1,18 @@
+//! Measures periodic work, whose pauses grow with its cost.
+//!
+//! By the wall clock, a busy host would postpone such work for minutes.
+
+use std::time::Duration;
+
+use nix::time::ClockId;
+
+/// Returns the result of `work`, and the CPU time that this thread has spent on it.
+pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let before = used();
+    let result = work();
+    (result, used().saturating_sub(before))
+}
+
+fn used() -> Duration {
+    ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
+}
