@@ -33,6 +33,14 @@ fn a_missing_route_fails_no_client() -> Result<()> {
 
 #[test]
 #[ignore = "needs two cores for about a minute"]
+fn a_missing_route_breaks_no_connection_to_a_pod_that_cannot_be_excluded() -> Result<()> {
+    let sequence = format!("{SERVICE}; 0 start n3/b blue; 0 start n3/c blue; 10 set label=changed");
+    replay_in(Mode::Tc, "missing-route", &sequence)?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs two cores for about a minute"]
 fn a_full_queue_fails_no_client() -> Result<()> {
     steady("full-queue")
 }

@@ -70,7 +70,7 @@ fn handle<F: Family>(
 
     let sender = visit::sender(ethernet);
     let position = if chosen.slot.node() == THIS_NODE {
-        return_position::<F>(ip, ports, chosen, is_new)?
+        return_position::<F>(ip, ports, chosen, sender, is_new)?
     } else if !is_new || !is_returned(ethernet, chosen) {
         return None;
     } else {
@@ -95,6 +95,7 @@ fn return_position<F: Family>(
     ip: &F::Header,
     ports: Ports,
     chosen: Chosen,
+    sender: u16,
     is_new: bool,
 ) -> Option<u8> {
     // A peer without programs would route the packet to the owner again.
@@ -108,8 +109,11 @@ fn return_position<F: Family>(
         let needs_reset = !is_new && position == second_chance::RETURNED && lacks_route::<F>(ip);
         return needs_reset.then_some(LAST);
     }
-    if !is_new && stray_node::<F>(ip, ports) != NO_NODE {
-        return None;
+
+    // The second chance follows a report, unless that leads back to the sender.
+    let reporter = if is_new { NO_NODE } else { stray_node::<F>(ip, ports) };
+    if reporter != NO_NODE {
+        return (visit::rank(reporter) == visit::rank(sender)).then_some(RETURNED);
     }
 
     let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
