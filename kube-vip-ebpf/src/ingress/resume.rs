@@ -3,7 +3,7 @@
 
 use kube_vip_common::flow::UNTRANSLATED;
 
-use super::{Chosen, Verdict, deliver, forward, nat, netfilter, transport, visit};
+use super::{Chosen, Verdict, deliver, forward, nat, netfilter, transport, unrouted, visit};
 use crate::family::{Family, Record as _};
 use crate::hook::Hook;
 use crate::packet::{Packet, length};
@@ -25,7 +25,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
 
-    if let Some(endpoint) = local_session::<F>(&flow) {
+    // A session that this host cannot answer must not keep its client from an owner that can.
+    if !unrouted::lacks_route::<F>(ip)
+        && let Some(endpoint) = local_session::<F>(&flow)
+    {
         // Conntrack may have forgotten the session sooner.
         if endpoint.marks() & UNTRANSLATED != 0 {
             netfilter::attach(ctx, ethernet, netfilter::label_of::<F>(&endpoint));

@@ -174,7 +174,7 @@ fn leave_to_proxy<F: Family>(
 }
 
 #[inline(always)]
-fn lacks_route<F: Family>(ip: &F::Header) -> bool {
+pub(super) fn lacks_route<F: Family>(ip: &F::Header) -> bool {
     let [high, low] = numbers(&F::address(F::source(ip)).octets);
     is_unrouted(source::unrouted_id(F::IS_V4), high, low) != 0
 }

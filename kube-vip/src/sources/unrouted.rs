@@ -14,10 +14,10 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::throttle;
+use crate::linux::cpu_time::timed;
 use crate::linux::netlink::{Events, NetlinkError, dump_now};
 
 /// IPv4 routes vanish with their link or address, without an event of their own.
@@ -33,6 +33,9 @@ const EVENT_BUFFER: usize = 4096;
 
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The pause after a reading is at least this multiple of its CPU time.
+const PAUSE_FACTOR: u32 = 50;
 
 /// The limit for the routes of an IP version, and for the gaps between them. Beyond it, the host is a router.
 const MAX_NETWORKS: usize = 8192;
@@ -64,12 +67,11 @@ pub(crate) async fn follow() -> Result<watch::Receiver<Vec<IpNet>>, NetlinkError
 
 /// Returns the pause before the next reading.
 async fn publish(sender: &watch::Sender<Vec<IpNet>>) -> Duration {
-    let started = Instant::now();
-    let networks = spawn_blocking(read).await.unwrap_or_default();
+    let (networks, cost) = spawn_blocking(|| timed(read)).await.unwrap_or_default();
     if *sender.borrow() != networks {
         sender.send_replace(networks);
     }
-    MIN_PAUSE.max(throttle::pause_after(started.elapsed(), MAX_NETWORKS))
+    MIN_PAUSE.max(cost * PAUSE_FACTOR)
 }
 
 /// Blocks.

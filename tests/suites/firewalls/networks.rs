@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Server, Services, eventually};
@@ -62,11 +62,11 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
     }
     expect_open(&mut connections)?;
 
-    lost_route(cluster, standby).context("a lost route")?;
+    lost_route(cluster, owner, standby).context("a lost route")?;
     missing_route_with_policy_local(cluster, owner).context("policy Local")
 }
 
-fn lost_route(cluster: &Services, node: &str) -> Result<()> {
+fn lost_route(cluster: &Services, owner: &str, node: &str) -> Result<()> {
     let socket = cluster.lab.host("c1").in_net(|| Ok(UdpSocket::bind((REMOTE4, 5003))?))?;
     socket.set_read_timeout(Some(Duration::from_millis(500)))?;
     let ask = || {
@@ -80,7 +80,19 @@ fn lost_route(cluster: &Services, node: &str) -> Result<()> {
         .lab
         .host(node)
         .shell(&format!("ip route delete {REMOTE4}; ip route delete {REMOTE6}"))?;
-    eventually(TIMEOUT, "the session's next reply", ask)
+    eventually(TIMEOUT, "the session's next reply", ask)?;
+
+    // A session that began while no node had a route is served once the owner has one.
+    let client = cluster.lab.host("c1");
+    let owner = cluster.lab.host(owner);
+    owner.shell(&format!("ip route delete {REMOTE4}"))?;
+
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(7) {
+        ensure!(ask().is_err(), "a reply has arrived without a route");
+    }
+    owner.shell(&format!("ip route add {REMOTE4} via {}", client.v4()))?;
+    eventually(TIMEOUT, "a reply through the owner", ask)
 }
 
 fn missing_route_with_policy_local(cluster: &mut Services, owner: &str) -> Result<()> {
