@@ -1,4 +1,4 @@
-//! Locates the compiled eBPF object that is embedded in the agent, and the commit that is built.
+//! Compresses the eBPF object that is embedded in the agent, and finds the commit that is built.
 //!
 //! The script compiles nothing, so building needs no BPF toolchain. If no object exists, it embeds an empty one,
 //! which the agent refuses to load.
@@ -6,6 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
+
+use miniz_oxide::deflate::{CompressionLevel, compress_to_vec};
 
 const VARIABLE: &str = "KUBE_VIP_EBPF_OBJECT";
 
@@ -28,9 +30,9 @@ fn main() -> io::Result<()> {
         }
     };
 
-    let object = if object.is_file() {
+    let bytes = if object.is_file() {
         println!("cargo:rerun-if-changed={}", object.display());
-        object
+        fs::read(object)?
     } else {
         watch_for(&object);
         println!(
@@ -38,12 +40,11 @@ fn main() -> io::Result<()> {
              not started; run `cargo xtask build-ebpf`",
             object.display()
         );
-        let stub = PathBuf::from(variable("OUT_DIR")?).join("no-kernel-programs.o");
-        fs::write(&stub, [])?;
-        stub
+        Vec::new()
     };
-    println!("cargo:rustc-env={VARIABLE}={}", object.display());
-    Ok(())
+
+    let compressed = compress_to_vec(&bytes, CompressionLevel::DefaultLevel as u8);
+    fs::write(PathBuf::from(variable("OUT_DIR")?).join("programs.deflate"), compressed)
 }
 
 /// From `KUBE_VIP_COMMIT`, or for a release build from the checkout.

@@ -58,12 +58,13 @@ fn contexts(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drivers::dataplane::ebpf::object::OBJECT;
+    use crate::drivers::dataplane::ebpf::object::embedded;
 
     #[test]
     fn contexts_become_tagged_void_pointers_and_nothing_else_changes() {
-        let tagged = add(OBJECT).unwrap();
-        let (before, after) = (Btf::of(OBJECT).unwrap(), Btf::of(&tagged).unwrap());
+        let object = embedded();
+        let tagged = add(&object).unwrap();
+        let (before, after) = (Btf::of(&object).unwrap(), Btf::of(&tagged).unwrap());
         assert!(after.records.iter().all(|it| contexts(&after, it).is_empty()));
 
         let mut functions = Vec::new();

@@ -1,6 +1,5 @@
 //! Loads the embedded eBPF object.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::panic::resume_unwind;
@@ -26,8 +25,8 @@ use super::{capture, context_tags};
 use crate::config::Limits;
 use crate::linux::memory;
 
-/// Aligned, as the ELF parser requires.
-pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBPF_OBJECT"));
+/// Compression saves three quarters of a megabyte.
+static COMPRESSED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/programs.deflate"));
 
 pub(crate) const XDP: &str = "kube_vip_xdp";
 /// A small XDP program that needs the same kernel features as the balancer.
@@ -357,12 +356,19 @@ fn without_frags(object: &[u8]) -> Vec<u8> {
     object
 }
 
-fn object() -> Result<Cow<'static, [u8]>, LoadError> {
-    if OBJECT.is_empty() {
+/// The ELF object; empty if the build had none.
+pub(super) fn embedded() -> Vec<u8> {
+    miniz_oxide::inflate::decompress_to_vec(COMPRESSED).unwrap_or_default()
+}
+
+fn object() -> Result<Vec<u8>, LoadError> {
+    let object = embedded();
+    if object.is_empty() {
         return Err(LoadError::Empty);
     }
-    let tagged = context_tags::are_needed().then(|| context_tags::add(OBJECT)).flatten();
-    Ok(tagged.map_or(Cow::Borrowed(OBJECT), Cow::Owned))
+
+    let tagged = context_tags::are_needed().then(|| context_tags::add(&object)).flatten();
+    Ok(tagged.unwrap_or(object))
 }
 
 fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
@@ -381,7 +387,8 @@ fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
 
 /// The key and value fields of this build's maps.
 pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
-    let types = Types::of(OBJECT);
+    let object = embedded();
+    let types = Types::of(&object);
     let elements = |name: &str| {
         let (types, info) = (types.as_ref()?, info(name)?);
         let key = types.fields(info.btf_key_type_id)?;
@@ -458,7 +465,7 @@ pub(crate) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {
 /// Distinguishes the programs of this build from those of another.
 pub(crate) fn fingerprint() -> String {
     let mut hasher = DefaultHasher::new();
-    hasher.write(OBJECT);
+    hasher.write(COMPRESSED);
     format!("{:016x}", hasher.finish())
 }
 
