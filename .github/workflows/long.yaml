@@ -56,6 +56,11 @@ jobs:
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       # Each run draws a fresh seed, and prints it.
       - run: cargo xtask compare
+      - run: cargo xtask compare --mode tc --nodes 6 --services 24 --faults 4
+      - run: |
+          for bug in second-chance stray-reports fence slow-failover; do
+            cargo xtask compare --sabotage "$bug"
+          done
       - if: always()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:

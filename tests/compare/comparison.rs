@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 
 use crate::names::name;
-use crate::options::Options;
+use crate::options::{NODES, Options};
 use crate::plan::sequence::{Round, Sequence};
 use crate::plan::shrink::shrink;
 use crate::plan::{Mode, generate};
@@ -268,6 +268,10 @@ impl Comparison {
 
     fn replay_command(&self, sequence: &Sequence) -> String {
         let mut command = format!("cargo xtask compare --mode {}", name(&self.mode));
+        if *NODES != 3 {
+            command = format!("{command} --nodes {}", *NODES);
+        }
+
         let surroundings = &self.options.surroundings;
         if !surroundings.is_empty() {
             command =

@@ -3,12 +3,17 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use anyhow::{Result, anyhow};
 
 use crate::plan::generate::Size;
 use crate::plan::sequence::Sequence;
 use crate::plan::surroundings::Surroundings;
+
+/// The size of each lab. The generator and the verdict depend on it too.
+pub(crate) static NODES: LazyLock<usize> =
+    LazyLock::new(|| variable("KUBE_VIP_COMPARE_NODES").expect("a number of nodes").unwrap_or(3));
 
 pub(crate) struct Options {
     pub seed: u64,

@@ -14,7 +14,38 @@ use crate::toolchain::ToolchainArgs;
 use crate::{build_ebpf, child, kernels, kubernetes, mutation, privilege, seed};
 
 /// Directory of the patches for `--sabotage`.
-pub(crate) const SABOTAGE: &str = "tests/compare/quorum/sabotage";
+pub(crate) const SABOTAGE: &str = "tests/compare/sabotage";
+
+/// The patches that the comparison with kube-proxy must find. The quorum's test must find two owners with the others.
+const SERVICE_SABOTAGE: [Sabotage; 4] = [
+    Sabotage {
+        name: "second-chance",
+        sequence: "routed/v4 link/v4; 0 start n3/a blue; 0 set protocol=TCP; 2.5 start n2/a blue; \
+                   4.6+9 terminate n2/a; 2+8 freeze-agent n3",
+        symptom: "tcp-lost",
+    },
+    Sabotage {
+        name: "stray-reports",
+        sequence: "link/v4; 0 start n2/a blue; 0 start n3/a blue; 8+5 silence n3",
+        symptom: "udp-moved",
+    },
+    Sabotage {
+        name: "fence",
+        sequence: "link/v4; 0 start n2/a blue; 2+16 freeze-agent n1",
+        symptom: "two-owners",
+    },
+    Sabotage {
+        name: "slow-failover",
+        sequence: "link/v4; 0 start n2/a blue; 0 start n3/a blue; 4+5 silence n1",
+        symptom: "request-failed",
+    },
+];
+
+struct Sabotage {
+    name: &'static str,
+    sequence: &'static str,
+    symptom: &'static str,
+}
 
 /// The test's one process serves all Pods of both labs, so it needs a larger share than an agent.
 const NICE: i8 = -17;
@@ -120,6 +151,9 @@ pub(crate) struct Args {
     /// Sequences of node faults, spread over the modes
     #[arg(long, value_name = "N", default_value_t = 20)]
     faults: usize,
+    /// Nodes in each lab, from 3 to 6
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=6))]
+    nodes: u8,
     /// Run this sequence instead of generated ones
     #[arg(long, value_name = "SEQUENCE", requires = "mode")]
     replay: Option<String>,
@@ -133,21 +167,23 @@ pub(crate) struct Args {
     /// Test this binary instead of building the agent
     #[arg(long, value_name = "PATH")]
     agent: Option<PathBuf>,
+    /// Build the agents with this deliberate bug, and succeed only if the test finds it
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["agent", "mode"])]
+    sabotage: Option<String>,
     /// Duration in minutes (default: 3)
     #[arg(long, value_name = "N", help_heading = "Quorum")]
     minutes: Option<f64>,
     /// Also step this machine's wall clock by hours, and back
     #[arg(long, help_heading = "Quorum")]
     step_clock: bool,
-    /// Build the agents with this deliberate bug, and succeed only if two owners are detected
-    #[arg(long, value_name = "NAME", help_heading = "Quorum", conflicts_with_all = ["agent", "mode"])]
-    sabotage: Option<String>,
 }
 
 impl Args {
     fn modes(&self) -> &[Mode] {
         if !self.mode.is_empty() {
             &self.mode
+        } else if self.service_sabotage().is_some() {
+            &[Mode::Tc]
         } else if self.minutes.is_some() || self.step_clock || self.sabotage.is_some() {
             &[Mode::Quorum]
         } else if !self.surroundings.is_empty() {
@@ -155,6 +191,11 @@ impl Args {
         } else {
             Mode::value_variants()
         }
+    }
+
+    fn service_sabotage(&self) -> Option<&'static Sabotage> {
+        let name = self.sabotage.as_deref()?;
+        SERVICE_SABOTAGE.iter().find(|sabotage| sabotage.name == name)
     }
 
     fn surrounding_names(&self) -> String {
@@ -180,11 +221,16 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let agent = agent(args)?;
     let seed = args.seed.unwrap_or_else(|| seed::draw().into());
 
+    let mut tests = kubernetes_tests(args, &agent, seed)?;
+    if let Some(Sabotage { sequence, symptom, .. }) = args.service_sabotage() {
+        let (_, mut test) = tests.remove(0);
+        test.env("KUBE_VIP_COMPARE_REPLAY", sequence).env("KUBE_VIP_COMPARE_SHRINK", "false");
+        return fails_with(test, &format!("FAILED: {symptom}"), seed);
+    }
     if args.sabotage.is_some() {
-        return finds_two_owners(quorum_test(args, &agent, seed), seed);
+        return fails_with(quorum_test(args, &agent, seed), "two owners for", seed);
     }
 
-    let mut tests = kubernetes_tests(args, &agent, seed)?;
     if args.modes().contains(&Mode::Quorum) {
         tests.push((Mode::Quorum, quorum_test(args, &agent, seed)));
     }
@@ -268,6 +314,7 @@ fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, C
             ("KUBE_VIP_COMPARE_SEED", seed.to_string()),
             ("KUBE_VIP_COMPARE_SERVICES", share(args.services, parts, index).to_string()),
             ("KUBE_VIP_COMPARE_FAULTS", share(args.faults, parts, index).to_string()),
+            ("KUBE_VIP_COMPARE_NODES", args.nodes.to_string()),
             ("KUBE_VIP_COMPARE_OPERATIONS", args.operations.to_string()),
             ("KUBE_VIP_COMPARE_REPLAY", args.replay.clone().unwrap_or_default()),
             ("KUBE_VIP_COMPARE_SHRINK", (!args.no_shrink).to_string()),
@@ -303,12 +350,12 @@ fn quorum_test(args: &Args, agent: &Path, seed: u64) -> Command {
     test
 }
 
-fn finds_two_owners(test: Command, seed: u64) -> Result<bool> {
+fn fails_with(test: Command, expected: &str, seed: u64) -> Result<bool> {
     let output = compile(test)?.output().context("failed to start the test")?;
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
 
-    if let Some(line) = text.lines().find(|line| line.contains("two owners for")) {
+    if let Some(line) = text.lines().find(|line| line.contains(expected)) {
         println!("found: {line}");
         return Ok(true);
     }

@@ -82,7 +82,7 @@ pub(crate) fn lone_silences() -> Round {
             if family == Family::V6 {
                 scenario.steps.push(lasting(0, Operation::Set(settings::DUAL_STACK)));
             }
-            for node in Node::ALL {
+            for node in Node::all() {
                 let slot = Slot { node, address: PodAddress::A };
                 scenario.steps.push(lasting(0, Operation::Start(slot, Label::Blue)));
             }
@@ -258,7 +258,7 @@ impl Generator {
             self.faults.extend([FaultKind::StopAgent, FaultKind::KillAgent]);
         }
         let kind = self.faults.swap_remove(self.random.below(self.faults.len()));
-        let node = if kind.stops_api() { Node::N1 } else { self.any() };
+        let node = if kind.stops_api() { Node::N1 } else { *self.random.pick(&Node::all()) };
 
         let length = match kind {
             FaultKind::Silence if self.chance(60) => self.time(200, 2000),

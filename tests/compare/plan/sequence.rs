@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 
 use super::settings::Setting;
+use crate::options::NODES;
 use crate::time::Millis;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -10,10 +11,16 @@ pub(crate) enum Node {
     N1,
     N2,
     N3,
+    N4,
+    N5,
+    N6,
 }
 
 impl Node {
-    pub(crate) const ALL: [Self; 3] = [Self::N1, Self::N2, Self::N3];
+    /// The nodes of this process's labs.
+    pub(crate) fn all() -> Vec<Self> {
+        Self::value_variants()[..*NODES].to_vec()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

@@ -222,7 +222,7 @@ impl State {
     pub(crate) fn free_slots(&self) -> Vec<Slot> {
         let mut slots = Vec::new();
         for address in [PodAddress::A, PodAddress::B, PodAddress::C, PodAddress::Host] {
-            slots.extend(Node::ALL.map(|node| Slot { node, address }));
+            slots.extend(Node::all().into_iter().map(|node| Slot { node, address }));
         }
         slots.retain(|slot| self.pods.iter().all(|pod| pod.slot != *slot));
         slots

@@ -82,11 +82,11 @@ impl Labs {
             return Ok(());
         }
 
-        for node in [Node::N2, Node::N3] {
+        for node in Node::all().into_iter().skip(1) {
             self.patch_node(node, &exclusion_label(Some("true")))?;
         }
         eventually(AGENT_TIMEOUT, "a handover to n1", || self.expect_first_owner())?;
-        for node in [Node::N2, Node::N3] {
+        for node in Node::all().into_iter().skip(1) {
             self.patch_node(node, &exclusion_label(None))?;
         }
         Ok(())

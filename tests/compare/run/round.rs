@@ -82,7 +82,7 @@ impl Labs {
     }
 
     pub(crate) fn save_logs(&self, directory: &Path) -> Result<()> {
-        for node in Node::ALL {
+        for node in Node::all() {
             let path = directory.join(format!("{}.log", name(&node)));
             fs::write(path, self.ours.agent(node).log())?;
 
@@ -143,7 +143,7 @@ impl Labs {
             instance.ours.apply(&State::absent())?;
             instance.reference.apply(&State::absent())
         })?;
-        for node in Node::ALL {
+        for node in Node::all() {
             self.ours.agent(node).process().expect_running()?;
         }
         Ok(records)
@@ -295,7 +295,7 @@ impl Labs {
 
     /// Asks every agent, as `kubectl vip doctor` does.
     fn doctor_reports(&self, service: &str) -> Result<bool> {
-        for node in Node::ALL {
+        for node in Node::all() {
             let mut command = self.ours.node(node).host.command(lab::program()?);
             command.args(["doctor", &format!("default/{service}")]).env("NO_COLOR", "1");
             let output = command.output().context("running doctor")?;

@@ -1,4 +1,4 @@
-//! One lab: three nodes with kube-proxy, an API server, a router and clients.
+//! One lab: nodes with kube-proxy, an API server, a router and clients.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -82,7 +82,7 @@ impl Side {
         for host in lab.nodes() {
             nodes.push(start_node(&lab, host, &api_server, &admin)?);
         }
-        for node in Node::ALL {
+        for node in Node::all() {
             if surroundings.lacks_route(node) {
                 let path = format!("/api/v1/nodes/{}", name(&node));
                 admin.merge(&path, &exclusion_label(Some("true")))?;
@@ -149,7 +149,7 @@ impl Side {
 
     /// Waits until our agents are ready, with the data plane that the mode is about.
     pub(super) fn wait_for_agents(&self, mode: Mode) -> Result<()> {
-        for node in Node::ALL {
+        for node in Node::all() {
             let mut agent = self.agent(node);
             agent.process().expect_running()?;
 
@@ -161,7 +161,11 @@ impl Side {
 
                 let peers = status["peers"].as_array().into_iter().flatten();
                 let known = peers.filter(|peer| peer["version"].is_string()).count();
-                ensure!(!has_bpf || known >= 2, "{} knows {known} peers", name(&node));
+                ensure!(
+                    !has_bpf || known + 1 >= self.nodes.len(),
+                    "{} knows {known} peers",
+                    name(&node)
+                );
                 Ok(())
             })?;
         }
@@ -240,8 +244,11 @@ fn cap_backoff(host: &Host) -> Result<()> {
 }
 
 fn start_lab(holder: &Holder, mode: Mode) -> Result<Lab> {
-    let mut topology =
-        Topology::routed(&[&["n1", "n2", "n3", API_HOST, "c1", OBSERVER], &["c2", BANNED]])?;
+    let nodes: Vec<String> = Node::all().iter().map(name).collect();
+    let mut on_link: Vec<&str> = nodes.iter().map(String::as_str).collect();
+    on_link.extend([API_HOST, "c1", OBSERVER]);
+
+    let mut topology = Topology::routed(&[&on_link, &["c2", BANNED]])?;
     if *holder == Holder::Ours && mode == Mode::Xdp {
         topology = topology.native();
     }

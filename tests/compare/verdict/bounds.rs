@@ -160,7 +160,7 @@ impl Record {
     /// Whether an agent is away in `span`, and another node has rebooted in its absence.
     pub(super) fn has_missed_reboot(&self, span: Span) -> bool {
         for reboot in self.outages.iter().filter(|outage| outage.fault.kind == FaultKind::Reboot) {
-            let others = Node::ALL.into_iter().filter(|node| *node != reboot.fault.node);
+            let others = Node::all().into_iter().filter(|node| *node != reboot.fault.node);
             for absence in others.flat_map(|node| self.agent_absences(node)) {
                 let unaware = Span::new(absence.from.max(reboot.span.from), absence.to);
                 if absence.overlaps(reboot.span) && unaware.widen(0, MARGIN).overlaps(span) {
@@ -197,7 +197,7 @@ impl Record {
     /// Whether a node has a new ready Pod, but lost its agent so recently that peers still forward to it.
     pub(super) fn has_unnoticed_pod(&self, span: Span) -> bool {
         let states = self.states(self.with_agent_lag(span));
-        Node::ALL.into_iter().any(|node| {
+        Node::all().into_iter().any(|node| {
             let mut starts = self.agent_absences(node).map(|absence| Span::at(absence.from));
             starts.any(|start| start.widen(0, AGENT_TIMEOUT + MARGIN).overlaps(span))
                 && states
@@ -333,7 +333,7 @@ impl Record {
             Ownership::TwoOwners => None,
             Ownership::MovedFrom(node) => Some(self.class_of_failover(node, event.at)),
             Ownership::RouteChanged => {
-                let has_fault = Node::ALL.into_iter().any(|node| self.has_withdrawn(node, span));
+                let has_fault = Node::all().into_iter().any(|node| self.has_withdrawn(node, span));
                 let has_cause = has_fault || self.asks_for_move(span);
                 Some(if has_cause {
                     Class::Listed(Difference::WithdrawnRoute)
@@ -395,7 +395,7 @@ impl Record {
 /// The nodes that may announce the Service, where announcements follow its Pods.
 pub(super) fn eligible_nodes(service: Service<'_>) -> Vec<Node> {
     let is_local = service.has(settings::LOCAL);
-    let mut nodes = Node::ALL.to_vec();
+    let mut nodes = Node::all();
     nodes.retain(|node| service.usable_endpoints().any(|pod| !is_local || pod.slot.node == *node));
     if service.get("nodes").is_some() {
         nodes.retain(|node| *node != Node::N1);

@@ -181,7 +181,7 @@ pub(super) fn has_entry_node(record: &Record, target: Target, span: Span) -> boo
 
             let is_restricted =
                 follows_pods(record.mode, service) || service.get("nodes").is_some();
-            let nodes = if is_restricted { eligible_nodes(service) } else { Node::ALL.to_vec() };
+            let nodes = if is_restricted { eligible_nodes(service) } else { Node::all() };
             if nodes.into_iter().all(|node| record.has_withdrawn(node, span)) {
                 return false;
             }
