@@ -2,6 +2,7 @@
 
 mod affinity;
 mod hiccups;
+mod leaks;
 mod links;
 mod moves;
 mod records;
@@ -87,9 +88,15 @@ fn sessions_and_records_last_as_under_kube_proxy() -> Result<()> {
             ("abandoned connections", records::abandoned_connections),
             ("one socket for many VIPs", records::one_socket_for_many_vips),
             ("a Pod with sessions reloads", affinity::refusing_pod),
+            ("the only Pod's node is dead", silence::diagnosis_of_only_pod),
             ("a restart after a reboot", silence::restart_after_reboot_without_api),
         ],
     )
+}
+
+#[test]
+fn a_million_connections_leave_nothing_behind() -> Result<()> {
+    run(&[], &[("a million connections", leaks::million_connections)])
 }
 
 #[test]
