@@ -219,7 +219,7 @@ fn an_unknown_flow_is_refused_as_forwarded() {
         let last_hop = 244;
         let middle = marked(Packet::tcp(v6, (SOURCE, PORT), ACK, b"")).ttl(last_hop);
         let refused =
-            stripped(&middle).between(client(v6), host(v6)).ports(SOURCE, CLOSED).ttl(64).frame();
+            stripped(&middle).between(client(v6), host(v6)).ports(SOURCE, CLOSED).ttl(0).frame();
         let outcome = kernel.xdp(&from_peer(&middle).frame());
         outcome.passed(&refused, &[DECAPSULATED, Reason::NoFlowReset]);
     }

@@ -104,7 +104,7 @@ fn add_step(sequence: &mut Sequence, text: &str) -> Result<()> {
         ["terminate", slot] => Operation::Terminate(parse_slot(slot)?),
         ["crash", slot] => Operation::Crash(parse_slot(slot)?),
         ["scale", replicas] => Operation::Scale(replicas.parse()?),
-        ["evict", node] => Operation::Evict(parse(node)?),
+        ["evict", node] => Operation::Evict(parse_node(node)?),
         ["set", setting] => Operation::Set(settings::parse(setting)?),
         _ => {
             sequence.faults.push(Step { at, length, action: parse_fault(words)? });
@@ -122,7 +122,7 @@ fn parse_fault(words: &[&str]) -> Result<Fault> {
             ensure!(fault.kind.stops_api(), "expected a node");
             Ok(fault)
         }
-        [kind, node] => Ok(Fault { kind: parse(kind)?, node: parse(node)? }),
+        [kind, node] => Ok(Fault { kind: parse(kind)?, node: parse_node(node)? }),
         _ => bail!("expected an operation or a fault"),
     }
 }
@@ -138,9 +138,15 @@ fn parse_client(text: &str) -> Result<Client> {
     Ok(Client { place: parse(place)?, family: parse(family)? })
 }
 
+fn parse_node(text: &str) -> Result<Node> {
+    let node = parse(text)?;
+    ensure!(Node::all().contains(&node), "the labs have no node {text}; raise --nodes");
+    Ok(node)
+}
+
 fn parse_slot(text: &str) -> Result<Slot> {
     let (node, address) = text.split_once('/').context("expected NODE/ADDRESS")?;
-    Ok(Slot { node: parse(node)?, address: parse(address)? })
+    Ok(Slot { node: parse_node(node)?, address: parse(address)? })
 }
 
 #[cfg(test)]
