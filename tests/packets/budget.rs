@@ -1,6 +1,7 @@
 //! A flow table that is about to grow takes no flows beyond its budget, unless the agent does not respond.
 
 use aya::maps::{Array, RingBuf};
+use kube_vip::plan::{Backend, ForwardingPath};
 use kube_vip_common::growth::{Budget, GROWTH_TIMEOUT, Group, NewFlows};
 use kube_vip_common::stats::Reason;
 
@@ -50,5 +51,32 @@ fn an_exhausted_budget_delays_new_flows_for_a_limited_time() {
         let ring = kernel.object.programs.map_mut("LOW_BUDGETS").expect("LOW_BUDGETS");
         let mut ring = RingBuf::try_from(ring).expect("a ring buffer");
         assert_eq!(std::iter::from_fn(|| ring.next().map(drop)).count(), 1, "notifications");
+    }
+}
+
+#[test]
+fn an_exhausted_budget_drops_nothing_for_the_service_proxy() {
+    for (v6, group) in [(false, Group::Flows4), (true, Group::Flows6)] {
+        let mut frontends = everywhere(&[]);
+        for (&(vip, port, _), frontend) in &mut frontends {
+            let proxy = Backend::new(Some("host".into()), 1, ForwardingPath::Here);
+            frontend.backends.insert((vip, port).into(), proxy);
+            frontend.delegated = Some("announce-only".into());
+        }
+
+        let mut kernel = Kernel::owning(&held(frontends));
+        let budget = Budget { threshold: 95, limit: 100, is_limited: 1 };
+        change(&mut kernel, "NEW_FLOWS", group, |flows| NewFlows { count: 100, ..flows });
+        change(&mut kernel, "BUDGETS", group, |_| budget);
+
+        let ports = (40000, PORT);
+        for packet in [
+            Packet::udp(v6, ports, b"query"),
+            Packet::tcp(v6, ports, SYN, b""),
+            Packet::tcp(v6, ports, ACK, b"request"),
+        ] {
+            let frame = packet.frame();
+            assert_eq!(kernel.run_xdp(&frame), (Verdict::Pass, frame));
+        }
     }
 }

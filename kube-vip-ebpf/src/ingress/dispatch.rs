@@ -13,7 +13,7 @@ use super::{
     Action, Verdict, classify, client_port, create_flow, decapsulate, direct, direct_port,
     egress_reply, error, fragments, guarded, located, loops, nat, nat_begin, nat_error, nat_miss,
     nat_open, nat_port, nat_reply, netfilter, open, probe, refuse, resume, second_chance,
-    slow_path, stray, tunnel, unbalanced, uncopied, unrouted, visit,
+    slow_path, stray, tunnel, unbalanced, uncopied, unrecorded, unrouted, visit,
 };
 use crate::family::Family;
 use crate::hook::Hook;
@@ -156,7 +156,7 @@ fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
 #[inline(always)]
 fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     if !budget::spend(F::FLOW_GROUP) {
-        return over_budget(word);
+        return unrecorded::run::<F>(packet, word & !KIND);
     }
 
     if netfilter::is_in_use() {

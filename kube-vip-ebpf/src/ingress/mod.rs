@@ -17,6 +17,7 @@
 //!                      ├─ unrouted: no route to the client, return to the owner ─> its service proxy
 //!                      ├─ visit: look for its session on other hosts
 //!                      ├─ open: new local flow ─> create_flow ─> deliver
+//!                      │                          ├─ unrecorded: no room, pass only the service proxy's
 //!                      │                          ├─ netfilter: instead, only label it for the DNAT rule
 //!                      │                          └─ client_port: resolve a source port collision
 //!                      ├─ nat: known NAT flow
@@ -100,6 +101,7 @@ pub mod tunnel;
 pub mod unbalanced;
 pub mod uncopied;
 mod unreachable;
+pub mod unrecorded;
 pub mod unrouted;
 mod verdict;
 pub mod visit;

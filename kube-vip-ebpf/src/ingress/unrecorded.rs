@@ -1,0 +1,32 @@
+//! Handles a new flow for which the tables have no room yet.
+//!
+//! A port that is left to the service proxy needs no record, because its unknown flows reach the kernel anyway.
+
+use kube_vip_common::stats::Reason;
+
+use super::{Action, Chosen, Verdict, deliver, transport};
+use crate::count;
+use crate::family::Family;
+use crate::hook::Hook;
+use crate::packet::Packet;
+
+stage!(run[unrecorded4, unrecorded6, tc_unrecorded4, tc_unrecorded6] = chosen(handle));
+
+/// `None` drops the packet.
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+    let (_, ip, transport) = transport::headers::<F>(packet)?;
+
+    let id = chosen.slot.backend();
+    let is_for_proxy = chosen.host_address
+        && !chosen.from_agent()
+        && deliver::is_backend::<F>(id, F::destination(ip), transport.ports.destination);
+
+    // The later segments of such a connection would be sent to the slot's previous hosts.
+    if is_for_proxy && (transport.is_udp() || !chosen.slot.has_history()) {
+        return Some(Verdict::done(Action::Pass));
+    }
+
+    count::reason(Reason::FlowTableGrowing);
+    None
+}
