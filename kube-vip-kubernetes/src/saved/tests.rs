@@ -142,5 +142,24 @@ async fn changes_are_batched_and_the_last_is_saved_on_close() {
     server.saved().close(true).await;
     assert_eq!(memory.read("a").unwrap().0, b"100");
     let writes = memory.writes.load(Ordering::SeqCst) as u64;
-    assert!(writes <= started.elapsed().as_secs() + 2, "{writes} writes");
+    assert!(writes <= started.elapsed().as_secs() + 12, "{writes} writes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_changes_are_saved_at_once_and_constant_ones_each_second() {
+    let memory = Memory::default();
+    let server = memory.access();
+    let part = Part::<u32>::required(server.saved(), "a");
+    server.saved().start_saving();
+
+    for number in 1..=300 {
+        part.set(number);
+        sleep(Duration::from_millis(200)).await;
+        if number <= 10 {
+            assert_eq!(memory.read("a").unwrap().0, number.to_string().as_bytes());
+        }
+    }
+
+    let writes = memory.writes.load(Ordering::SeqCst);
+    assert!((60..=72).contains(&writes), "{writes} writes in a minute");
 }

@@ -12,15 +12,20 @@ use super::{Shared, lock};
 /// Lets related changes, such as a Service and its slices, be saved together.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// Each write is followed by a pause of this many times its duration, within the bounds below.
+/// Each write costs a pause of this many times its duration, within the bounds below.
 const PAUSE_FACTOR: u32 = 50;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
+/// Pauses are taken only once this much is owed. A starting agent learns its peers' keys just after its first write.
+const BURST: Duration = Duration::from_secs(10);
+
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(shared: Arc<Shared>) {
-    let (mut is_failing, mut has_answer) = (false, false);
+    let mut is_failing = false;
+    let mut has_answer = false;
+    let mut paid_at = Instant::now();
     loop {
         if !has_answer && shared.requests.has_succeeded() {
             has_answer = true;
@@ -43,7 +48,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if is_failing {
             sleep(pause.max(RETRY_INTERVAL)).await;
         } else {
-            sleep(pause).await;
+            let now = Instant::now();
+            paid_at = paid_at.max(now) + pause;
+            sleep((paid_at - now).saturating_sub(BURST)).await;
+
             shared.changed.notified().await;
             sleep(BATCH_DELAY).await;
         }

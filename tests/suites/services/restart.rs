@@ -130,23 +130,6 @@ pub(crate) fn expect_saved(host: &Host, part: &str, text: &str) -> Result<()> {
     })
 }
 
-/// Waits until a node has saved the published keys of all agents.
-pub(crate) fn expect_saved_keys(cluster: &Services, node: &str) -> Result<()> {
-    for name in cluster.node_names() {
-        let published: Value = eventually(TIMEOUT, "a published key", || {
-            let object = cluster.admin.get(&format!("/api/v1/nodes/{name}"))?;
-            let text = object["metadata"]["annotations"]["kube-vip.io/services-peer"].as_str();
-            Ok(serde_json::from_str(text.context("no annotation")?)?)
-        })?;
-        expect_saved(
-            cluster.lab.host(node),
-            "nodes",
-            published["key"].as_str().context("no key")?,
-        )?;
-    }
-    Ok(())
-}
-
 /// Restarts a node's agent, and waits until it reports that it runs from saved state.
 pub(crate) fn restart_from_saved_state(cluster: &mut Services, node: &str) -> Result<Value> {
     let agent = cluster.agent(node);

@@ -133,7 +133,6 @@ pub(super) fn restart_without_api(site: &mut Site) -> Result<()> {
     restart::expect_saved(cluster.lab.host(node), "wireguard", "wg1")?;
     restart::expect_saved(cluster.lab.host(node), "services", "default/web")?;
     restart::expect_saved(cluster.lab.host(node), "endpointslices", "default/web")?;
-    restart::expect_saved_keys(cluster, node)?;
     cluster.server.process().kill()?;
     restart::restart_from_saved_state(cluster, node)?;
     cluster.agent(node).wait_until("both tunnels and the Service", |status| {
