@@ -68,6 +68,8 @@ pub(super) struct Agent {
 
     // Report
     pub(super) snapshot: SavedSnapshot,
+    /// The programs have just gained IPv6, or are about to, and some peers have not been probed with it.
+    pub(super) has_untested_ipv6: bool,
     pub(super) connection_events: ConnectionEvents,
     pub(super) http: HttpServer,
 }

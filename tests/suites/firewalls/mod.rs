@@ -29,6 +29,8 @@ const BANNED6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x66)
 fn rules_keep_their_effect() -> Result<()> {
     let (cluster, _proxies) = start(&[])?;
     cluster.cases(&[
+        // No other case may have loaded the programs with IPv6.
+        ("the first IPv6 Service", rollout::first_ipv6_service),
         ("bans before NAT", rules::bans_before_nat),
         ("rules in NAT chains", rules::rules_in_nat_chains),
         ("a ban on new ports", rules::ban_on_new_ports),

@@ -1,17 +1,18 @@
-//! Agents replace Go kube-vip node by node behind stateful firewalls, while clients keep connecting.
+//! No client is forwarded to a node before the path to its new programs is tested.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Client, Services, eventually};
 
 use super::delivery::open;
 use super::hypervisors::expect_proxy;
-use super::{TIMEOUT, VIP4, VIP6, addresses, await_kube_proxy, owner_and_standby};
+use super::{TIMEOUT, VIP4, VIP6, addresses, annotate, await_kube_proxy, owner_and_standby};
 
+/// Agents replace Go kube-vip node by node behind stateful firewalls, while clients keep connecting.
 pub(super) fn check(cluster: &mut Services) -> Result<()> {
     let [owner, standby] = owner_and_standby(cluster)?;
     cluster.run_pod(owner, "web")?;
@@ -27,6 +28,28 @@ pub(super) fn check(cluster: &mut Services) -> Result<()> {
         "ip address add {VIP4} dev eth0; ip address add {VIP6} dev eth0 nodad preferred_lft 0"
     ))?;
     start_among_clients(cluster, owner, owner).context("the owner's agent starts")
+}
+
+/// The standby loads its programs with IPv6 later than the owner.
+pub(super) fn first_ipv6_service(cluster: &mut Services) -> Result<()> {
+    let [owner, standby] = owner_and_standby(cluster)?;
+    cluster.run_pod(standby, "web")?;
+    cluster.serve(
+        "web",
+        "web",
+        &format!("annotations: {{kube-vip.io/loadbalancerIPs: {VIP4}}}"),
+    )?;
+    cluster.expect_all_pods(VIP4)?;
+
+    cluster.agent(standby).process().freeze()?;
+    let status = annotate(cluster, "loadbalancerIPs", &format!("{VIP4},{VIP6}"))
+        .and_then(|()| cluster.expect_status("web", &[&VIP4.to_string(), &VIP6.to_string()]))
+        .and_then(|()| cluster.status_of(owner));
+    cluster.agent(standby).process().thaw()?;
+
+    let peers = status?["peers"].to_string();
+    ensure!(peers.contains("no probe reply"), "the status precedes the test of the path: {peers}");
+    cluster.expect_all_pods(VIP6)
 }
 
 /// Leaves only kube-proxy on a node.

@@ -171,7 +171,7 @@ impl Agent {
     }
 }
 
-fn has_unprobed_peer(state: &State, view: &View) -> bool {
+pub(super) fn has_unprobed_peer(state: &State, view: &View) -> bool {
     let peers = plan::targets(view, &state.desired.dataplane).peers;
     peers.keys().any(|address| matches!(view.probes.get(address), None | Some(Probe::Pending)))
 }

@@ -6,6 +6,7 @@ use kube_vip_base::Change;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
+use super::observe::has_unprobed_peer;
 use crate::agent::conflict_detection::ConflictDetector;
 use crate::agent::state::{Agent, Phase, State};
 use crate::agent::status::{all_down_cause, missing_list};
@@ -56,13 +57,16 @@ impl Agent {
     }
 
     fn report_to_cluster(
-        &self,
+        &mut self,
         state: &mut State,
         view: &View,
         desired: &Desired,
         outcome: &mut Outcome,
     ) {
-        let awaits_ipv6 = self.awaits_ipv6(state);
+        // A peer may still be loading its programs with IPv6, and would lose the first clients.
+        self.has_untested_ipv6 =
+            self.awaits_ipv6(state) || (self.has_untested_ipv6 && has_unprobed_peer(state, view));
+
         let path_event = state.path_events.due_event(view, Instant::now());
         let Some(cluster) = &mut state.cluster else { return };
 
@@ -71,7 +75,7 @@ impl Agent {
         }
 
         // Dual-stack Services must not be published with one address.
-        if !awaits_ipv6 {
+        if !self.has_untested_ipv6 {
             cluster.reporter.apply(view, desired, self.phase == Phase::Leaving);
         }
 

@@ -179,6 +179,7 @@ pub(super) async fn run(
         ipv6_upgrade: Ipv6Upgrade::default(),
         is_audit_due: true,
         snapshot: SavedSnapshot::default(),
+        has_untested_ipv6: false,
         connection_events: ConnectionEvents::default(),
         http: HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT),
         heartbeat,
