@@ -19,7 +19,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for replicating the remaining NAT flows.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time allowed for in-flight packets after peers are notified of the shutdown.
+/// Time allowed for in-flight packets after peers have stopped forwarding.
 const DRAIN_DELAY: Duration = Duration::from_millis(100);
 
 /// Whether the data plane outlives the agent.
@@ -93,7 +93,7 @@ impl Agent {
             ShutdownMode::Clear => {
                 // Let peers stop forwarding to this host first, so that no packet is lost.
                 if self.sources.has_probe_targets() {
-                    self.sources.notifier.goodbye().await;
+                    self.sources.notifier.leave().await;
                     sleep(DRAIN_DELAY).await;
                 }
                 state.drivers.close().await;

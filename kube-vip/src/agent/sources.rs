@@ -177,6 +177,12 @@ impl Sources {
         update(&self.targets, targets);
     }
 
+    /// Lets the peers go that have left in this applied view.
+    pub(super) fn confirm_departures(&self, view: &View) {
+        let left = view.probes.iter().filter(|(_, probe)| **probe == Probe::Left);
+        update(&self.detector.departed, left.map(|(address, _)| *address).collect());
+    }
+
     /// Probes hosts at once that are back from a silence.
     pub(super) fn probe_returned(&self, returned: probes::Returned) {
         update(&self.detector.returned, returned);

@@ -67,6 +67,7 @@ impl Agent {
             peers::monitor(view, &self.sources);
         }
         self.sources.probe(&view.config, plan::targets(view, &desired.dataplane));
+        self.sources.confirm_departures(view);
 
         if let Some(peers) = &state.drivers.peers {
             peers.set_pace(&self.sources.pace());

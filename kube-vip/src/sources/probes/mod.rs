@@ -28,12 +28,13 @@ mod verifier;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use kube_vip_common::hash::HASH_VERSION;
 use kube_vip_common::probe::{Kind, Message, VERSION};
 use kube_vip_kubernetes::lease::Liveness;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use self::channels::Channels;
 pub(crate) use self::inbox::Datagrams;
@@ -46,6 +47,10 @@ use super::links::Links;
 use super::neighbours::Hops;
 use crate::plan::Pace;
 use crate::view::{Probes, StatefulPaths, Targets};
+
+/// A leaving host repeats its `Goodbye` at this interval, for at most a third of a Pod's default grace period.
+const GOODBYE_INTERVAL: Duration = Duration::from_millis(25);
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The addresses of hosts whose kernel answers again, each with a time at which it was silent.
 pub(crate) type Returned = BTreeMap<IpAddr, Instant>;
@@ -60,6 +65,8 @@ pub(crate) struct Inputs {
     pub(crate) pace: watch::Sender<Pace>,
     pub(crate) heartbeats: watch::Sender<WantedHeartbeats>,
     pub(crate) returned: watch::Sender<Returned>,
+    /// The peers that have left, and to which the applied tables no longer lead.
+    pub(crate) departed: watch::Sender<BTreeSet<IpAddr>>,
     pub(crate) messages: Messages,
     pub(crate) digests: EndpointDigests,
     pub(crate) tests_tcp: watch::Sender<bool>,
@@ -93,6 +100,7 @@ impl Inputs {
             pace: watch::Sender::default(),
             heartbeats: watch::Sender::default(),
             returned: watch::Sender::default(),
+            departed: watch::Sender::default(),
             messages: Messages::default(),
             digests: EndpointDigests::default(),
             tests_tcp: watch::Sender::default(),
@@ -104,7 +112,7 @@ impl Inputs {
 /// Sends `Hello` and `Goodbye` notices to all peers.
 #[derive(Clone, Debug)]
 pub struct Notifier {
-    notices: mpsc::Sender<(Kind, oneshot::Sender<()>)>,
+    notices: mpsc::Sender<(Kind, oneshot::Sender<bool>)>,
     inbox: Inbox,
 }
 
@@ -124,11 +132,18 @@ impl Notifier {
         self.notify(Kind::Goodbye).await;
     }
 
-    async fn notify(&self, kind: Kind) {
-        let (done, finished) = oneshot::channel();
-        if self.notices.send((kind, done)).await.is_ok() {
-            let _ = finished.await;
+    /// Like [`Self::goodbye`], but returns only when the peers have stopped forwarding to this host.
+    pub(crate) async fn leave(&self) {
+        let deadline = Instant::now() + GOODBYE_TIMEOUT;
+        while self.notify(Kind::Goodbye).await && Instant::now() < deadline {
+            sleep(GOODBYE_INTERVAL).await;
         }
+    }
+
+    /// Returns whether the notice must be repeated.
+    async fn notify(&self, kind: Kind) -> bool {
+        let (done, finished) = oneshot::channel();
+        self.notices.send((kind, done)).await.is_ok() && finished.await == Ok(true)
     }
 }
 

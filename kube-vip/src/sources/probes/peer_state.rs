@@ -5,6 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use kube_vip_base::cadence::{LAPSE, ROUND, rounds};
+use kube_vip_common::clock::AGENT_TIMEOUT_SECONDS;
 use kube_vip_common::probe::Message;
 use tokio::time::Instant;
 
@@ -397,6 +398,11 @@ impl PeerState {
     /// The peer's configuration digest while its data plane answers. Paths are verified only then.
     pub(super) fn digest(&self) -> Option<u64> {
         self.answer.as_ref().filter(|_| self.state == State::Answered).map(|it| it.digest)
+    }
+
+    pub(super) fn has_agent(&self) -> bool {
+        self.state == State::Answered
+            && self.answer.is_some_and(|answer| answer.age < AGENT_TIMEOUT_SECONDS)
     }
 
     /// When a liveness probe or a round of path probes is next due.

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use kube_vip_base::cadence::LAPSE;
+use kube_vip_common::probe::STILL_FORWARDS;
+use tokio::net::UdpSocket;
 
 use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, PeerState};
 use super::*;
@@ -354,6 +356,81 @@ async fn silence_is_detected_and_notices_are_received() {
     notifier.goodbye().await;
     let left = tokio::time::timeout(long, known.wait_for(until(Probe::Left)));
     left.await.expect("soon").expect("the prober is running");
+}
+
+async fn receive(socket: &UdpSocket) -> Message {
+    let mut words = message(Kind::Answer, 0).words();
+    socket.recv(words.as_flattened_mut()).await.expect("a datagram");
+    Message::read(words).expect("a message")
+}
+
+async fn send(socket: &UdpSocket, message: Message) {
+    socket.send(message.words().as_flattened()).await.expect("sent");
+}
+
+/// A socket that plays the peer of the prober at `prober`.
+async fn scripted_peer(address: IpAddr, prober: IpAddr, port: u16) -> UdpSocket {
+    let socket = UdpSocket::bind((address, port)).await.expect("a socket");
+    socket.connect((prober, port)).await.expect("a route");
+    socket
+}
+
+#[tokio::test]
+async fn a_leaving_host_waits_while_a_peer_still_forwards() {
+    const SLOW_REPLIES: usize = 60;
+
+    let ([one, two], port) = two_hosts(2);
+    let peer = scripted_peer(two, one, port).await;
+    let (_aim, targets) = aimed(one, two, port);
+    let (mut probes, notifier) = follow(targets);
+
+    let mut goodbyes = 0;
+    let script = async {
+        loop {
+            let Message { kind, nonce, .. } = receive(&peer).await;
+            if kind == Kind::Question {
+                send(&peer, Message { age: 0, ..answer_to(nonce) }).await;
+            } else if kind == Kind::Goodbye && nonce != 0 {
+                goodbyes += 1;
+                let age = if goodbyes <= SLOW_REPLIES { STILL_FORWARDS } else { 0 };
+                send(&peer, Message { digest: nonce, age, ..message(Kind::Serves, 0) }).await;
+            }
+        }
+    };
+    let departure = async {
+        let is_known = |probes: &Probes| matches!(probes.get(&two), Some(Probe::Answered(_)));
+        drop(probes.wait_for(is_known).await.expect("the prober is running"));
+        notifier.leave().await;
+    };
+    tokio::select! {
+        () = script => {}
+        () = departure => {}
+    }
+    assert!((SLOW_REPLIES + 1..2 * SLOW_REPLIES).contains(&goodbyes), "{goodbyes} notices");
+}
+
+#[tokio::test]
+async fn a_peer_is_let_go_once_the_tables_lack_it() {
+    let ([one, two], port) = two_hosts(3);
+    let peer = scripted_peer(two, one, port).await;
+    let (_aim, targets) = aimed(one, two, port);
+
+    let inputs = Inputs::new(targets);
+    let links = watch::Sender::default().subscribe();
+    let hops = watch::Sender::default().subscribe();
+    let _prober = start(inputs.clone(), Results::default(), links, hops);
+    receive(&peer).await;
+
+    for (nonce, departed, flags) in [(1, vec![], STILL_FORWARDS), (2, vec![two], 0)] {
+        inputs.departed.send_replace(departed.into_iter().collect());
+        send(&peer, message(Kind::Goodbye, nonce)).await;
+
+        let mut reply = receive(&peer).await;
+        while reply.digest != nonce {
+            reply = receive(&peer).await;
+        }
+        assert_eq!(reply.age, flags);
+    }
 }
 
 #[test]

@@ -124,9 +124,10 @@ impl Scheduler {
             return false;
         }
 
-        if state.take_notice(now) || self.leaving {
+        let is_leaving = self.farewell.is_some();
+        if state.take_notice(now) || is_leaving {
             let challenge = state.challenge(now);
-            let notice = notice(self.leaving, challenge, state.proof(), report_flags(state, now));
+            let notice = notice(is_leaving, challenge, state.proof(), report_flags(state, now));
             self.sockets.send_notice(to, &notice, self.payload);
         }
         for (nonce, is_full_size) in probes {

@@ -1,6 +1,7 @@
 //! The task that sends all probes to peers, and reads their answers.
 
 mod data_planes;
+mod farewell;
 mod heartbeats;
 mod notices;
 
@@ -12,6 +13,7 @@ use kube_vip_common::probe::{Kind, Message};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use self::farewell::Farewell;
 use super::channels::Channels;
 use super::heartbeat::Channel;
 use super::path_wire::PathSocket;
@@ -32,8 +34,8 @@ pub(super) struct Scheduler {
     pace: Pace,
     /// What this host serves.
     payload: Payload,
-    /// Whether this host has sent `Goodbye`.
-    leaving: bool,
+    /// Set once this host has sent `Goodbye`.
+    farewell: Option<Farewell>,
     channels: Channels,
     sockets: Sockets,
     /// The local UDP port of `sockets`.
@@ -54,7 +56,7 @@ impl Scheduler {
             table: Table::default(),
             pace: Pace::default(),
             payload: Payload::default(),
-            leaving: false,
+            farewell: None,
             channels,
             sockets,
             port: 0,
@@ -62,7 +64,7 @@ impl Scheduler {
         }
     }
 
-    pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<()>)>) {
+    pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<bool>)>) {
         let mut targets = self.inputs.targets.clone();
         let mut tests_tcp = self.inputs.tests_tcp.subscribe();
         let mut pace = self.inputs.pace.subscribe();
@@ -112,8 +114,7 @@ impl Scheduler {
                     self.send_digest();
                 }
                 Some((kind, done)) = notices.recv() => {
-                    self.send_to_all(kind);
-                    let _ = done.send(());
+                    let _ = done.send(self.notify(kind));
                 }
                 (from, message, payload) = self.sockets.receive() => {
                     self.handle_message(from, &message, payload);
@@ -122,6 +123,17 @@ impl Scheduler {
                 () = timer.sleep_until(due) => {}
             }
         }
+    }
+
+    /// Returns whether the notice must be repeated.
+    fn notify(&mut self, kind: Kind) -> bool {
+        if kind == Kind::Goodbye {
+            return self.say_goodbye();
+        }
+
+        self.farewell = None;
+        self.send_to_all(kind);
+        false
     }
 
     fn send_due_probes(&mut self, now: Instant) {

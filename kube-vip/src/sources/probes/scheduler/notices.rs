@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use kube_vip_common::probe::{Kind, Message, NEEDS_SYMMETRIC_TCP};
+use kube_vip_common::probe::{Kind, Message, NEEDS_SYMMETRIC_TCP, STILL_FORWARDS};
 use tokio::time::Instant;
 
 use super::Scheduler;
@@ -21,6 +21,9 @@ impl Scheduler {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(from) else { return };
         let now = Instant::now();
         let proof = message.digest;
+        if let Some(farewell) = &mut self.farewell {
+            farewell.handle_notice(from, message, now);
+        }
 
         let in_doubt = match message.kind {
             // Probes reach user space only while this host's eBPF program is not attached.
@@ -42,12 +45,19 @@ impl Scheduler {
             }
         };
 
-        if message.nonce != 0 {
+        // Only the reply may echo the challenge of a `Goodbye`, since other notices lack `STILL_FORWARDS`.
+        let mut flags = report_flags(state, now);
+        if message.kind == Kind::Goodbye {
+            if self.farewell.is_none() && !self.inputs.departed.borrow().contains(&from) {
+                flags |= STILL_FORWARDS;
+            }
+        } else if message.nonce != 0 {
             state.challenged(message.nonce);
         }
+
         if in_doubt || message.nonce != 0 {
             let challenge = if in_doubt { state.challenge(now) } else { 0 };
-            let reply = notice(self.leaving, challenge, message.nonce, report_flags(state, now));
+            let reply = notice(self.farewell.is_some(), challenge, message.nonce, flags);
             self.sockets.send_notice((from, target.port).into(), &reply, self.payload);
         }
     }
@@ -57,15 +67,14 @@ impl Scheduler {
         let now = Instant::now();
         for (address, DataPlane { target, state }) in self.table.data_planes() {
             if self.pace.is_small() || self.pace.is_owner(&address) {
-                let notice = notice(self.leaving, 0, state.proof(), report_flags(state, now));
+                let flags = report_flags(state, now);
+                let notice = notice(self.farewell.is_some(), 0, state.proof(), flags);
                 self.sockets.send_notice((address, target.port).into(), &notice, self.payload);
             }
         }
     }
 
-    pub(super) fn send_to_all(&mut self, kind: Kind) {
-        self.leaving = kind == Kind::Goodbye;
-
+    pub(super) fn send_to_all(&self, kind: Kind) {
         // The owners forward to this host, so they must hear first.
         let mut peers: Vec<_> = self.table.data_planes().collect();
         peers.sort_by_key(|(address, _)| !self.pace.is_owner(address));
