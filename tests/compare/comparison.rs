@@ -24,6 +24,13 @@ const COPIES: usize = 4;
 /// A longer pause is a fault that the sequence does not have, so every difference needs a replay.
 const MAX_PAUSE: Millis = 500;
 
+/// The percentage of requests that may be allowed to fail, in all rounds and in those with faults.
+const MAX_EXCUSED: usize = 25;
+const MAX_EXCUSED_BESIDE_FAULTS: usize = 33;
+
+/// With fewer requests, one long fault can exceed these caps.
+const MIN_SAMPLE: usize = 5000;
+
 /// One symptom of one scenario.
 struct Suspect {
     sequence: Sequence,
@@ -76,67 +83,69 @@ struct Comparison {
 }
 
 pub(crate) fn compare(mode: Mode) -> Result<()> {
-    run(mode, Options::from_environment()?)?;
-    Ok(())
+    let options = Options::from_environment()?;
+    if let Some(sequence) = options.replay.clone() {
+        return replay(mode, options, sequence).map(drop);
+    }
+
+    let mut rounds = generate::rounds(options.seed, mode, options.size);
+    // Its bounds need an idle machine, which a run beside other tests lacks.
+    if options.is_strict && options.size.fault_sequences > 0 && mode.has_bpf() {
+        rounds.insert(0, generate::lone_silences());
+    }
+    if rounds.is_empty() {
+        return Ok(());
+    }
+
+    let mut comparison = Comparison::start(mode, options, "compare")?;
+    comparison.compare_rounds(&rounds)?;
+    comparison.finish()?;
+    comparison.check_excuses()
 }
 
-/// Replays a sequence that once failed.
-pub(crate) fn replay(mode: Mode, sequence: &str) -> Result<()> {
-    run(mode, Options { replay: Some(sequence.parse()?), ..Options::from_environment()? })?;
-    Ok(())
+/// Replays sequences that once failed, in one pair of labs. Those with the same faults share a round.
+pub(crate) fn replay_all(mode: Mode, sequences: &[&str]) -> Result<()> {
+    let mut rounds: Vec<Round> = Vec::new();
+    for sequence in sequences {
+        let Sequence { scenario, faults } = sequence.parse()?;
+        let scenarios = vec![scenario; COPIES];
+
+        let fits = |round: &&mut Round| {
+            round.faults == faults && round.scenarios.len() + COPIES <= Round::MAX_LONG_SCENARIOS
+        };
+        match rounds.iter_mut().find(fits) {
+            Some(round) => round.scenarios.extend(scenarios),
+            None => rounds.push(Round { scenarios, faults }),
+        }
+    }
+
+    let mut comparison = Comparison::start(mode, Options::from_environment()?, "regressions")?;
+    comparison.compare_rounds(&rounds)?;
+    comparison.finish()
 }
 
 /// Replays a sequence in these surroundings, and returns its records if it passes.
 pub(crate) fn replay_in(mode: Mode, surroundings: &str, sequence: &str) -> Result<Vec<Record>> {
     let mut options = Options::from_environment()?;
     options.surroundings = surroundings.parse()?;
-    options.replay = Some(sequence.parse()?);
-    run(mode, options)
+    replay(mode, options, sequence.parse()?)
 }
 
-/// Returns the records of the last round.
-fn run(mode: Mode, options: Options) -> Result<Vec<Record>> {
-    let rounds = match options.replay.clone() {
-        Some(Sequence { scenario, faults }) => {
-            vec![Round { scenarios: vec![scenario; COPIES], faults }]
-        }
-        None => {
-            let mut rounds = generate::rounds(options.seed, mode, options.size);
-            // Its bounds need an idle machine, which a run beside other tests lacks.
-            if options.is_strict && options.size.fault_sequences > 0 && mode.has_bpf() {
-                rounds.insert(0, generate::lone_silences());
-            }
-            rounds
-        }
-    };
-    if rounds.is_empty() {
-        return Ok(Vec::new());
-    }
+fn replay(mode: Mode, mut options: Options, sequence: Sequence) -> Result<Vec<Record>> {
+    options.replay = Some(sequence.clone());
+    let round = Round { scenarios: vec![sequence.scenario; COPIES], faults: sequence.faults };
 
-    let title = format!("{}, seed {}", name(&mode), options.seed);
-    let mut comparison = Comparison::start(mode, options)?;
-    let mut records = Vec::new();
-    for (index, round) in rounds.iter().enumerate() {
-        let start = now();
-        comparison.ruleset_seed = comparison.options.seed.wrapping_add(index as u64);
-        records = comparison.compare_round(round)?;
-        let took = seconds(now() - start);
-        println!("{title}: round {} of {} took {took:.0} s", index + 1, rounds.len());
-    }
-    println!("{title}: {}", comparison.totals);
-
-    let failures = std::mem::take(&mut comparison.failures);
-    if comparison.options.shrinks {
-        comparison.shorten(&failures)?;
-    }
-    ensure!(failures.is_empty(), "{title}: {} differences outside the list", failures.len());
+    let mut comparison = Comparison::start(mode, options, "compare")?;
+    let records = comparison.compare_rounds(&[round])?;
+    comparison.finish()?;
     Ok(records)
 }
 
 impl Comparison {
-    fn start(mode: Mode, options: Options) -> Result<Self> {
+    /// `purpose` begins the name of the directory with the logs.
+    fn start(mode: Mode, options: Options, purpose: &str) -> Result<Self> {
         let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("xtask/tests");
-        let mut label = format!("compare-{}-{}", name(&mode), options.seed);
+        let mut label = format!("{purpose}-{}-{}", name(&mode), options.seed);
         if !options.surroundings.is_empty() {
             label = format!("{label}-{}", options.surroundings);
         }
@@ -157,6 +166,53 @@ impl Comparison {
             totals: Totals::default(),
             failures: Vec::new(),
         })
+    }
+
+    fn title(&self) -> String {
+        format!("{}, seed {}", name(&self.mode), self.options.seed)
+    }
+
+    /// Returns the records of the last round.
+    fn compare_rounds(&mut self, rounds: &[Round]) -> Result<Vec<Record>> {
+        let mut records = Vec::new();
+        for (index, round) in rounds.iter().enumerate() {
+            let start = now();
+            self.ruleset_seed = self.options.seed.wrapping_add(index as u64);
+            records = self.compare_round(round)?;
+
+            let took = seconds(now() - start);
+            println!("{}: round {} of {} took {took:.0} s", self.title(), index + 1, rounds.len());
+        }
+        Ok(records)
+    }
+
+    /// Prints the totals, and fails if there was a difference.
+    fn finish(&mut self) -> Result<()> {
+        println!("{}: {}", self.title(), self.totals);
+
+        let failures = std::mem::take(&mut self.failures);
+        if self.options.shrinks {
+            self.shorten(&failures)?;
+        }
+
+        let count = failures.len();
+        ensure!(count == 0, "{}: {count} differences outside the list", self.title());
+        Ok(())
+    }
+
+    /// A verdict that excuses too much would let a broken agent pass.
+    fn check_excuses(&self) -> Result<()> {
+        let Totals { excuses, excuses_beside_faults, .. } = &self.totals;
+        for (excuses, cap) in
+            [(excuses, MAX_EXCUSED), (excuses_beside_faults, MAX_EXCUSED_BESIDE_FAULTS)]
+        {
+            ensure!(
+                excuses.requests < MIN_SAMPLE || excuses.percent() <= cap,
+                "{}: the verdict excuses over {cap}%: {excuses}",
+                self.title()
+            );
+        }
+        Ok(())
     }
 
     fn run(&mut self, round: &Round) -> Result<Vec<Judged>> {

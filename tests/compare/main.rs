@@ -13,6 +13,7 @@ mod options;
 mod plan;
 mod quorum;
 mod record;
+mod regressions;
 mod report;
 mod run;
 mod surroundings;

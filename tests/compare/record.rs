@@ -117,6 +117,7 @@ pub(crate) struct Outage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ownership {
+    HeldBy(Node),
     MovedFrom(Node),
     RouteChanged,
     TwoOwners,

@@ -32,8 +32,8 @@ pub(crate) struct Totals {
     /// The attempts that a firewall stopped in the reference.
     kept_out: usize,
     findings: BTreeMap<(Class, Symptom), usize>,
-    excuses: Excuses,
-    excuses_beside_faults: Excuses,
+    pub excuses: Excuses,
+    pub excuses_beside_faults: Excuses,
 }
 
 impl Totals {
@@ -66,13 +66,10 @@ impl fmt::Display for Totals {
         if self.kept_out > 0 {
             write!(out, ", whose firewall stopped {} attempts", self.kept_out)?;
         }
-        write!(
-            out,
-            "\n  {}% of {} requests were allowed to fail; in rounds with faults, {}%",
-            self.excuses.percent(),
-            self.excuses.requests,
-            self.excuses_beside_faults.percent(),
-        )?;
+        write!(out, "\n  allowed to fail: {}", self.excuses)?;
+        if self.excuses_beside_faults.requests > 0 {
+            write!(out, "\n  in rounds with faults: {}", self.excuses_beside_faults)?;
+        }
         for ((class, symptom), count) in &self.findings {
             write!(out, "\n{count:>8} {:<15} {class}", name(symptom))?;
         }

@@ -24,8 +24,9 @@ const CLUSTER: &str = "cluster";
 const CONCURRENT: [&str; 3] = [LAB, "compare", KERNELS];
 
 /// Concurrency limits for timing-sensitive or heavy tests, by name prefix.
-const CONCURRENCY_LIMITS: [(&str, usize); 6] = [
+const CONCURRENCY_LIMITS: [(&str, usize); 7] = [
     ("kube_proxy::", 1),
+    ("regressions::", 2),
     ("surroundings::", 1),
     ("kernels::", 2),
     ("balancing::floods::", 1),
@@ -34,7 +35,10 @@ const CONCURRENCY_LIMITS: [(&str, usize); 6] = [
 ];
 
 /// Timeout of each lab test.
-const TEST_TIMEOUT: Duration = Duration::from_secs(600);
+const TEST_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// The same in a run that may include [long] tests, some of which wait for minutes.
+const LONG_TEST_TIMEOUT: Duration = Duration::from_mins(20);
 
 /// Binaries that run in the background, with their nice values. Those without timing requirements get the lowest
 /// priority.
@@ -113,7 +117,8 @@ impl Schedule {
         if !self.lab.is_empty() {
             let step =
                 Step::start("testing the lab", "several at once; output in target/xtask/tests");
-            run_with_retries(&self.lab.iter().collect::<Vec<_>>(), TEST_TIMEOUT + soak, summary)?;
+            let timeout = if self.left_out > 0 { TEST_TIMEOUT } else { LONG_TEST_TIMEOUT };
+            run_with_retries(&self.lab.iter().collect::<Vec<_>>(), timeout + soak, summary)?;
             step.done("tested");
         }
         self.last.iter().try_for_each(|program| run_program(program, summary))?;

@@ -61,13 +61,18 @@ fn link_events(side: &Side, claims: &[Claim]) -> Events {
     let mut latest = BTreeMap::new();
 
     for claim in claims {
-        let Some(previous) = latest.insert(claim.address, claim) else { continue };
-        if previous.by == claim.by {
+        let previous = latest.insert(claim.address, claim);
+        if previous.is_some_and(|previous| previous.by == claim.by) {
             continue;
         }
 
         let at = now() - claim.at.elapsed().as_millis() as Millis;
         let events = events.entry(claim.address).or_default();
+        if let Ok(node) = parse(&side.lab.name_of(claim.by)) {
+            events.push((at, Ownership::HeldBy(node)));
+        }
+
+        let Some(previous) = previous else { continue };
         if let Ok(node) = parse(&side.lab.name_of(previous.by)) {
             events.push((at, Ownership::MovedFrom(node)));
         }

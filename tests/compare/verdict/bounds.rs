@@ -122,13 +122,42 @@ impl Record {
         let mut absences = self.outages.iter().filter(|other| other.fault.kind.stops_agent());
         let follows_absence = absences.any(|absence| absence.span.from <= detection);
 
-        if follows_absence
-            || self.shares_lease_with_proxy
-            || self.may_use_kube_proxy(target, outage.span)
-        {
+        let has_delay = (follows_absence || self.shares_lease_with_proxy)
+            && self.may_own(outage.fault.node, target, outage.span);
+        if has_delay || self.may_use_kube_proxy(target, outage.span) {
             return SLOW_FAILOVER + MARGIN;
         }
         FAST_FAILOVER + margin
+    }
+
+    /// Whether the node may get the target's packets from the network at some time in `span`.
+    fn may_own(&self, node: Node, target: Target, span: Span) -> bool {
+        // Routed addresses have no such events.
+        let mut has_owned = true;
+        for event in &self.address_events {
+            let Ownership::HeldBy(owner) = event.ownership else { continue };
+            if event.address != target.frontend.address || event.family != target.client.family {
+                continue;
+            }
+
+            if event.at < span.from - MARGIN {
+                has_owned = owner == node;
+            } else if event.at <= span.to + MARGIN {
+                has_owned |= owner == node;
+            }
+        }
+        has_owned
+    }
+
+    /// Whether the faulty node has the target's address, one of its Pods, or its client.
+    pub(super) fn concerns(&self, outage: &Outage, target: Target, span: Span) -> bool {
+        let node = outage.fault.node;
+        let states = self.states(self.with_agent_lag(span));
+        let services = states.iter().filter_map(|state| state.service(target.frontend.role));
+
+        services.flat_map(Service::endpoints).any(|pod| pod.slot.node == node)
+            || target.client.place.node() == Some(node)
+            || self.may_own(node, target, Span::new(outage.span.from, span.to))
     }
 
     /// Whether nothing but silences happens, to a Service on the plain lab.
@@ -330,7 +359,7 @@ impl Record {
     fn class_of_event(&self, event: &AddressEvent) -> Option<Class> {
         let span = Span::at(event.at);
         match event.ownership {
-            Ownership::TwoOwners => None,
+            Ownership::HeldBy(_) | Ownership::TwoOwners => None,
             Ownership::MovedFrom(node) => Some(self.class_of_failover(node, event.at)),
             Ownership::RouteChanged => {
                 let has_fault = Node::all().into_iter().any(|node| self.has_withdrawn(node, span));

@@ -5,6 +5,7 @@
 mod admission;
 mod bounds;
 mod differences;
+mod excuses;
 mod membership;
 mod requests;
 mod sessions;
@@ -14,7 +15,8 @@ mod tests;
 pub(crate) use self::admission::is_kept_out;
 pub(crate) use self::bounds::MAX_HICCUP;
 pub(crate) use self::differences::Difference;
-pub(crate) use self::requests::{Excuses, can_serve, lasting_failures};
+pub(crate) use self::excuses::Excuses;
+pub(crate) use self::requests::{can_serve, lasting_failures};
 use crate::names::name;
 use crate::record::{Flow, Ownership, Record};
 use crate::time::{Millis, Span};

@@ -2,6 +2,7 @@
 
 use super::admission::is_denied;
 use super::bounds::{PROXY_SYNC, eligible_nodes};
+use super::excuses::Excuse;
 use super::{Class, Difference, Finding, MARGIN, Symptom, describe};
 use crate::plan::Mode;
 use crate::plan::sequence::{Node, Protocol};
@@ -27,7 +28,7 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
                 is_trapped &= !record.may_use_kube_proxy(flow.target, earlier);
                 continue;
             };
-            let Some(mut class) = classify(record, flow, exchange) else {
+            let Ok(mut class) = classify(record, flow, exchange) else {
                 is_trapped |= flow.traffic == Traffic::FixedPortTcp;
                 continue;
             };
@@ -46,53 +47,25 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
     findings
 }
 
-/// Of the requests to a Service with working Pods, those whose failure would not count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Excuses {
-    pub requests: usize,
-    pub excused: usize,
-}
-
-impl Excuses {
-    pub(crate) fn add(&mut self, record: &Record) {
-        for flow in record.ours.iter().filter(|flow| !flow.traffic.is_session()) {
-            if is_denied(record, flow) {
-                continue;
-            }
-
-            for exchange in &flow.exchanges {
-                if is_servable(record, flow, Span::at(exchange.span.from)) {
-                    let counts = classify(record, flow, exchange).is_some_and(Class::is_suspect);
-                    self.requests += 1;
-                    self.excused += usize::from(!counts);
-                }
-            }
-        }
-    }
-
-    pub(crate) fn percent(self) -> usize {
-        100 * self.excused / self.requests.max(1)
-    }
-}
-
-/// Returns `None` if the request was allowed to fail.
-fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Option<Class> {
+/// Classifies the failure of a request, unless it was allowed to fail.
+pub(super) fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Result<Class, Excuse> {
     let target = flow.target;
     let span = Span::at(exchange.span.from).widen(0, exchange.span.length().min(250));
     if !is_servable(record, flow, record.with_lag(span)) {
-        return None;
+        return Err(Excuse::Change);
     }
 
-    let outages: Vec<&Outage> = record.link_outages(span).collect();
+    let mut outages: Vec<&Outage> = record.link_outages(span).collect();
+    outages.retain(|outage| record.concerns(outage, target, span));
     if outages.iter().any(|outage| is_within_bounds(record, outage, flow, span)) {
-        return None;
+        return Err(Excuse::Fault);
     }
     if outages.is_empty() && !reference_succeeds(record, flow, span.widen(MARGIN, MARGIN)) {
-        return None;
+        return Err(Excuse::Reference);
     }
 
     if !is_servable(record, flow, record.with_agent_lag(span)) || record.has_unnoticed_pod(span) {
-        return Some(Class::Listed(Difference::AbsentAgent));
+        return Ok(Class::Listed(Difference::AbsentAgent));
     }
 
     // kube-proxy learns an address from the status, which may have waited for that agent.
@@ -101,36 +74,36 @@ fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Option<Class> 
         && record.agent_is_away(before_sync)
         && !is_servable(record, flow, record.with_agent_lag(before_sync))
     {
-        return Some(Class::Listed(Difference::AbsentAgent));
+        return Ok(Class::Listed(Difference::AbsentAgent));
     }
     if target.client.place.node().is_some_and(|node| record.has_missed_return(node, span)) {
-        return Some(Class::Listed(Difference::AbsentAgent));
+        return Ok(Class::Listed(Difference::AbsentAgent));
     }
     if target.client.place.is_external() {
         if record.lacks_route(target, span) {
-            return Some(Class::Listed(Difference::WithdrawnRoute));
+            return Ok(Class::Listed(Difference::WithdrawnRoute));
         }
         if !has_entry_node(record, target, span) {
-            return Some(Class::Listed(Difference::Failover));
+            return Ok(Class::Listed(Difference::Failover));
         }
         // A silence has had its bound, so a late move excuses nothing.
         if !record.has_only_silences()
             && let Some(class) = record.class_of_move(target, span)
         {
-            return Some(class);
+            return Ok(class);
         }
     }
 
     if !outages.is_empty() {
         // The reference's kube-proxy keeps using a silent node too.
         if stays_with_kube_proxy(record, flow, span) {
-            return None;
+            return Err(Excuse::Reference);
         }
         if record.may_use_absent_agent([target.client.place.node(), None], span) {
-            return Some(Class::Listed(Difference::AbsentAgent));
+            return Ok(Class::Listed(Difference::AbsentAgent));
         }
     }
-    Some(Class::Timing)
+    Ok(Class::Timing)
 }
 
 /// Whether kube-proxy chooses the Pod even while a node is silent.
@@ -191,7 +164,7 @@ pub(super) fn has_entry_node(record: &Record, target: Target, span: Span) -> boo
 }
 
 /// Whether a request succeeds whichever of the states in `span` the nodes act on.
-fn is_servable(record: &Record, flow: &Flow, span: Span) -> bool {
+pub(super) fn is_servable(record: &Record, flow: &Flow, span: Span) -> bool {
     let states = record.states(span);
     let latest = states[states.len() - 1];
 
@@ -221,11 +194,27 @@ fn is_within_bounds(record: &Record, outage: &Outage, flow: &Flow, span: Span) -
         })
     });
 
-    // A fixed port may continue a flow that waits for the node.
     !has_other_pod
-        || flow.traffic.has_fixed_port()
+        || may_wait_for(record, flow, node, span)
         || flow.target.client.place.node() == Some(node)
         || record.is_failing_over(outage, flow.target, span)
+}
+
+/// Whether a request from a fixed port may continue a flow that waits for the node.
+fn may_wait_for(record: &Record, flow: &Flow, node: Node, span: Span) -> bool {
+    if flow.traffic.has_fixed_port() && record.may_use_kube_proxy(flow.target, span) {
+        return true;
+    }
+    if flow.traffic != Traffic::FixedPortUdp {
+        return false;
+    }
+
+    // A session also gets a new Pod when the Service changes.
+    let Some((at, reply)) = flow.replies().take_while(|(at, _)| *at <= span.from).last() else {
+        return true;
+    };
+    record.pod(reply.pod).is_none_or(|pod| pod.slot.node == node)
+        || record.states(record.with_lag(Span::new(at, span.to))).len() > 1
 }
 
 fn reference_succeeds(record: &Record, ours: &Flow, span: Span) -> bool {

@@ -172,10 +172,53 @@ fn only_an_earlier_fault_of_an_agent_slows_a_failover() {
 fn the_excused_share_counts_requests_that_have_succeeded() {
     let mut excuses = Excuses::default();
     excuses.add(&record("0 scale 2", Traffic::UdpRequests, STEADY, STEADY));
-    assert_eq!(excuses, Excuses { requests: 10, excused: 0 });
+    assert_eq!(excuses.to_string(), "0% of 10 requests");
 
+    excuses.add(&record("0+20 loss n1", Traffic::UdpRequests, STEADY, STEADY));
+    assert_eq!(excuses.to_string(), "50% of 20 requests, 50% in a fault's bound");
+
+    // No load balancer reaches the only Pod.
     excuses.add(&record("0+20 silence n1", Traffic::UdpRequests, STEADY, STEADY));
-    assert_eq!(excuses.percent(), 50);
+    assert_eq!(excuses.requests, 20);
+}
+
+fn with_owner(mut record: Record, owner: Node) -> Record {
+    let ownership = Ownership::HeldBy(owner);
+    record.address_events.push(AddressEvent {
+        address: 0,
+        family: Family::V4,
+        at: -2000,
+        ownership,
+    });
+    record
+}
+
+#[test]
+fn a_fault_of_a_node_without_address_pod_or_client_excuses_nothing() {
+    let record = record("3+2 silence n3", Traffic::UdpRequests, "000x000000", STEADY);
+    let failed = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(summary(&with_owner(record.clone(), Node::N3)), []);
+    assert_eq!(summary(&with_owner(record, Node::N2)), failed);
+}
+
+#[test]
+fn only_a_silent_owner_has_the_failover_delay() {
+    let steps = "0 scale 2; 0.5 set label=changed; 1+8 silence n1";
+    let mut record = record(steps, Traffic::UdpRequests, "0xxxxx1111", "0xxxxxxxx0");
+    record.shares_lease_with_proxy = true;
+
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(summary(&with_owner(record.clone(), Node::N1)), []);
+    assert_eq!(summary(&with_owner(record, Node::N3)), late);
+}
+
+#[test]
+fn a_fixed_port_waits_only_for_the_node_of_its_udp_session() {
+    let steps = "0 scale 2; 1+8 silence n1";
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(verdict(steps, Traffic::FixedPortUdp, "0xxxxxxxx0", STEADY), []);
+    assert_eq!(verdict(steps, Traffic::FixedPortUdp, "1xxxxxxxx1", STEADY), late);
+    assert_eq!(verdict(steps, Traffic::FixedPortTcp, "0xxxxxxxx0", STEADY), late);
 }
 
 #[test]

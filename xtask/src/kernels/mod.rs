@@ -147,7 +147,7 @@ pub(crate) fn need_routers(arguments: &[String]) -> bool {
             "routing_table::",
             "without_bpf::",
         ],
-    )
+    ) || are_needed(arguments, "compare", &["regressions::"])
 }
 
 const GATEWAYS: Tools = Tools {

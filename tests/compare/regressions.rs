@@ -1,0 +1,87 @@
+//! The sequences that once failed the comparison.
+
+use anyhow::Result;
+
+use crate::comparison::replay_all;
+use crate::plan::Mode;
+
+#[test]
+fn sessions_outlive_silent_nodes_and_absent_agents() -> Result<()> {
+    replay_all(
+        Mode::Tc,
+        &[
+            // A silent owner keeps its sessions while another node gets a Pod.
+            "routed/v4; 0 start n1/a blue; 10 start n2/host blue; 7.5+7 silence n1",
+            // A node that returns without its agent takes no connection.
+            "routed/v4 link/v4; 0 start n3/c blue; 7.5 start n2/a blue; 24 set label=changed; \
+             1+22 kill-agent n3; 7+8 unplug n3",
+            // A connection outlives the move of its slot to a node without an agent.
+            "routed/v4 link/v4; 0 start n3/a blue; 0 set protocol=TCP; 2.5 start n2/a blue; \
+             4.6+9 terminate n2/a; 2+8 freeze-agent n3",
+            // So does a UDP session.
+            "routed/v4 link/v4; 0 start n3/a blue; 2.5 start n2/a blue; 15.5+9 terminate n2/a; \
+             2+20 freeze-agent n3",
+        ],
+    )
+}
+
+#[test]
+fn clients_follow_edits_of_a_service() -> Result<()> {
+    replay_all(
+        Mode::Tc,
+        &[
+            // A selector change to a Pod in the host's network loses no request.
+            "routed/v4 link/v4; 0 start n1/b blue; 0 start n3/host green; 3 set selector=green; \
+             8 set label=changed; 2.5+1.5 cut-api n3",
+            // Fixed ports recover from a type change under a frozen owner.
+            "routed/v4; 0 start n3/a blue; 5.7 set nodes=kubernetes.io/hostname!=n1; \
+             12.3+0.5 set type=ClusterIP; 14.4 start n2/a blue; 17.6 start n1/b blue; \
+             30 set label=changed; 6.2+1.6 silence n3; 12.1+13 freeze-agent n2",
+            // A port that returns keeps the connections of kube-proxy.
+            "routed/v4; 0 start n1/host blue; 2.8 start n1/c blue; \
+             5+5.6 set ipFamilyPolicy=RequireDualStack; 5.6+6 set ignore=true; \
+             8.2 start n1/host blue; 9.1 set loadBalancerSourceRanges=all; 12.2 start n3/c blue; \
+             12.8 scale 2; 18 set label=changed",
+        ],
+    )
+}
+
+#[test]
+fn with_a_lease_for_each_service() -> Result<()> {
+    replay_all(
+        Mode::Election,
+        &[
+            // A fixed port reaches kube-proxy after its Service was absent.
+            "link/v6; 0 start n1/c blue; 0.8 start n3/a blue; 1.1+2.5 set type=NodePort; \
+             7.9 set announce-only=true; 12 scale 2",
+            // An agent that restarts beside a dead node avoids it.
+            "routed/v6; 0 start n1/a blue; 0 start n3/c blue; 2+13 silence n3; 2.8+0 stop-agent n1",
+        ],
+    )
+}
+
+#[test]
+fn with_a_lease_for_each_service_without_bpf() -> Result<()> {
+    replay_all(
+        Mode::NoBpfElection,
+        &[
+            // A UDP client that keeps sending reaches a recreated Service.
+            "routed/v4 n2/v4; 0 start n1/a blue; 1.5+4 set deleted=true; 12 set label=changed",
+            // A shared address does not follow the Pods of policy Cluster.
+            "routed/v4; 0 start n2/a blue; 0 start n1/a green; 0 set externalTrafficPolicy=Local; \
+             0 set neighbour=green; 0 set neighbourAddress=shared; 3+2 unready n2/a",
+        ],
+    )
+}
+
+#[test]
+fn with_bgp() -> Result<()> {
+    replay_all(
+        Mode::Bgp,
+        &[
+            // A new agent keeps the connections that its node got without one.
+            "routed/v4 link/v4; 0 start n2/a blue; 0 start n3/a blue; 22 set label=changed; \
+             2+12 kill-agent n2; 6.5+3 silence n3",
+        ],
+    )
+}
