@@ -81,8 +81,9 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
         }
     }
     // Raft internals are opt-in (`info,openraft=debug`). Watch and request errors are already logged by their
-    // callers.
-    const QUIET: &str = "openraft=off,kube_runtime=off,kube_client::client::builder=off,";
+    // callers. Lost netlink events only cause another dump.
+    const QUIET: &str =
+        "openraft=off,kube_runtime=off,kube_client::client::builder=off,netlink_proto=error,";
     let quiet = if text == "off" { "" } else { QUIET };
     let directives: Vec<_> = text.split(',').map(with_current_target).collect();
     EnvFilter::builder()
