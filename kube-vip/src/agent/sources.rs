@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease::Liveness;
 use tokio::sync::{Notify, mpsc, watch};
@@ -24,7 +23,8 @@ use crate::sources::links::{self, Links};
 use crate::sources::neighbours::{self, Hops};
 use crate::sources::probes::saved::SavedPaths;
 use crate::sources::probes::{self, Notifier};
-use crate::sources::{service_proxy, unrouted};
+use crate::sources::service_proxy;
+use crate::sources::unrouted::{self, Unrouted};
 use crate::view::firewall::Firewall;
 use crate::view::{DeadLinks, Hop, Probe, Probes, StatefulPaths, Targets, View};
 
@@ -69,7 +69,7 @@ pub(super) struct Sources {
     planned_rules: watch::Sender<firewall::Planned>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
-    pub(super) unrouted_networks: watch::Receiver<Vec<IpNet>>,
+    pub(super) unrouted: watch::Receiver<Unrouted>,
     /// Notified when a feature has a new observation.
     pub(super) features: Arc<Notify>,
 }
@@ -124,7 +124,7 @@ impl Sources {
             planned_rules: watch::Sender::default(),
             balanced,
             features: Arc::default(),
-            unrouted_networks: watch::Sender::default().subscribe(),
+            unrouted: watch::Sender::default().subscribe(),
             has_service_proxy: watch::Sender::default().subscribe(),
         })
     }
@@ -147,7 +147,7 @@ impl Sources {
     }
 
     pub(super) async fn watch_routes(&mut self) -> anyhow::Result<()> {
-        self.unrouted_networks = unrouted::follow().await?;
+        self.unrouted = unrouted::follow().await?;
         Ok(())
     }
 
@@ -251,11 +251,12 @@ impl Sources {
 
     /// Requests a check of the host's filter rules against a plan, and returns the warnings so far.
     pub(super) fn check_firewall(&self, view: &View, desired: &plan::Desired) -> Vec<String> {
-        let firewall = view.firewall().cloned().unwrap_or_default();
-        update(
-            &self.planned_rules,
-            firewall::Planned { firewall, policy: DeliveryPolicy::of(view) },
-        );
+        let planned = firewall::Planned {
+            firewall: view.firewall().cloned().unwrap_or_default(),
+            policy: DeliveryPolicy::of(view),
+            route_ban: self.unrouted.borrow().banned.filter(|_| view.has_service_proxy),
+        };
+        update(&self.planned_rules, planned);
 
         let frontends = desired.dataplane.frontends.clone();
         update(&self.balanced, Balanced { frontends, by_nftables: view.forwards.is_some() });
@@ -314,7 +315,7 @@ impl Sources {
             Ok(()) = self.has_service_proxy.changed() => {}
             Ok(()) = self.firewall.changed() => {}
             Ok(()) = self.firewall_rules.changed() => {}
-            Ok(()) = self.unrouted_networks.changed() => {}
+            Ok(()) = self.unrouted.changed() => {}
             () = self.features.notified() => {}
         }
     }
@@ -328,7 +329,7 @@ impl Sources {
         self.stateful_paths.mark_unchanged();
         self.health.mark_unchanged();
         self.has_service_proxy.mark_unchanged();
-        self.unrouted_networks.mark_unchanged();
+        self.unrouted.mark_unchanged();
         self.firewall.mark_unchanged();
         self.firewall_rules.mark_unchanged();
     }

@@ -174,8 +174,14 @@ impl State {
     }
 
     pub(super) fn applied(&self) -> Applied<'_> {
-        let Self { config, view, desired, drivers, .. } = self;
-        Applied { config, view, desired, fence: drivers.dataplane.fence(), selection: None }
+        Applied {
+            config: &self.config,
+            view: &self.view,
+            desired: &self.desired,
+            verdicts: self.connections.for_report().verdicts(),
+            fence: self.drivers.dataplane.fence(),
+            selection: None,
+        }
     }
 
     /// The member that uses this MAC address, or did when it was last reachable.

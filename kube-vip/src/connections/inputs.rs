@@ -112,6 +112,11 @@ impl Inputs {
         frontend.is_some_and(|frontend| self.delivery.choose(&port.key(), frontend).uses_netfilter)
     }
 
+    pub(super) fn may_ban_clients(&self, port: Port) -> bool {
+        let frontend = self.frontends.get(&port.key());
+        frontend.is_some_and(|frontend| self.delivery.may_ban_clients(&port.key(), frontend))
+    }
+
     /// The backends by address, except those that a health check has judged.
     pub(crate) fn backends(&self, port: Port) -> BTreeMap<SocketAddr, Backend> {
         let service = self.ports.get(&port.key());

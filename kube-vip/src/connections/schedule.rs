@@ -321,6 +321,20 @@ impl Schedule {
         }
     }
 
+    /// Where the stand-ins pass, a ban explains the connections that get no answer.
+    pub(super) fn ignore_banned_clients(&mut self, inputs: &Inputs) {
+        for ((port, _), entry) in &mut self.0 {
+            let is_unanswered = matches!(entry.traffic, Some(Traffic::Unanswered { .. }));
+            let has_passed = matches!(
+                entry.traced(),
+                Some(Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute))
+            );
+            if is_unanswered && has_passed && inputs.may_ban_clients(*port) {
+                entry.traffic = None;
+            }
+        }
+    }
+
     /// Ends the alarms that have had no client for long, unless they have an effect that keeps the clients away.
     pub(super) fn end_alarms(&mut self, has_effect: impl Fn(Target) -> bool, now: Instant) {
         for (target, entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {

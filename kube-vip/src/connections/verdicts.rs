@@ -136,6 +136,18 @@ impl Verdicts {
         self.alarms.iter().map(|(port, needs_trace)| (*port, *needs_trace))
     }
 
+    /// The frontends whose Pod's node returns some clients to the owner's service proxy, each with that node.
+    pub(crate) fn returned_to_proxy(&self) -> Vec<(Port, &str)> {
+        let mut ports = Vec::new();
+        for (port, judgements) in &self.ports {
+            let returning = judgements.values().find(|judgement| {
+                judgement.evidence.verdict == Verdict::NeedsProxy(Fault::NoDefaultRoute)
+            });
+            ports.extend(returning.map(|judgement| (*port, judgement.host.as_str())));
+        }
+        ports
+    }
+
     pub(super) fn ports(&self) -> impl Iterator<Item = Port> {
         self.ports.keys().copied()
     }

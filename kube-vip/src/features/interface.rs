@@ -15,6 +15,7 @@ use kube_vip_kubernetes::store::Store;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::{Config, ConfigError};
+use crate::connections::Verdicts;
 use crate::drivers::Driver;
 use crate::drivers::dataplane::Fence;
 use crate::plan::Desired;
@@ -161,6 +162,7 @@ pub(crate) struct Applied<'a> {
     pub(crate) config: &'a Config,
     pub(crate) view: &'a View,
     pub(crate) desired: &'a Desired,
+    pub(crate) verdicts: Arc<Verdicts>,
     pub(crate) fence: Fence,
     /// The Services to report on, as `NAMESPACE/NAME`; `None` for everything.
     pub(crate) selection: Option<&'a BTreeSet<String>>,

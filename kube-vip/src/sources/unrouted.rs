@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NetlinkDeserializable as _, NetlinkHeader};
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::sync::watch;
@@ -40,17 +40,25 @@ const PAUSE_FACTOR: u32 = 50;
 /// The limit for the routes of an IP version, and for the gaps between them. Beyond it, the host is a router.
 const MAX_NETWORKS: usize = 8192;
 
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unrouted {
+    pub(crate) networks: Vec<IpNet>,
+    /// The first single address that a route shuts out.
+    pub(crate) banned: Option<IpAddr>,
+}
+
 #[derive(Clone, Copy)]
 struct Route {
     destination: IpNet,
     /// False if it says that there is no route.
     covers: bool,
+    is_ban: bool,
 }
 
 /// Returns after the first reading, and follows the routes until all receivers are dropped.
-pub(crate) async fn follow() -> Result<watch::Receiver<Vec<IpNet>>, NetlinkError> {
+pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> {
     let mut events = Events::open(&GROUPS, EVENT_BUFFER)?;
-    let (sender, receiver) = watch::channel(Vec::new());
+    let (sender, receiver) = watch::channel(Unrouted::default());
     let mut pause = publish(&sender).await;
 
     tokio::spawn(async move {
@@ -66,17 +74,17 @@ pub(crate) async fn follow() -> Result<watch::Receiver<Vec<IpNet>>, NetlinkError
 }
 
 /// Returns the pause before the next reading.
-async fn publish(sender: &watch::Sender<Vec<IpNet>>) -> Duration {
-    let (networks, cost) = spawn_blocking(|| timed(read)).await.unwrap_or_default();
-    if *sender.borrow() != networks {
-        sender.send_replace(networks);
+async fn publish(sender: &watch::Sender<Unrouted>) -> Duration {
+    let (unrouted, cost) = spawn_blocking(|| timed(read)).await.unwrap_or_default();
+    if *sender.borrow() != unrouted {
+        sender.send_replace(unrouted);
     }
     MIN_PAUSE.max(cost * PAUSE_FACTOR)
 }
 
 /// Blocks.
-fn read() -> Vec<IpNet> {
-    let mut networks = Vec::new();
+fn read() -> Unrouted {
+    let mut unrouted = Unrouted::default();
     for (family, any) in [
         (AddressFamily::Inet, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         (AddressFamily::Inet6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
@@ -86,11 +94,15 @@ fn read() -> Vec<IpNet> {
         let query = RouteNetlinkMessage::GetRoute(query);
 
         match dump_now(query, MAX_NETWORKS, |payload| parse(payload, any)) {
-            Ok(routes) => networks.extend(gaps(IpNet::new_assert(any, 0), &routes)),
+            Ok(routes) => {
+                let ban = routes.iter().find(|route| route.is_ban);
+                unrouted.banned = unrouted.banned.or(ban.map(|route| route.destination.addr()));
+                unrouted.networks.extend(gaps(IpNet::new_assert(any, 0), &routes));
+            }
             Err(error) => debug!(%error, "failed to list the routes"),
         }
     }
-    networks
+    unrouted
 }
 
 /// `any` is the unspecified address of the route's IP version.
@@ -100,7 +112,7 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     let Ok(RouteNetlinkMessage::NewRoute(route)) =
         RouteNetlinkMessage::deserialize(&header, payload)
     else {
-        return Some(Route { destination: IpNet::new_assert(any, 0), covers: true });
+        return Some(Route { destination: IpNet::new_assert(any, 0), covers: true, is_ban: false });
     };
 
     let mut address = any;
@@ -113,15 +125,22 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     }
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
 
+    let is_single = destination.prefix_len() == destination.max_prefix_len();
+
     // A deliberate ban is no gap, or the owner would serve the client. fail2ban makes single addresses unreachable.
     let covers = match route.header.kind {
         RouteType::Unicast => true,
         _ if route.header.table != RouteHeader::RT_TABLE_MAIN => return None,
-        RouteType::Unreachable => destination.prefix_len() == destination.max_prefix_len(),
+        RouteType::Unreachable => is_single,
         RouteType::BlackHole | RouteType::Prohibit => true,
         _ => return None,
     };
-    Some(Route { destination, covers })
+
+    // Routing daemons and network plugins discard the packets for networks of their own.
+    let is_ban = is_single
+        && route.header.kind != RouteType::Unicast
+        && route.header.protocol == RouteProtocol::Boot;
+    Some(Route { destination, covers, is_ban })
 }
 
 /// The parts of `all` whose most specific route is missing or unreachable.
@@ -160,7 +179,7 @@ mod tests {
         let mut routes = Vec::new();
         for text in texts {
             let destination = text.trim_start_matches('!').parse().unwrap();
-            routes.push(Route { destination, covers: !text.starts_with('!') });
+            routes.push(Route { destination, covers: !text.starts_with('!'), is_ban: false });
         }
         gaps(IpNet::default(), &routes).iter().map(IpNet::to_string).collect()
     }

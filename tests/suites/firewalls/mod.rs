@@ -35,6 +35,7 @@ fn rules_keep_their_effect() -> Result<()> {
         ("rules in NAT chains", rules::rules_in_nat_chains),
         ("a ban on new ports", rules::ban_on_new_ports),
         ("a ban on the owner only", rules::ban_on_the_owner),
+        ("a banned client that keeps trying", rules::persistent_banned_client),
         ("rules for the Pods", rules::rules_for_the_pods),
         ("a closed FORWARD chain", rules::closed_forward_chain),
         ("an allow list with policy Local", rules::allow_list_with_policy_local),

@@ -49,6 +49,7 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
 
     // The Pod still sees the clients that it can answer.
     cluster.expect_event("web", "ProxyFallback", "has no default route")?;
+    expect_path(cluster, "proxy", &format!("to which {standby} has no route"))?;
     expect_served(cluster, VIP4)?;
     expect_served(cluster, VIP6)?;
 
@@ -61,6 +62,7 @@ pub(super) fn missing_route(cluster: &mut Services) -> Result<()> {
         })?;
     }
     expect_open(&mut connections)?;
+    expect_path(cluster, "fast", "null")?;
 
     lost_route(cluster, owner, standby).context("a lost route")?;
     missing_route_with_policy_local(cluster, owner).context("policy Local")

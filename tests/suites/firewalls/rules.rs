@@ -103,14 +103,41 @@ pub(super) fn rules_in_nat_chains(cluster: &mut Services) -> Result<()> {
 pub(super) fn ban_on_the_owner(cluster: &mut Services) -> Result<()> {
     serve(cluster, &NODES)?;
     let owner = cluster.lab.owner_of(VIP4)?;
-    cluster.lab.host(&owner).shell(&nft("bans", FORWARD, &format!("ip saddr {BANNED4} drop")))?;
 
-    eventually(TIMEOUT, "the warning", || {
-        let warnings = cluster.status_of(&owner)?["warnings"].to_string();
-        ensure!(warnings.contains("site bans") && warnings.contains("announce-only"), "{warnings}");
+    let rule = nft("bans", FORWARD, &format!("ip saddr {BANNED4} drop"));
+    let route = |verb| format!("ip route {verb} unreachable {BANNED6}");
+    for (ban, name, undo) in [
+        (rule, "site bans".to_owned(), CLEAR.to_owned()),
+        (route("add"), format!("the route that bans {BANNED6}"), route("delete")),
+    ] {
+        cluster.lab.host(&owner).shell(&ban)?;
+        eventually(TIMEOUT, "the warning", || {
+            let warnings = cluster.status_of(&owner)?["warnings"].to_string();
+            ensure!(warnings.contains(&name) && warnings.contains("announce-only"), "{warnings}");
+            Ok(())
+        })?;
+        cluster.lab.host(&owner).shell(&undo)?;
+    }
+    Ok(())
+}
+
+pub(super) fn persistent_banned_client(cluster: &mut Services) -> Result<()> {
+    serve(cluster, &NODES)?;
+    let ban = nft("jail", BEFORE_NAT, &format!("ip saddr {BANNED4} tcp dport 80 drop"));
+
+    with_firewall(cluster, &ban, |cluster| {
+        expect_path(cluster, "netfilter", "jail")?;
+
+        let denied = Burst::new((VIP4, 80), 2 * COUNT).source(BANNED4).at_once(2 * COUNT);
+        let report = cluster.client.connect(denied.timeout(Duration::from_secs(4)))?;
+        ensure!(report.answers() == 0, "{BANNED4} was served by {:?}", report.by_host);
+
+        for agent in &cluster.agents {
+            let report = agent.cli(&["doctor", "default/web"])?;
+            ensure!(!report.contains("got no answer"), "the ban counts as a failure: {report}");
+        }
         Ok(())
-    })?;
-    on_all_nodes(cluster, CLEAR)
+    })
 }
 
 /// These were written for the fast path.

@@ -102,8 +102,19 @@ impl DeliveryPolicy {
 
     /// Whether kube-proxy could take the frontend, and the user has not chosen a path for it.
     pub fn is_automatic_beside_proxy(&self, frontend: &Frontend) -> bool {
+        self.has_kube_proxy && self.is_automatic_for_service(frontend)
+    }
+
+    /// Whether the frontend is a Service's, and the user has not chosen a path for it.
+    pub fn is_automatic_for_service(&self, frontend: &Frontend) -> bool {
         let (datapath, _) = self.request(frontend);
-        self.has_kube_proxy && service_name(frontend).is_some() && datapath == Datapath::Auto
+        service_name(frontend).is_some() && datapath == Datapath::Auto
+    }
+
+    /// Whether a rule of this host may drop some of the frontend's clients on purpose.
+    pub fn may_ban_clients(&self, port: &TransportAddr, frontend: &Frontend) -> bool {
+        let routes = self.routes(port, frontend);
+        self.firewall.rules.iter().any(|rule| routes.iter().any(|route| route.is_banned_by(rule)))
     }
 
     /// Whether some of the frontend's connections meet this host's input chains.

@@ -54,6 +54,12 @@ pub(super) fn choose(rules: &[Rule], routes: &[Route], is_service: bool) -> Deli
 }
 
 impl Route {
+    pub(super) fn is_banned_by(&self, rule: &Rule) -> bool {
+        let is_on_path = rule.position.stage == Stage::BeforeNat || self.passes_after_nat(rule);
+        let applies = rule.matches(&self.frontend) || rule.matches(&self.backend);
+        rule.selector.bans_clients() && is_on_path && applies
+    }
+
     fn is_named_by(&self, rule: &Rule) -> bool {
         rule.sees_vip() && rule.matches(&self.frontend) && !rule.matches(&self.backend)
     }

@@ -136,7 +136,7 @@ impl Agent {
             view.set_redirects_pods(cluster.options.redirects_pods);
             view.set_datapath(cluster.options.datapath);
             view.set_firewall(&self.sources.firewall_rules.borrow());
-            view.set_unrouted_networks(&self.sources.unrouted_networks.borrow());
+            view.set_unrouted_networks(&self.sources.unrouted.borrow().networks);
             view.set_proxy_ports(&self.sources.firewall.borrow().proxy_ports);
         }
         view

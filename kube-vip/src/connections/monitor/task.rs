@@ -307,6 +307,7 @@ impl Task {
         let (requested, finished) = self.serve_requests(&inputs, now);
         self.schedule
             .set_traffic(|(port, it)| self.shared.counts().traffic(&port.backend_address(it)));
+        self.schedule.ignore_banned_clients(&inputs);
 
         let previous = Arc::clone(&self.shared.verdicts.borrow());
         self.schedule.end_alarms(|target| previous.has_effect(target), now);

@@ -69,12 +69,12 @@ impl Driver for Datapaths {
 impl Datapaths {
     fn choose(&self, port: &TransportAddr, frontend: &Frontend) -> Option<Choice> {
         if let Some(reason) = &frontend.delegated {
-            return Some(Choice { path: Path::Proxy, reason: reason.to_string() });
+            return Some(Choice::new(Path::Proxy, reason.to_string()));
         }
 
         let delivery = self.policy.choose(port, frontend);
         let path = if delivery.uses_netfilter { Path::Netfilter } else { Path::Fast };
-        Some(Choice { path, reason: delivery.reason? })
+        Some(Choice::new(path, delivery.reason?))
     }
 
     fn record_notes(&mut self, notes: BTreeMap<&str, String>) {
@@ -134,8 +134,17 @@ impl Feature for Datapaths {
 
     /// A Service has the path of its slowest port.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        let mut returned = BTreeMap::new();
+        for (port, node) in applied.verdicts.returned_to_proxy() {
+            let reason = format!("for the clients to which {node} has no route");
+            returned.insert(
+                port.key(),
+                Choice { is_partial: true, ..Choice::new(Path::Proxy, reason) },
+            );
+        }
+
         let mut choices: BTreeMap<String, Choice> = BTreeMap::new();
-        for (port, choice) in &self.choices {
+        for (port, choice) in self.choices.iter().chain(&returned) {
             let Some(frontend) = self.frontends.get(port) else { continue };
             let name = name(frontend).to_owned();
 

@@ -34,6 +34,15 @@ impl Path {
 pub(super) struct Choice {
     pub(super) path: Path,
     pub(super) reason: String,
+    /// Only some clients take the path.
+    #[serde(rename = "partial", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_partial: bool,
+}
+
+impl Choice {
+    pub(super) fn new(path: Path, reason: String) -> Self {
+        Self { path, reason, is_partial: false }
+    }
 }
 
 /// By the name of the Service or load balancer. The others take the fast path, since nothing speaks against it.
@@ -48,7 +57,7 @@ pub(super) fn render(out: &mut String, status: &Status, style: Style) {
     // The table of Services already says which are left to the proxy.
     let mut groups: BTreeMap<Choice, Vec<String>> = BTreeMap::new();
     for (name, choice) in Choices::of(status).0 {
-        if choice.path != Path::Proxy {
+        if choice.path != Path::Proxy || choice.is_partial {
             groups.entry(choice).or_default().push(name);
         }
     }

@@ -1,6 +1,6 @@
 //! Finds the rules that do not see balanced packets as their author expects, whatever this host does. No I/O.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::{Balanced, Report};
 use crate::config::{Protocol, TransportAddr};
@@ -43,6 +43,35 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
         });
     }
     report
+}
+
+/// Such a route stops only the replies that leave this node. Under kube-proxy, the owner sends them all.
+pub(super) fn add_route_ban(
+    report: &mut Report,
+    client: IpAddr,
+    balanced: &Balanced,
+    policy: &DeliveryPolicy,
+) {
+    for (port, frontend) in balanced.frontends.iter() {
+        if frontend.delegated.is_none()
+            && policy.is_automatic_for_service(frontend)
+            && has_remote_backend(frontend)
+        {
+            let subject = format!("the route that bans {client} stops");
+            let warning = partial_warning(&subject, frontend);
+            report.warnings.insert(("routes".to_owned(), *port), warning);
+            return;
+        }
+    }
+}
+
+fn partial_warning(subject: &str, frontend: &Frontend) -> String {
+    format!(
+        "{subject} only the connections to this node's Pods; set kube-vip.io/announce-only on \
+         Services such as {}, or give all nodes the rule and confirm that with \
+         vip_datapath=netfilter",
+        service_name(frontend).unwrap_or_default(),
+    )
 }
 
 /// A helper's related connections go to other ports of the VIP, which only its owner receives.
@@ -125,15 +154,8 @@ impl Subject<'_> {
                 || self.backends().iter().any(|backend| rule.matches(backend)));
         let closes = !accepts(rule) && self.is_named_by(rule);
 
-        (is_on_path && (bans || closes)).then(|| {
-            format!(
-                "{} sees only the connections to this node's Pods; set kube-vip.io/announce-only on \
-                 Services such as {}, or give all nodes the rule and confirm that with \
-                 vip_datapath=netfilter",
-                title(rule),
-                service_name(self.frontend).unwrap_or_default(),
-            )
-        })
+        (is_on_path && (bans || closes))
+            .then(|| partial_warning(&format!("{} sees", title(rule)), self.frontend))
     }
 
     fn is_named_by(&self, rule: &Rule) -> bool {

@@ -13,6 +13,7 @@ mod tests;
 mod walk;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,11 +60,23 @@ pub struct Report {
 pub(crate) struct Planned {
     pub(crate) firewall: Arc<Firewall>,
     pub(crate) policy: DeliveryPolicy,
+    /// A client that a route shuts out.
+    pub(crate) route_ban: Option<IpAddr>,
+}
+
+impl Planned {
+    fn check(&self, balanced: &Balanced) -> Report {
+        let mut report = check(&self.firewall, balanced, &self.policy);
+        if let Some(client) = self.route_ban {
+            findings::add_route_ban(&mut report, client, balanced, &self.policy);
+        }
+        report
+    }
 }
 
 impl From<Arc<Firewall>> for Planned {
     fn from(firewall: Arc<Firewall>) -> Self {
-        Self { firewall, policy: DeliveryPolicy::default() }
+        Self { firewall, ..Self::default() }
     }
 }
 
@@ -103,9 +116,9 @@ async fn keep_checking(
 ) {
     loop {
         let frontends = balanced.borrow_and_update().clone();
-        let Planned { firewall, policy } = planned.borrow_and_update().clone().into();
+        let planned_now: Planned = planned.borrow_and_update().clone().into();
 
-        let work = spawn_blocking(move || timed(|| check(&firewall, &frontends, &policy)));
+        let work = spawn_blocking(move || timed(|| planned_now.check(&frontends)));
         let Ok((report, cost)) = work.await else { return };
         publish(&reports, report);
 
