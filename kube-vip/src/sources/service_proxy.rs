@@ -14,8 +14,11 @@ use tracing::info;
 /// Where kube-proxy serves `/healthz`, unless its `healthzBindAddress` is set.
 const HEALTH: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10256);
 
-/// The interval and timeout of detection attempts.
+/// The timeout of detection attempts, and the longest pause between them.
 const PERIOD: Duration = Duration::from_secs(5);
+
+/// After a boot, the proxy often starts just after the agent.
+const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
 /// Becomes true once a service proxy is detected, and stays true because the proxy's rules outlive its restarts.
 pub fn follow(server: Access) -> watch::Receiver<bool> {
@@ -37,6 +40,7 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
 /// Returns once a service proxy answers.
 async fn detect(server: &Access, saved: &Part<bool>) {
     let mut api = None;
+    let mut pause = FIRST_PAUSE;
     loop {
         if let Some(address) = answering(server, &mut api).await {
             info!(
@@ -49,7 +53,9 @@ async fn detect(server: &Access, saved: &Part<bool>) {
         if api.is_some() {
             saved.set(false);
         }
-        sleep(PERIOD).await;
+
+        sleep(pause).await;
+        pause = PERIOD.min(pause + pause / 4);
     }
 }
 
