@@ -81,9 +81,12 @@ pub struct Selector {
     pub sources: Sources,
     /// It tests the destination in a way that `destinations` does not show, or that may change unnoticed.
     pub is_opaque: bool,
+    /// What makes it opaque may be a test for the host's own addresses.
+    pub may_mean_host: bool,
     /// It tests conntrack's original destination.
     pub reads_original: bool,
     pub reads_nat_status: bool,
+    pub reads_source_mac: bool,
     /// It tests anything at all.
     pub is_conditional: bool,
 }

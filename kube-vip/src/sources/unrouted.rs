@@ -43,8 +43,8 @@ const MAX_NETWORKS: usize = 8192;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unrouted {
     pub(crate) networks: Vec<IpNet>,
-    /// The first single address that a route shuts out.
-    pub(crate) banned: Option<IpAddr>,
+    /// The smallest network that a route shuts out.
+    pub(crate) banned: Option<IpNet>,
 }
 
 #[derive(Clone, Copy)]
@@ -95,8 +95,9 @@ fn read() -> Unrouted {
 
         match dump_now(query, MAX_NETWORKS, |payload| parse(payload, any)) {
             Ok(routes) => {
-                let ban = routes.iter().find(|route| route.is_ban);
-                unrouted.banned = unrouted.banned.or(ban.map(|route| route.destination.addr()));
+                let bans = routes.iter().filter(|route| route.is_ban);
+                let smallest = bans.map(|route| route.destination).max_by_key(IpNet::prefix_len);
+                unrouted.banned = unrouted.banned.or(smallest);
                 unrouted.networks.extend(gaps(IpNet::new_assert(any, 0), &routes));
             }
             Err(error) => debug!(%error, "failed to list the routes"),
@@ -125,19 +126,17 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     }
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
 
-    let is_single = destination.prefix_len() == destination.max_prefix_len();
-
     // A deliberate ban is no gap, or the owner would serve the client. fail2ban makes single addresses unreachable.
     let covers = match route.header.kind {
         RouteType::Unicast => true,
         _ if route.header.table != RouteHeader::RT_TABLE_MAIN => return None,
-        RouteType::Unreachable => is_single,
+        RouteType::Unreachable => destination.prefix_len() == destination.max_prefix_len(),
         RouteType::BlackHole | RouteType::Prohibit => true,
         _ => return None,
     };
 
     // Routing daemons and network plugins discard the packets for networks of their own.
-    let is_ban = is_single
+    let is_ban = destination.prefix_len() > 0
         && route.header.kind != RouteType::Unicast
         && route.header.protocol == RouteProtocol::Boot;
     Some(Route { destination, covers, is_ban })

@@ -32,7 +32,8 @@ fn rules_keep_their_effect() -> Result<()> {
         // No other case may have loaded the programs with IPv6.
         ("the first IPv6 Service", rollout::first_ipv6_service),
         ("bans before NAT", rules::bans_before_nat),
-        ("rules in NAT chains", rules::rules_in_nat_chains),
+        ("rules that need the proxy", rules::rules_that_need_the_proxy),
+        ("a Pod in the host's network", rules::pod_in_the_hosts_network),
         ("a ban on new ports", rules::ban_on_new_ports),
         ("a ban on the owner only", rules::ban_on_the_owner),
         ("a banned client that keeps trying", rules::persistent_banned_client),

@@ -1,6 +1,6 @@
 //! The kinds of rules that administrators have.
 
-use std::net::TcpStream;
+use std::net::{IpAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::delivery::open;
 use super::{
     BANNED4, BANNED6, COUNT, TIMEOUT, VIP4, VIP6, annotate, await_kube_proxy, expect_ban,
-    expect_path, expect_served, on_all_nodes, serve,
+    expect_path, expect_served, on_all_nodes, owner_and_standby, serve,
 };
 
 const NODES: [&str; 2] = ["n1", "n2"];
@@ -74,30 +74,84 @@ pub(super) fn bans_before_nat(cluster: &mut Services) -> Result<()> {
     expect_path(cluster, "fast", "null")
 }
 
-/// fail2ban can send banned clients to another server instead of dropping them.
-pub(super) fn rules_in_nat_chains(cluster: &mut Services) -> Result<()> {
+/// Only the owner's kube-proxy shows these rules what they need.
+pub(super) fn rules_that_need_the_proxy(cluster: &mut Services) -> Result<()> {
     serve(cluster, &NODES)?;
     await_kube_proxy(cluster)?;
 
-    let redirect = format!("PREROUTING -s {BANNED4} -d {VIP4} -p tcp -j REDIRECT --to-ports 9");
-    let ban = format!("ip6 saddr {BANNED6} tcp dport 80 drop");
-    let chain = nft("translate", "type nat hook prerouting priority -110", &ban);
-
-    let result =
-        with_firewall(cluster, &format!("{chain}; iptables -t nat -I {redirect}"), |cluster| {
-            expect_path(cluster, "proxy", "NAT chain `ip nat PREROUTING`")?;
-
-            for (vip, banned) in [(VIP4, BANNED4), (VIP6, BANNED6)] {
-                let burst = || Burst::new((vip, 80), COUNT).at_once(COUNT);
-                let denied = burst().source(banned).timeout(Duration::from_millis(300));
-                ensure!(cluster.client.connect(denied)?.answers() == 0, "{banned} was served");
-                cluster.client.connect(burst())?.expect_all(COUNT)?;
-            }
-            Ok(())
+    // fail2ban can send banned clients to another server instead of dropping them.
+    let redirect = "-p tcp --dport 80 -j REDIRECT --to-ports 9";
+    for rule in [&format!("-d {VIP4} {redirect}"), redirect, "-j RETURN"] {
+        let rule = format!("PREROUTING -s {BANNED4} {rule}");
+        let result = with_firewall(cluster, &format!("iptables -t nat -I {rule}"), |cluster| {
+            expect_ban_by_proxy(cluster, VIP4, "NAT chain `ip nat PREROUTING`")
         });
-    on_all_nodes(cluster, &format!("iptables -t nat -D {redirect}"))?;
-    result?;
+        on_all_nodes(cluster, &format!("iptables -t nat -D {rule}"))?;
+        result?;
+        expect_path(cluster, "fast", "null")?;
+    }
+
+    let mac = cluster.lab.host("c1").mac();
+    let by_port = format!("ip6 saddr {BANNED6} tcp dport 80 drop");
+    let by_mac = format!("ether saddr {mac} ip6 saddr {BANNED6} drop");
+    for (commands, reason) in [
+        (nft("early", "type nat hook prerouting priority -110", &by_port), "NAT chain"),
+        (nft("by-mac", FORWARD, &by_mac), "source MAC address"),
+    ] {
+        with_firewall(cluster, &commands, |cluster| expect_ban_by_proxy(cluster, VIP6, reason))?;
+    }
     expect_path(cluster, "fast", "null")
+}
+
+fn expect_ban_by_proxy(cluster: &Services, vip: IpAddr, reason: &str) -> Result<()> {
+    expect_path(cluster, "proxy", reason)?;
+
+    let banned = if vip.is_ipv4() { BANNED4 } else { BANNED6 };
+    let burst = || Burst::new((vip, 80), COUNT).at_once(COUNT);
+    let denied = burst().source(banned).timeout(Duration::from_millis(300));
+    ensure!(cluster.client.connect(denied)?.answers() == 0, "{banned} was served");
+    cluster.client.connect(burst())?.expect_all(COUNT)
+}
+
+/// The rules test the destination in ways that the agent does not interpret.
+pub(super) fn pod_in_the_hosts_network(cluster: &mut Services) -> Result<()> {
+    let [_, standby] = owner_and_standby(cluster)?;
+    let node = cluster.lab.host(standby).clone();
+    let _server = Server::on_port(&node, 8080)?;
+
+    cluster.serve_with("web", "none", "", &format!("loadBalancerIP: {VIP4}"))?;
+    cluster.admin.apply(&format!(
+        "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
+         metadata: {{name: host, namespace: default, labels: {{kubernetes.io/service-name: web}}}}, \
+         ports: [{{name: web, port: 8080}}, {{name: dns, protocol: UDP, port: 8080}}], \
+         endpoints: [{{addresses: [{}], nodeName: {standby}}}]}}",
+        node.v4()
+    ))?;
+    eventually(TIMEOUT, "the Pod", || expect_served(cluster, VIP4))?;
+
+    let result = check_opaque_bans(cluster);
+    cluster.admin.delete("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/host")?;
+    result
+}
+
+fn check_opaque_bans(cluster: &mut Services) -> Result<()> {
+    let ban = format!("iptables -t raw -A PREROUTING -s {BANNED4} -j DROP");
+    for commands in [
+        format!("{ban} -m iprange --dst-range {VIP4}-{VIP4}"),
+        format!("{ban} -p tcp ! --dport 1024:65535"),
+    ] {
+        with_firewall(cluster, &commands, |cluster| {
+            expect_path(cluster, "netfilter", "tests the destination")?;
+            expect_ban(cluster, VIP4)
+        })?;
+        expect_path(cluster, "fast", "null")?;
+    }
+
+    // The VIP is a local address only on the owner, so this ban needs the fast path.
+    with_firewall(cluster, &format!("{ban} -m addrtype --dst-type LOCAL"), |cluster| {
+        std::thread::sleep(Duration::from_secs(2));
+        expect_ban(cluster, VIP4)
+    })
 }
 
 pub(super) fn ban_on_the_owner(cluster: &mut Services) -> Result<()> {
@@ -105,15 +159,15 @@ pub(super) fn ban_on_the_owner(cluster: &mut Services) -> Result<()> {
     let owner = cluster.lab.owner_of(VIP4)?;
 
     let rule = nft("bans", FORWARD, &format!("ip saddr {BANNED4} drop"));
-    let route = |verb| format!("ip route {verb} unreachable {BANNED6}");
+    let route = |verb| format!("ip route {verb} unreachable 2001:db8::/64");
     for (ban, name, undo) in [
-        (rule, "site bans".to_owned(), CLEAR.to_owned()),
-        (route("add"), format!("the route that bans {BANNED6}"), route("delete")),
+        (rule, "site bans", CLEAR.to_owned()),
+        (route("add"), "the route that bans 2001:db8::/64", route("delete")),
     ] {
         cluster.lab.host(&owner).shell(&ban)?;
         eventually(TIMEOUT, "the warning", || {
             let warnings = cluster.status_of(&owner)?["warnings"].to_string();
-            ensure!(warnings.contains(&name) && warnings.contains("announce-only"), "{warnings}");
+            ensure!(warnings.contains(name) && warnings.contains("announce-only"), "{warnings}");
             Ok(())
         })?;
         cluster.lab.host(&owner).shell(&undo)?;
@@ -160,6 +214,16 @@ pub(super) fn rules_for_the_pods(cluster: &mut Services) -> Result<()> {
             expect_ban(cluster, VIP4)
         })?;
     }
+
+    // No datapath shows both addresses to one chain.
+    let both = format!("ip saddr 192.0.2.1 ip daddr {VIP4} drop; {ban}");
+    with_firewall(cluster, &nft("mixed", BEFORE_NAT, &both), |cluster| {
+        eventually(TIMEOUT, "the warning", || {
+            let warnings = cluster.status_of("n1")?["warnings"].to_string();
+            ensure!(warnings.contains("site mixed` names the Pods' address"), "{warnings}");
+            Ok(())
+        })
+    })?;
 
     annotate(cluster, "datapath", "netfilter")?;
     expect_path(cluster, "netfilter", "kube-vip.io/datapath")?;

@@ -15,7 +15,7 @@ use self::rules::Route;
 use super::{ForwardingPath, Frontend, nat};
 use crate::config::{LoadBalancer, TransportAddr};
 use crate::view::View;
-use crate::view::firewall::Firewall;
+use crate::view::firewall::{Firewall, Rule};
 
 /// Calico creates it only in its eBPF mode.
 pub(super) const CALICO_EBPF_DEVICE: &str = "bpfin.cali";
@@ -115,6 +115,11 @@ impl DeliveryPolicy {
     pub fn may_ban_clients(&self, port: &TransportAddr, frontend: &Frontend) -> bool {
         let routes = self.routes(port, frontend);
         self.firewall.rules.iter().any(|rule| routes.iter().any(|route| route.is_banned_by(rule)))
+    }
+
+    /// Whether the rule restricts the clients of a backend, but only on the fast path.
+    pub fn needs_fast_path(&self, rule: &Rule, port: &TransportAddr, frontend: &Frontend) -> bool {
+        self.routes(port, frontend).iter().any(|route| route.is_guarded_by(rule))
     }
 
     /// Whether some of the frontend's connections meet this host's input chains.

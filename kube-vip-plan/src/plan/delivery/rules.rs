@@ -64,9 +64,10 @@ impl Route {
         rule.sees_vip() && rule.matches(&self.frontend) && !rule.matches(&self.backend)
     }
 
-    /// For a backend on the host, an opaque rule may mean "any local address". A VIP is that only on its owner.
+    /// A rule for "any local address" covers a backend on the host, but a VIP only on its owner.
     fn may_differ_for(&self, rule: &Rule) -> bool {
-        if rule.selector.is_opaque && !self.ends_at_host {
+        let covers_backend = self.ends_at_host && rule.selector.may_mean_host;
+        if rule.selector.is_opaque && !covers_backend {
             return rule.sees_vip();
         }
         rule.sees_vip() && rule.matches(&self.frontend) != rule.matches(&self.backend)
@@ -89,7 +90,7 @@ impl Route {
     }
 
     /// Whether the rule selects the backend's clients on the fast path, and would not through netfilter.
-    fn is_guarded_by(&self, rule: &Rule) -> bool {
+    pub(super) fn is_guarded_by(&self, rule: &Rule) -> bool {
         let selector = &rule.selector;
         if !selector.has_verdict() || !rule.matches(&self.backend) {
             return false;

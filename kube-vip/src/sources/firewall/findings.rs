@@ -1,6 +1,9 @@
 //! Finds the rules that do not see balanced packets as their author expects, whatever this host does. No I/O.
 
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use ipnet::IpNet;
 
 use super::{Balanced, Report};
 use crate::config::{Protocol, TransportAddr};
@@ -19,6 +22,7 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
     // Each rule gets one warning.
     let mut unreported: Vec<_> =
         firewall.rules.iter().filter(|rule| rule.selector.has_verdict()).collect();
+    let mut explained = BTreeSet::new();
     for (port, frontend) in balanced.frontends.iter() {
         let uses_netfilter = balanced.by_nftables || policy.choose(port, frontend).uses_netfilter;
         let subject = Subject { port, frontend, uses_netfilter };
@@ -34,10 +38,18 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
         let skips_owner =
             policy.is_automatic_beside_proxy(frontend) && has_remote_backend(frontend);
         unreported.retain(|rule| {
+            let missed = subject.blind_rule(rule).or_else(|| subject.skipped_rule(rule, policy));
+            let is_missed = missed.is_some();
             let partial = || subject.partial_rule(rule, policy).filter(|_| skips_owner);
-            let Some(warning) = subject.blind_rule(rule).or_else(partial) else { return true };
+            let Some(warning) = missed.or_else(partial) else { return true };
+
+            // A chain's first rule that sees nothing matters more than one that sees a part.
+            let key = (rule.chain.to_string(), *port);
+            if is_missed && explained.insert(key.clone()) {
+                report.warnings.remove(&key);
+            }
             if report.warnings.len() < MAX_WARNINGS {
-                report.warnings.entry((rule.chain.to_string(), *port)).or_insert(warning);
+                report.warnings.entry(key).or_insert(warning);
             }
             false
         });
@@ -48,16 +60,19 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
 /// Such a route stops only the replies that leave this node. Under kube-proxy, the owner sends them all.
 pub(super) fn add_route_ban(
     report: &mut Report,
-    client: IpAddr,
+    clients: IpNet,
     balanced: &Balanced,
     policy: &DeliveryPolicy,
 ) {
     for (port, frontend) in balanced.frontends.iter() {
-        if frontend.delegated.is_none()
+        // A route that discards a whole pool only keeps its unused addresses from circling.
+        let (vip, ..) = port;
+        if !clients.contains(vip)
+            && frontend.delegated.is_none()
             && policy.is_automatic_for_service(frontend)
             && has_remote_backend(frontend)
         {
-            let subject = format!("the route that bans {client} stops");
+            let subject = format!("the route that bans {clients} stops");
             let warning = partial_warning(&subject, frontend);
             report.warnings.insert(("routes".to_owned(), *port), warning);
             return;
@@ -89,10 +104,10 @@ fn nat_rule_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
         return None;
     }
 
-    // Other rules are meant for the node's own ports, as Docker's are, or for its Pods' outgoing connections.
+    // Other rules are meant for the node's own ports, as Docker's are.
     let (vip, ..) = *port;
     let names_vip = selector.addresses().any(|range| *range == (vip..=vip));
-    let selects_clients = selector.names_address() && selector.sources != Sources::All;
+    let selects_clients = selector.sources != Sources::All;
     let closes_port =
         selector.action == Action::Deny && (selector.names_port() || selector.names_address());
 
@@ -118,7 +133,28 @@ impl Subject<'_> {
                 rule.chain
             ));
         }
+        if self.is_selected_by_mac(rule) {
+            return Some(format!(
+                "a rule in chain `{}` matches the source MAC address",
+                rule.chain
+            ));
+        }
         helper_reason(rule, self.port).or_else(|| nat_rule_reason(rule, self.port))
+    }
+
+    /// Other nodes get a client's packets from the owner's MAC address.
+    fn is_selected_by_mac(&self, rule: &Rule) -> bool {
+        if !rule.selector.reads_source_mac {
+            return false;
+        }
+
+        match rule.position.stage {
+            Stage::BeforeNat | Stage::Nat => rule.matches(self.port),
+            Stage::AfterNat | Stage::Forward if rule.position.shortcut.is_none() => {
+                self.backends().iter().any(|backend| rule.matches(backend))
+            }
+            _ => false,
+        }
     }
 
     fn has_backends(&self) -> bool {
@@ -139,6 +175,24 @@ impl Subject<'_> {
             SocketAddr::new(vip, number),
             remedy(accepts(rule), protocol, self.frontend),
         ))
+    }
+
+    /// The warning for a rule that needs the fast path, while another one needs netfilter.
+    fn skipped_rule(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
+        let is_skipped = self.uses_netfilter
+            && policy.is_automatic_beside_proxy(self.frontend)
+            && policy.needs_fast_path(rule, self.port, self.frontend);
+
+        let (vip, number, protocol) = *self.port;
+        is_skipped.then(|| {
+            format!(
+                "{} names the Pods' address, and so misses the connections to {} {}, which \
+                 netfilter translates because of another rule; match that address before NAT instead",
+                title(rule),
+                protocol.name(),
+                SocketAddr::new(vip, number),
+            )
+        })
     }
 
     /// The warning for a rule that would keep clients out at the owner, which forwards them without netfilter.
@@ -171,9 +225,12 @@ impl Subject<'_> {
             return true;
         }
 
-        // A rule that accepts a whole network is seldom meant for a VIP.
+        // A rule that accepts a whole network is seldom meant for a VIP. Nor are the jumps to firewalld's zones.
+        let is_jump = rule.selector.action == Action::Branch && !rule.sees_vip();
         let mut backends = self.backends().into_iter();
-        !accepts(rule) && backends.any(|(address, ..)| !rule.matches(&(address, number, protocol)))
+        !accepts(rule)
+            && !is_jump
+            && backends.any(|(address, ..)| !rule.matches(&(address, number, protocol)))
     }
 
     fn backends(&self) -> Vec<TransportAddr> {

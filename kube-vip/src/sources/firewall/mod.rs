@@ -13,10 +13,10 @@ mod tests;
 mod walk;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use kube_vip_base::CowMap;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -60,15 +60,15 @@ pub struct Report {
 pub(crate) struct Planned {
     pub(crate) firewall: Arc<Firewall>,
     pub(crate) policy: DeliveryPolicy,
-    /// A client that a route shuts out.
-    pub(crate) route_ban: Option<IpAddr>,
+    /// Clients that a route shuts out.
+    pub(crate) route_ban: Option<IpNet>,
 }
 
 impl Planned {
     fn check(&self, balanced: &Balanced) -> Report {
         let mut report = check(&self.firewall, balanced, &self.policy);
-        if let Some(client) = self.route_ban {
-            findings::add_route_ban(&mut report, client, balanced, &self.policy);
+        if let Some(clients) = self.route_ban {
+            findings::add_route_ban(&mut report, clients, balanced, &self.policy);
         }
         report
     }

@@ -68,6 +68,7 @@ fn nftables_rules_that_name_a_balanced_port_are_found() {
         (true, "ip daddr 10.0.0.63-10.0.0.66 drop"),
         (true, "ip daddr 10.0.0.64/26 drop"),
         (true, "ip daddr 10.0.0.0/24 drop"),
+        (false, "ip daddr 10.0.0.0/24 goto c0"),
         (false, "ip daddr 10.0.0.0/26 drop"),
         (false, "ip daddr 10.0.0.65-10.0.0.70 drop"),
         (false, "ip daddr { 10.0.0.0/8, 192.168.0.0/16 } drop"),

@@ -130,11 +130,13 @@ fn may_matter(rule: &Rule) -> bool {
     }
 
     let reads_destination = selector.names_port() || selector.is_opaque;
+    let may_stop_clients = selector.action == Action::Deny || selector.sources != Sources::All;
     selector.names_address()
         || (reads_destination && rule.sees_vip())
         || selector.action == Action::AssignHelper
-        || (selector.action == Action::Deny && rule.position.stage == Stage::Nat)
+        || (may_stop_clients && rule.position.stage == Stage::Nat)
         || selector.reads_nat_status
+        || selector.reads_source_mac
         || selector.bans_clients()
         || rule.closes_forwarding()
 }

@@ -50,6 +50,7 @@ pub(crate) fn parse_rule(
         if parser.expression(name, find(expression, 2).unwrap_or_default()).is_none() {
             parser.registers.clear();
             parser.selector.is_opaque = true;
+            parser.selector.may_mean_host |= matches!(name, "fib" | "socket");
         }
     }
     ParsedRule {
@@ -132,12 +133,14 @@ impl Parser<'_> {
 
     /// A prefix of whole bytes is a shorter load, and `nft` may merge those of a source and a destination.
     fn payload(&mut self, body: &[u8]) -> Option<()> {
+        const LINK: u32 = 0;
         const NETWORK: u32 = 1;
         const TRANSPORT: u32 = 2;
 
         let offset = self.overwrite(body, 1)?;
         let length = number(body, 4)? as usize;
         match (number(body, 2)?, number(body, 3)?, length) {
+            (LINK, 6, _) | (LINK, 0, 7..) => self.selector.reads_source_mac = true,
             (NETWORK, 12, 1..=4) | (NETWORK, 8, 2..=16) => self.load(offset, Field::Source, length),
             (NETWORK, 12, 5..=8) => {
                 self.load(offset, Field::Source, 4);
@@ -226,7 +229,10 @@ impl Parser<'_> {
             if has_destination || is_verdict_map { (self.list_set)(name) } else { Rc::default() };
 
         // Packets and timeouts change a named set without a new generation of the ruleset.
-        self.selector.is_opaque |= has_destination && !name.starts_with("__");
+        if has_destination && !name.starts_with("__") {
+            self.selector.is_opaque = true;
+            self.selector.may_mean_host |= fields.iter().any(|loaded| loaded.field.is_address());
+        }
         self.test(offset, &set.elements, is_negated);
 
         if is_verdict_map {

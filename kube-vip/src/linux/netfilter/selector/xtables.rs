@@ -81,6 +81,8 @@ pub(super) fn add_match(selector: &mut Selector, name: &str, info: &[u8]) {
         _ => NEUTRAL_MATCHES.contains(&name),
     };
     selector.is_opaque |= !is_understood;
+    selector.reads_source_mac |= name == "mac";
+    selector.may_mean_host |= matches!(name, "addrtype" | "socket");
 }
 
 pub(super) fn add_target(selector: &mut Selector, name: &str, info: &[u8]) {
