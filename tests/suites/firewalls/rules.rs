@@ -98,7 +98,12 @@ pub(super) fn rules_that_need_the_proxy(cluster: &mut Services) -> Result<()> {
         (nft("early", "type nat hook prerouting priority -110", &by_port), "NAT chain"),
         (nft("by-mac", FORWARD, &by_mac), "source MAC address"),
     ] {
-        with_firewall(cluster, &commands, |cluster| expect_ban_by_proxy(cluster, VIP6, reason))?;
+        with_firewall(cluster, &commands, |cluster| {
+            expect_ban_by_proxy(cluster, VIP6, reason)?;
+            annotate(cluster, "datapath", "fast")?;
+            expect_path(cluster, "fast", "kube-vip.io/datapath")?;
+            annotate(cluster, "datapath", "auto")
+        })?;
     }
     expect_path(cluster, "fast", "null")
 }

@@ -111,6 +111,11 @@ impl DeliveryPolicy {
         service_name(frontend).is_some() && datapath == Datapath::Auto
     }
 
+    /// Whether the user has chosen the fast path for the frontend.
+    pub fn is_fast_requested(&self, frontend: &Frontend) -> bool {
+        matches!(self.request(frontend), (Datapath::Fast, _))
+    }
+
     /// Whether a rule of this host may drop some of the frontend's clients on purpose.
     pub fn may_ban_clients(&self, port: &TransportAddr, frontend: &Frontend) -> bool {
         let routes = self.routes(port, frontend);

@@ -28,7 +28,8 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
         let subject = Subject { port, frontend, uses_netfilter };
 
         if !balanced.by_nftables {
-            let reason = firewall.rules.iter().find_map(|rule| subject.reason_for_proxy(rule));
+            let reason =
+                firewall.rules.iter().find_map(|rule| subject.reason_for_proxy(rule, policy));
             report.proxy_ports.extend(reason.map(|reason| (*port, reason)));
         }
         if frontend.host_address || frontend.delegated.is_some() {
@@ -122,7 +123,7 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
-    fn reason_for_proxy(&self, rule: &Rule) -> Option<String> {
+    fn reason_for_proxy(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
         let selector = &rule.selector;
         let names_original =
             selector.reads_original && selector.names_address() && !selector.is_negated;
@@ -133,13 +134,20 @@ impl Subject<'_> {
                 rule.chain
             ));
         }
+        if let Some(reason) = helper_reason(rule, self.port) {
+            return Some(reason);
+        }
+
+        if policy.is_fast_requested(self.frontend) {
+            return None;
+        }
         if self.is_selected_by_mac(rule) {
             return Some(format!(
                 "a rule in chain `{}` matches the source MAC address",
                 rule.chain
             ));
         }
-        helper_reason(rule, self.port).or_else(|| nat_rule_reason(rule, self.port))
+        nat_rule_reason(rule, self.port)
     }
 
     /// Other nodes get a client's packets from the owner's MAC address.
