@@ -325,13 +325,13 @@ async fn a_goodbye_is_verified_by_a_probe() {
     let (_aim, at_one) = aimed(two, one, port);
     let (_known, notifier) = follow(at_one);
     // An off-path sender can forge only the source address.
-    let stranger = tokio::net::UdpSocket::bind((two, 0)).await.expect("a socket");
+    let stranger = UdpSocket::bind((two, 0)).await.expect("a socket");
     let goodbye = message(Kind::Goodbye, 0).words().concat();
     // Wait for the peers to exchange challenges.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    sleep(Duration::from_millis(500)).await;
     for _ in 0..500 {
         stranger.send_to(&goodbye, (one, port)).await.expect("sent");
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        sleep(Duration::from_millis(2)).await;
         assert_ne!(known.borrow_and_update().get(&two), Some(&Probe::Left));
     }
     notifier.goodbye().await;
