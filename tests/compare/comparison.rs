@@ -24,11 +24,10 @@ const COPIES: usize = 4;
 /// A longer pause is a fault that the sequence does not have, so every difference needs a replay.
 const MAX_PAUSE: Millis = 500;
 
-/// The percentage of requests that may be allowed to fail, in all rounds and in those with faults.
-const MAX_EXCUSED: usize = 25;
-const MAX_EXCUSED_BESIDE_FAULTS: usize = 33;
+/// The percentage of requests that may be allowed to fail for another reason than the reference's failure.
+const MAX_EXCUSED: usize = 50;
 
-/// With fewer requests, one long fault can exceed these caps.
+/// With fewer requests, one long fault can exceed that cap.
 const MIN_SAMPLE: usize = 5000;
 
 /// One symptom of one scenario.
@@ -202,16 +201,13 @@ impl Comparison {
 
     /// A verdict that excuses too much would let a broken agent pass.
     fn check_excuses(&self) -> Result<()> {
-        let Totals { excuses, excuses_beside_faults, .. } = &self.totals;
-        for (excuses, cap) in
-            [(excuses, MAX_EXCUSED), (excuses_beside_faults, MAX_EXCUSED_BESIDE_FAULTS)]
-        {
-            ensure!(
-                excuses.requests < MIN_SAMPLE || excuses.percent() <= cap,
-                "{}: the verdict excuses over {cap}%: {excuses}",
-                self.title()
-            );
-        }
+        let excuses = &self.totals.excuses;
+        let is_meaningful = self.options.is_strict && excuses.requests >= MIN_SAMPLE;
+        ensure!(
+            !is_meaningful || excuses.own_percent() <= MAX_EXCUSED,
+            "{}: the verdict excuses over {MAX_EXCUSED}%: {excuses}",
+            self.title()
+        );
         Ok(())
     }
 

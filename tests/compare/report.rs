@@ -33,7 +33,7 @@ pub(crate) struct Totals {
     kept_out: usize,
     findings: BTreeMap<(Class, Symptom), usize>,
     pub excuses: Excuses,
-    pub excuses_beside_faults: Excuses,
+    excuses_beside_faults: Excuses,
 }
 
 impl Totals {

@@ -6,6 +6,7 @@ use std::fmt;
 use super::admission::is_denied;
 use super::requests::{classify, is_servable};
 use crate::plan::sequence::Node;
+use crate::plan::state::Service;
 use crate::record::{Flow, Record};
 use crate::time::{Millis, Span};
 
@@ -52,8 +53,10 @@ impl Excuses {
         }
     }
 
-    pub(crate) fn percent(&self) -> usize {
-        self.share(self.excused.values().sum())
+    /// Without the requests that are excused because the reference fails too.
+    pub(crate) fn own_percent(&self) -> usize {
+        let own = self.excused.iter().filter(|(excuse, _)| **excuse != Excuse::Reference);
+        self.share(own.map(|(_, count)| count).sum())
     }
 
     fn share(&self, count: usize) -> usize {
@@ -63,7 +66,9 @@ impl Excuses {
 
 impl fmt::Display for Excuses {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}% of {} requests", self.percent(), self.requests)?;
+        let total = self.share(self.excused.values().sum());
+        write!(out, "{total}% of {} requests", self.requests)?;
+
         for (excuse, count) in &self.excused {
             let cause = match excuse {
                 Excuse::Change => "after a change",
@@ -89,7 +94,7 @@ fn is_possible(record: &Record, flow: &Flow, at: Millis) -> bool {
 
     let states = record.states(Span::at(at));
     let services = states.iter().filter_map(|state| state.service(flow.target.frontend.role));
-    let mut pods = services.flat_map(|service| service.active_endpoints());
+    let mut pods = services.flat_map(Service::active_endpoints);
 
     is_servable(record, flow, Span::at(at))
         && flow.target.client.place.node().is_none_or(is_connected)

@@ -177,6 +177,8 @@ fn the_excused_share_counts_requests_that_have_succeeded() {
     excuses.add(&record("0+20 loss n1", Traffic::UdpRequests, STEADY, STEADY));
     assert_eq!(excuses.to_string(), "50% of 20 requests, 50% in a fault's bound");
 
+    assert_eq!(excuses.own_percent(), 50);
+
     // No load balancer reaches the only Pod.
     excuses.add(&record("0+20 silence n1", Traffic::UdpRequests, STEADY, STEADY));
     assert_eq!(excuses.requests, 20);
