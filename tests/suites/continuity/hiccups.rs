@@ -33,8 +33,15 @@ fn the_control_planes_address_outlasts_hiccups() -> Result<()> {
             plane.agent(&first).process().kill()
         })?;
         ensure!(gap < Duration::from_secs(10), "replaced only after {gap:?}");
+
+        // A second pin keeps the programs attached after the cleanup, as a busy kernel does for a while.
+        let host = plane.lab.host(&first).clone();
+        host.shell("ln /sys/fs/bpf/kube-vip/*/v1/ingress/tcx-* /sys/fs/bpf/held")?;
         plane.agent(&first).cli(&["cleanup", "--all"])?;
         plane.lab.plug_in(&first)?;
+        plane.owner_other_than(&first)?;
+        host.shell("rm /sys/fs/bpf/held")?;
+
         plane.agent(&first).restart()?;
         let owner = plane.owner_other_than(&first)?;
         expect_delay(plane, "the control plane")?;

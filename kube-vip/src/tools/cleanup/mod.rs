@@ -63,6 +63,10 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
         Err(error) => cleaned.failed.push(error.to_string()),
     }
     let links = links::snapshot().await.context("failed to list network interfaces")?;
+
+    // Without the programs, the kernel would answer for an address that another host owns.
+    let addresses = Addresses::new(instance).clear().await;
+
     let left = dataplane::remove_left(instance, links.keys());
     cleaned.removed.extend(left.removed);
     cleaned.failed.extend(left.failed);
@@ -74,7 +78,6 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
             Err(error) => cleaned.failed.push(format!("{what}: {error}")),
         }
     }
-    let addresses = Addresses::new(instance).clear().await;
     let describe = |held: HeldAddress| format!("address {} of {}", held.address, held.interface);
     cleaned.removed.extend(addresses.removed.into_iter().map(describe));
     cleaned

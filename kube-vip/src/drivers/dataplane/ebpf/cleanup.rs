@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 
-use tracing::warn;
+use aya::maps::{Array, Map, MapData, MapError};
+use kube_vip_common::lease::Lease;
+use tracing::{debug, warn};
 
 use super::attach::{Filters, chain, detach_clsact};
 use super::object::Direction;
-use super::pins::{Pins, interface_name};
+use super::pins::{Pins, entries, interface_name};
 use crate::instance::tag;
 
 /// The result of a cleanup.
@@ -34,6 +37,13 @@ pub fn remove_left<'a>(
     let mut left = CleanupReport::default();
     let pins = Pins::of(instance);
     if let Some(pins) = pins.filter(Pins::exists) {
+        // The kernel detaches an unpinned link from a work queue, which can take long on a busy host.
+        for version in entries(&Pins::all().join(instance)) {
+            if let Err(error) = end_leases(&version.join("LEASES")) {
+                debug!(path = %version.display(), %error, "failed to end the leases");
+            }
+        }
+
         left.qdiscs = pins.qdiscs();
         match pins.remove() {
             Ok(()) => left.removed.push(format!("programs, links and maps of {pins}")),
@@ -48,6 +58,17 @@ pub fn remove_left<'a>(
         }
     }
     left
+}
+
+/// Makes the programs stop answering for their VIPs.
+fn end_leases(pin: &Path) -> Result<(), MapError> {
+    let mut leases: Array<_, Lease> = Map::Array(MapData::from_pin(pin)?).try_into()?;
+    for index in 0..leases.len() {
+        if leases.get(&index, 0)?.until != 0 {
+            leases.set(index, Lease::default(), 0)?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes the clsact filters that an earlier agent left, except on these interfaces.
