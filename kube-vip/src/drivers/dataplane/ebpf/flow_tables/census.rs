@@ -155,8 +155,11 @@ impl Census {
 
     /// The idle timeout of UDP flows, in seconds.
     pub(super) fn udp_idle(&self) -> Result<u32, SysError> {
-        let settings: Option<Settings> = sys::lookup(self.settings.as_fd(), "SETTINGS", &0_u32)?;
-        Ok(settings.unwrap_or_default().udp_idle)
+        Ok(self.settings()?.udp_idle)
+    }
+
+    pub(super) fn settings(&self) -> Result<Settings, SysError> {
+        Ok(sys::lookup(self.settings.as_fd(), "SETTINGS", &0_u32)?.unwrap_or_default())
     }
 
     /// Session affinity learns a client's last visit from its finished flows.

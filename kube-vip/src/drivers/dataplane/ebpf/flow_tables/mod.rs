@@ -6,6 +6,7 @@ mod census;
 mod eviction;
 mod idle;
 mod monitor;
+mod recent;
 mod shrinking;
 pub(crate) mod sizes;
 mod subjects;
@@ -21,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use aya::Ebpf;
 use kube_vip_common::growth::{Budget, COUNTS_CONFIRMED, COUNTS_NEW, Group, NewFlows};
+use kube_vip_common::settings::MIGRATING_FLOWS;
 use kube_vip_common::stray::Stray;
 use tracing::{info, warn};
 
@@ -29,6 +31,7 @@ use self::census::{Census, Count};
 use self::eviction::Roll;
 use self::idle::{Interval, Timeouts};
 pub(crate) use self::monitor::Monitor;
+use self::recent::RecentFlows;
 use self::shrinking::Lull;
 use self::subjects::{LocalFlows, NatFlows};
 pub(crate) use self::table::FlowTable;
@@ -85,10 +88,9 @@ struct Tables {
 
 #[derive(Default)]
 struct Load {
-    /// [`NewFlows::count`] at the last check, and its time.
-    counted: Option<(u32, Instant)>,
-    /// New flows, decaying over [`LIFETIME`].
-    recent: f64,
+    /// [`NewFlows::count`] at the last check.
+    counted: Option<u32>,
+    recent: RecentFlows,
     roll: Roll,
     /// The `CLOCK` second up to which the idle time of connections is counted.
     idle_until: Option<u32>,
@@ -193,6 +195,10 @@ impl FlowTables {
         self.reserve(V::STRAYS, 1);
         sessions.fetch_add(1, Ordering::Relaxed);
         true
+    }
+
+    pub(crate) fn is_migrating(&self) -> Result<bool, SysError> {
+        Ok(self.census.settings()?.flags & MIGRATING_FLOWS != 0)
     }
 
     /// The number of established flows that were lost for lack of room.
@@ -391,12 +397,10 @@ impl FlowTables {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
         let new = self.new_flows(group)?;
-        if let Some((count, at)) = load.counted.replace((new.count, Instant::now())) {
-            let decay = (-at.elapsed().div_duration_f64(LIFETIME)).exp();
-            load.recent = load.recent * decay + f64::from(new.beyond(count).unwrap_or(0));
-        }
+        let begun = load.counted.replace(new.count).and_then(|count| new.beyond(count));
+        let recent = load.recent.add(begun.unwrap_or(0), Instant::now());
         let is_exhausted = budget.is_limited != 0 && new.beyond(budget.limit).is_some();
-        Ok(if is_exhausted { u32::MAX } else { load.recent as u32 })
+        Ok(if is_exhausted { u32::MAX } else { recent })
     }
 
     fn new_flows(&self, group: Group) -> Result<NewFlows, SysError> {

@@ -47,6 +47,7 @@ impl Drop for Monitor {
 
 fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
     let mut due = Instant::now();
+    let mut last_cost = Duration::ZERO;
     thread::scope(|scope| {
         loop {
             let mut sources = [stopped.as_fd(), tables.low_budgets.as_fd()]
@@ -73,7 +74,11 @@ fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
             }
             if is_due {
                 let (_, cost) = timed(|| Group::ALL.map(|group| tables.check(group, 0)));
-                due = Instant::now() + INTERVAL.max(cost * PAUSE_FACTOR);
+
+                // A check that has emptied a table says nothing about the cost of the next.
+                let usual_cost = cost.min(last_cost);
+                last_cost = cost;
+                due = Instant::now() + INTERVAL.max(usual_cost * PAUSE_FACTOR);
             }
         }
     });
