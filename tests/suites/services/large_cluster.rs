@@ -9,7 +9,7 @@ use kube_vip_kubernetes::lease::Group;
 use lab::{Burst, Lab, Server, Services, Topology, eventually};
 use serde_json::{Value, json};
 
-use super::{NODES, TIMEOUT, WEB, addresses, annotated, visit};
+use super::{NODES, TIMEOUT, WEB, addresses, annotated, sessions, visit};
 
 const MORE_NODES: usize = 300;
 
@@ -28,7 +28,8 @@ fn three_hundred_further_nodes_disturb_no_service() -> Result<()> {
         })?;
         restart_with_far_indices(cluster)?;
         keeping_connections(cluster, |cluster| cluster.run_pod("n1", "web").map(drop))?;
-        expect_egress(cluster)
+        expect_egress(cluster)?;
+        sessions::outlast_silent_owner(cluster)
     })
 }
 

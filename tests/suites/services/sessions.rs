@@ -18,6 +18,7 @@ fn sessions_keep_their_pods() -> Result<()> {
     Services::start(&[])?.cases(&[
         ("scaling and draining", scaling_and_draining),
         ("a changed hash", changed_hash),
+        ("reports of closed connections", reports_end),
         ("a changed selector", changed_selector),
         ("a reused Pod address", reused_address),
         ("a silent node", silent_node),
@@ -260,6 +261,46 @@ fn changed_hash(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
+fn reports_end(cluster: &mut Services) -> Result<()> {
+    let (targets, mut pods) = deploy(cluster, 118, &["n2"])?;
+    let mut all = Vec::new();
+    for target in targets {
+        let mut connections = cluster.client.connect(Burst::new(target, 20).hold())?;
+        connections.expect_all(20)?;
+        all.append(&mut connections.held);
+    }
+
+    // All slots move to n3.
+    pods.push(cluster.run_pod("n3", "game")?);
+    cluster.drain_pod(&pods.remove(0))?;
+    expect_pods(cluster, &targets, &pods)?;
+    let node = cluster.lab.host("n3");
+    expect_reports(node, targets, 20)?;
+
+    let mut open: Vec<_> = all.into_iter().step_by(4).collect();
+    expect_reports(node, targets, 5)?;
+    open.iter_mut().try_for_each(|(_, connection)| connection.echo("still open"))
+}
+
+/// Waits until the node has this many reports of flows to each target.
+fn expect_reports(node: &Host, targets: [SocketAddr; 2], count: usize) -> Result<()> {
+    for (target, table) in targets.into_iter().zip(["STRAYS4", "STRAYS6"]) {
+        let octets = match target.ip() {
+            IpAddr::V4(address) => address.octets().to_vec(),
+            IpAddr::V6(address) => address.octets().to_vec(),
+        };
+        let bytes: Vec<String> = octets.iter().map(|byte| format!(r#""{byte:#04x}""#)).collect();
+
+        let dump = format!("bpftool -j map dump pinned /sys/fs/bpf/kube-vip/default/v1/{table}");
+        eventually(TIMEOUT * 2, "the reports", || {
+            let found = node.shell(&dump)?.matches(&bytes.join(",")).count();
+            ensure!(found == count, "{table} has {found} instead of {count}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
 fn changed_selector(cluster: &mut Services) -> Result<()> {
     let (targets, blue) = deploy(cluster, 112, &["n2"])?;
     cluster.serve("other", "game", &annotated(&["10.77.0.113", "fd77::113"]))?;
@@ -305,6 +346,29 @@ fn silent_node(cluster: &mut Services) -> Result<()> {
             thread::sleep(Duration::from_secs(2));
             cluster.lab.heal()?;
             expect_pods(cluster, &targets, &pods)
+        },
+        || sessions.expect_kept(),
+    )
+}
+
+/// For a cluster that is too large to tell all nodes. The sessions are on the owner, and another node gets their slots.
+pub(super) fn outlast_silent_owner(cluster: &mut Services) -> Result<()> {
+    let [first, second, owner] = nodes_by_role(cluster, super::addresses()[0])?;
+    let pod = cluster.run_pod(owner, "game")?;
+    cluster.serve("game", "game", &annotated(&["10.77.0.117"]))?;
+    let targets = [at("10.77.0.117", 80)];
+    expect_pods(cluster, &targets, &[pod])?;
+
+    let sessions = Sessions::open(cluster.lab.host("c1"), &targets)?;
+    thread::sleep(Duration::from_secs(5));
+
+    during(
+        || {
+            cluster.lab.partition(&[owner], &[first, second, "c1", "x1"])?;
+            let pod = cluster.run_pod(first, "game")?;
+            expect_pods(cluster, &targets, &[pod])?;
+            thread::sleep(Duration::from_secs(1));
+            cluster.lab.heal()
         },
         || sessions.expect_kept(),
     )

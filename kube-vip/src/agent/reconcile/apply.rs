@@ -44,6 +44,9 @@ impl Agent {
 
         state.drivers.retire(&transition, outcome).await;
         self.update_peer_probes(state, view, desired);
+        if outcome.failures.is_empty() {
+            self.sources.confirm_departures(view);
+        }
     }
 
     /// Whether plans omit IPv6 because its programs are still loading.
@@ -67,10 +70,10 @@ impl Agent {
             peers::monitor(view, &self.sources);
         }
         self.sources.probe(&view.config, plan::targets(view, &desired.dataplane));
-        self.sources.confirm_departures(view);
 
         if let Some(peers) = &state.drivers.peers {
             peers.set_pace(&self.sources.pace());
+            peers.set_silent_hosts(view.silent_hosts());
         }
     }
 }

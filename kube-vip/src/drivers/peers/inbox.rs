@@ -10,6 +10,7 @@ use kube_vip_quorum::transport::ResponseFuture;
 use tokio::task::spawn_blocking;
 
 use super::Shared;
+use super::authority::Role;
 use super::message::{Message, NatRecord, Outcome, Response, Stray, UNKNOWN_AGE};
 use super::quarantine::{Quarantine, Record};
 use crate::drivers::dataplane::{
@@ -112,6 +113,11 @@ impl Shared {
             Message::Strays(_) if !snapshot.nodes.contains_key(from) => {
                 return Ok(Outcome::RetryLater);
             }
+            Message::Audit(flows) => return self.answer_audit(from, &flows),
+            Message::Ended(flows) => return self.remove_ended(from, &flows),
+            Message::Relayed { host, sessions } => {
+                return self.write_relayed(&snapshot, &host, &sessions);
+            }
             Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
             Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
             Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
@@ -159,6 +165,28 @@ impl Shared {
         let (put, newer) = records.offer_stray(&recorded(received, Records::now()), node)?;
         self.send_corrections(from, newer.into_iter().collect());
         Ok(put == Put::Written)
+    }
+
+    /// Stores the UDP sessions of a third host. They displace nothing, so any peer may relay them.
+    fn write_relayed(
+        &self,
+        snapshot: &MapSnapshot,
+        host: &str,
+        sessions: &[Stray],
+    ) -> Result<Outcome, SysError> {
+        let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
+
+        for Stray { flow, .. } in sessions {
+            let Some(node) = snapshot.path_to(host, flow.vip.ip()) else { continue };
+            let Some(port) = flow.port().filter(|_| flow.is_udp()) else { continue };
+
+            if self.authority().grants(host.into(), Role::FrontendHost(port))
+                && records.offer_udp_stray(flow, node)? == Put::Written
+            {
+                count(&self.counters.strays, 1);
+            }
+        }
+        Ok(Outcome::Accepted)
     }
 
     /// Applies authorized records.

@@ -5,6 +5,8 @@
 //! translation  family (1) | client | VIP | protocol (1) | server | NAT source port (2) | state (2)
 //!              | seconds since it was last used (4) | next hop to the client (6) | to the server (6)
 //! stray        family (1) | client | VIP | protocol (1) | seconds since it began (4)
+//! relayed      length (2) | name of the host with the flows, once; then strays
+//! audit, ended family (1) | client | VIP | protocol (1)
 //! session      family (1) | client, port 0 | VIP | protocol (1) | backend | seconds since last use (4)
 //! unready      length (2) | key of a failing health check
 //! bulletin     the JSON of `connections/report.rs`
@@ -33,6 +35,9 @@ const STRAYS: u8 = 2;
 const UNREADY: u8 = 3;
 const SESSIONS: u8 = 4;
 const BULLETIN: u8 = 5;
+const RELAYED: u8 = 6;
+const AUDIT: u8 = 7;
+const ENDED: u8 = 8;
 
 /// Maximum records per message, chosen so that the largest records fit the transport's limit.
 pub(super) const MAX_BATCH: usize = 500;
@@ -51,6 +56,15 @@ pub(super) enum Message {
     /// The backends that the sender excludes as the VIP owner.
     Unready(BTreeSet<String>),
     Bulletin(Vec<u8>),
+    /// UDP sessions that a host had reported to the sender before it fell silent.
+    Relayed {
+        host: String,
+        sessions: Vec<Stray>,
+    },
+    /// Asks which of the strays that the receiver has reported have ended.
+    Audit(Vec<Flow>),
+    /// The answer to an audit.
+    Ended(Vec<Flow>),
 }
 
 /// A NAT flow in host-independent form, without interface indexes or backend IDs.
@@ -139,6 +153,11 @@ pub(super) enum MessageError {
 }
 
 impl Message {
+    /// Whether replication can go on with a release that does not know this kind.
+    pub(super) fn is_optional(&self) -> bool {
+        matches!(self, Self::Relayed { .. } | Self::Audit(_) | Self::Ended(_))
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![VERSION];
         match self {
@@ -149,9 +168,17 @@ impl Message {
             }
             Self::Strays(records) => {
                 bytes.push(STRAYS);
-                for Stray { flow, age } in records {
+                write_strays(&mut bytes, records);
+            }
+            Self::Relayed { host, sessions } => {
+                bytes.push(RELAYED);
+                write_text(&mut bytes, host);
+                write_strays(&mut bytes, sessions);
+            }
+            Self::Audit(flows) | Self::Ended(flows) => {
+                bytes.push(if matches!(self, Self::Audit(_)) { AUDIT } else { ENDED });
+                for flow in flows {
                     write_flow(&mut bytes, flow);
-                    bytes.extend_from_slice(&age.to_be_bytes());
                 }
             }
             Self::Sessions(records) => {
@@ -184,6 +211,9 @@ impl Message {
             GREETING => bytes.0.is_empty().then_some(Self::Greeting),
             TRANSLATIONS => bytes.all(read_translated).map(Self::Translations),
             STRAYS => bytes.all(read_stray).map(Self::Strays),
+            RELAYED => read_relayed(bytes),
+            AUDIT => bytes.all(read_flow).map(Self::Audit),
+            ENDED => bytes.all(read_flow).map(Self::Ended),
             SESSIONS => bytes.all(read_affinity).map(Self::Sessions),
             UNREADY => {
                 bytes.all(Bytes::text).map(|texts| Self::Unready(texts.into_iter().collect()))
@@ -226,6 +256,13 @@ fn write_translated(bytes: &mut Vec<u8>, record: &NatRecord) {
     bytes.extend_from_slice(&record.to_server.0);
 }
 
+fn write_strays(bytes: &mut Vec<u8>, strays: &[Stray]) {
+    for Stray { flow, age } in strays {
+        write_flow(bytes, flow);
+        bytes.extend_from_slice(&age.to_be_bytes());
+    }
+}
+
 fn write_flow(bytes: &mut Vec<u8>, flow: &Flow) {
     bytes.push(if flow.vip.is_ipv4() { 4 } else { 6 });
     write_end(bytes, flow.client);
@@ -250,6 +287,11 @@ fn write_end(bytes: &mut Vec<u8>, end: SocketAddr) {
 
 fn read_stray(bytes: &mut Bytes<'_>) -> Option<Stray> {
     Some(Stray { flow: read_flow(bytes)?, age: u32::from_be_bytes(bytes.take()?) })
+}
+
+fn read_relayed(mut bytes: Bytes<'_>) -> Option<Message> {
+    let host = bytes.text()?;
+    Some(Message::Relayed { host, sessions: bytes.all(read_stray)? })
 }
 
 fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
@@ -377,6 +419,15 @@ mod tests {
                     age: 0x102,
                 }]),
             ),
+            (
+                [&[2, 6, 0, 1, b'n'], &v4_bytes[..], &[0, 0, 1, 2]].concat(),
+                Message::Relayed {
+                    host: "n".to_owned(),
+                    sessions: vec![Stray { flow: v4(), age: 0x102 }],
+                },
+            ),
+            ([&[2, 7], &v4_bytes[..]].concat(), Message::Audit(vec![v4()])),
+            ([&[2, 8], &v6_bytes[..]].concat(), Message::Ended(vec![v6()])),
             (vec![2, 3, 0, 1, b'a', 0, 2, b'b', b'c'], Message::Unready(questions)),
             (
                 [&[2, 1], &v4_bytes[..], &server, &rest].concat(),
@@ -395,7 +446,7 @@ mod tests {
             (&[], MessageError::Records),
             (&[2], MessageError::Records),
             (&[1, 0], MessageError::Version(1)),
-            (&[2, 6], MessageError::Kind(6)),
+            (&[2, 9], MessageError::Kind(9)),
             (&[2, 0, 0], MessageError::Records),
             (&[2, 2, 5], MessageError::Records),
             (&[2, 2, 4, 10, 0, 0, 1], MessageError::Records),
@@ -435,7 +486,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..6) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..9) {
             let _ = (Message::decode(&bytes), Response::decode(&bytes));
             let framed = [&[VERSION, kind], &bytes[..]].concat();
             if let Ok(message) = Message::decode(&framed) {

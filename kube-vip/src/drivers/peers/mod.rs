@@ -28,6 +28,7 @@ mod quarantine;
 mod readiness;
 mod ring_buffer;
 mod sender;
+mod stray_audit;
 mod strays;
 mod udp_sessions;
 
@@ -37,6 +38,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kube_vip_base::Symbol;
 use kube_vip_quorum::cluster::NodeId;
 use kube_vip_quorum::messaging::{Messenger, Receiver};
 use tokio::sync::{Notify, broadcast, watch};
@@ -58,6 +60,7 @@ use self::udp_sessions::UdpSessions;
 use crate::drivers::dataplane::{MapSnapshot, Records, ReplicationMaps, Sessions};
 use crate::linux::beat;
 use crate::plan::Pace;
+use crate::view::SilentHosts;
 
 /// Poll interval of the peer list.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -97,6 +100,8 @@ struct Shared {
     /// Triggers a scan for stray flows.
     moved: Notify,
     udp_sessions: Mutex<UdpSessions>,
+    /// The silent peers that keep their connections.
+    silent_hosts: watch::Sender<BTreeSet<Symbol>>,
     counters: Counters,
     caught_up: CaughtUp,
     /// The backends that this host excludes as the owner, as last sent to peers.
@@ -161,6 +166,7 @@ impl Peers {
             life: RandomState::new().build_hasher().finish(),
             moved: Notify::new(),
             udp_sessions: Mutex::default(),
+            silent_hosts: watch::Sender::default(),
             counters: Counters::default(),
             caught_up: CaughtUp::new(),
             unready: Mutex::default(),
@@ -172,6 +178,7 @@ impl Peers {
             tasks.spawn(ring_buffer::run(Arc::clone(&shared), changes));
             tasks.spawn(ring_buffer::count(Arc::clone(&shared)));
             tasks.spawn(strays::run(Arc::clone(&shared)));
+            tasks.spawn(stray_audit::run(Arc::clone(&shared)));
             tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
         }
         tasks.spawn(manage_senders(Arc::clone(&shared), list));
@@ -229,6 +236,17 @@ impl Peers {
     pub(crate) fn set_pace(&self, pace: &Pace) {
         if *self.shared.pace.borrow() != *pace {
             self.shared.pace.send_replace(pace.clone());
+        }
+    }
+
+    /// Names the peers whose UDP sessions this host must report in their place.
+    pub(crate) fn set_silent_hosts(&self, hosts: &SilentHosts) {
+        let keeping = hosts.iter().filter(|(_, host)| host.keeps_connections());
+        let names: BTreeSet<Symbol> = keeping.map(|(name, _)| name.into()).collect();
+
+        if *self.shared.silent_hosts.borrow() != names {
+            self.shared.silent_hosts.send_replace(names);
+            self.shared.moved.notify_one();
         }
     }
 

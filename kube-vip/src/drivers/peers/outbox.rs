@@ -1,14 +1,15 @@
 //! Per-peer queue of records to replicate. No I/O.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kube_vip_base::Symbol;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::udp_sessions::UdpReports;
-use crate::drivers::dataplane::{Key, Recorded, Session};
+use crate::drivers::dataplane::{Flow, Key, Recorded, Session};
 
 /// Maximum queued changes per peer. An overflow triggers a full sync instead.
 const MAX_QUEUED_CHANGES: usize = 1 << 16;
@@ -31,6 +32,11 @@ struct Inner {
     in_flight: Option<Instant>,
     strays: Vec<Recorded>,
     udp_reports: UdpReports,
+    /// The reports of silent hosts, by host.
+    relayed: BTreeMap<Symbol, UdpReports>,
+    /// The peer's strays to ask about, and this host's that have ended.
+    audited: Vec<Flow>,
+    ended: Vec<Flow>,
     sessions: Vec<Session>,
     /// The peer's version does not support session affinity records.
     knows_no_sessions: bool,
@@ -74,9 +80,26 @@ pub struct Progress {
 pub(super) enum Next {
     Changes(Vec<Key>),
     Strays(Vec<Recorded>),
+    Relayed(Symbol, Vec<Recorded>),
+    Audit(Vec<Flow>),
+    Ended(Vec<Flow>),
     Sessions(Vec<Session>),
     Unready(BTreeSet<String>),
     Sweep(Sweep),
+}
+
+/// Frees the queue's memory with its last batch.
+fn take_last<T>(queue: &mut Vec<T>, most: usize) -> Vec<T> {
+    if queue.len() <= most {
+        return std::mem::take(queue);
+    }
+    queue.split_off(queue.len() - most)
+}
+
+impl Inner {
+    fn has_relayed_reports(&self) -> bool {
+        self.relayed.values().any(|reports| !reports.is_empty())
+    }
 }
 
 impl Outbox {
@@ -116,6 +139,36 @@ impl Outbox {
         let mut inner = self.lock();
         inner.udp_reports.set(sessions, now);
         if !inner.udp_reports.is_empty() {
+            self.work.notify_one();
+        }
+    }
+
+    /// Sets the UDP sessions of silent hosts that the peer should know.
+    pub(super) fn relay(&self, by_host: BTreeMap<Symbol, Vec<Recorded>>, now: u32) {
+        let mut inner = self.lock();
+        inner.relayed.retain(|host, _| by_host.contains_key(host));
+        for (host, sessions) in by_host {
+            inner.relayed.entry(host).or_default().set(sessions, now);
+        }
+
+        if inner.has_relayed_reports() {
+            self.work.notify_one();
+        }
+    }
+
+    /// Replaces the peer's strays that it is asked about.
+    pub(super) fn ask_about(&self, flows: Vec<Flow>) {
+        if !flows.is_empty() {
+            self.lock().audited = flows;
+            self.work.notify_one();
+        }
+    }
+
+    /// Queues the answer to an audit. What does not fit is asked again.
+    pub(super) fn report_ended(&self, flows: Vec<Flow>) {
+        let mut inner = self.lock();
+        if !flows.is_empty() && inner.ended.len() < MAX_QUEUED_CHANGES {
+            inner.ended.extend(flows);
             self.work.notify_one();
         }
     }
@@ -179,19 +232,29 @@ impl Outbox {
             return Some(Next::Unready(unready));
         }
         if !inner.strays.is_empty() {
-            let rest = inner.strays.len().saturating_sub(most);
-            return Some(Next::Strays(inner.strays.split_off(rest)));
+            return Some(Next::Strays(take_last(&mut inner.strays, most)));
+        }
+        if let Some((host, reports)) = inner.relayed.iter_mut().find(|(_, it)| !it.is_empty()) {
+            return Some(Next::Relayed(*host, reports.take(most)));
         }
         if !inner.sessions.is_empty() {
-            let rest = inner.sessions.len().saturating_sub(most);
-            return Some(Next::Sessions(inner.sessions.split_off(rest)));
+            return Some(Next::Sessions(take_last(&mut inner.sessions, most)));
         }
         if !inner.udp_reports.is_empty() {
             return Some(Next::Strays(inner.udp_reports.take(most)));
         }
-        let sweep = inner.sweep.filter(|_| !inner.sweeping)?;
-        (inner.sweep, inner.sweeping) = (None, true);
-        Some(Next::Sweep(sweep))
+        if let Some(sweep) = inner.sweep.filter(|_| !inner.sweeping) {
+            inner.sweep = None;
+            inner.sweeping = true;
+            return Some(Next::Sweep(sweep));
+        }
+        if !inner.ended.is_empty() {
+            return Some(Next::Ended(take_last(&mut inner.ended, most)));
+        }
+        if !inner.audited.is_empty() {
+            return Some(Next::Audit(take_last(&mut inner.audited, most)));
+        }
+        None
     }
 
     /// Records an accepted message. Returns true if the peer's incarnation ID is new.
@@ -208,6 +271,7 @@ impl Outbox {
         inner.knows_no_sessions &= !has_restarted;
         if has_restarted {
             inner.udp_reports = UdpReports::default();
+            inner.relayed.clear();
         }
         has_restarted
     }
@@ -223,6 +287,9 @@ impl Outbox {
         inner.changes.clear();
         inner.strays.clear();
         inner.udp_reports = UdpReports::default();
+        inner.relayed.clear();
+        inner.audited = Vec::new();
+        inner.ended = Vec::new();
         inner.sessions.clear();
         inner.knows_no_sessions = false;
         inner.unready = None;
@@ -233,7 +300,7 @@ impl Outbox {
 
     pub(super) fn has_strays(&self) -> bool {
         let inner = self.lock();
-        !inner.strays.is_empty() || !inner.udp_reports.is_empty()
+        !inner.strays.is_empty() || !inner.udp_reports.is_empty() || inner.has_relayed_reports()
     }
 
     /// Whether the host has answered the last message.

@@ -63,7 +63,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
     let mut refresh = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
-    let mut backoff = 1;
+    let mut backoff = Backoff::default();
     loop {
         if let Some(message) = message.take()
             && let Err(pause) = sender.send_message(message).await
@@ -71,18 +71,17 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
             sender.sweep = None;
             sender.outbox.mark_unreachable();
             sleep(pause).await;
-            let factor = sender.pace.borrow_and_update().usual_factor();
-            sender.wait_before_connect(RETRY_DELAY * (factor - 1) * backoff).await;
 
-            let is_attentive = sender.pace.borrow().is_attentive();
-            backoff = if is_attentive { 1 } else { MAX_BACKOFF.min(2 * backoff) };
+            let pace = sender.pace.borrow_and_update().clone();
+            let delay = backoff.next_delay(pace.usual_factor(), pace.is_attentive());
+            sender.wait_before_connect(delay).await;
         }
         if !sender.outbox.is_reachable() {
             message = Some(Message::Greeting);
             continue;
         }
 
-        backoff = 1;
+        backoff = Backoff::default();
         if Instant::now() >= refresh {
             refresh = Instant::now() + REFRESH_INTERVAL;
             if sender.shared.snapshot().owns_any() {
@@ -91,7 +90,12 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
         }
         message = match sender.outbox.next(MAX_BATCH) {
             Some(Next::Changes(keys)) => Some(sender.read(keys).await),
-            Some(Next::Strays(records)) => Some(strays(&records)),
+            Some(Next::Strays(records)) => Some(Message::Strays(strays(&records))),
+            Some(Next::Relayed(host, records)) => {
+                Some(Message::Relayed { host: host.to_string(), sessions: strays(&records) })
+            }
+            Some(Next::Audit(flows)) => Some(Message::Audit(flows)),
+            Some(Next::Ended(flows)) => Some(Message::Ended(flows)),
             Some(Next::Sessions(sessions)) => {
                 let now = Records::now();
                 Some(Message::Sessions(
@@ -105,6 +109,25 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
             }
             None => sender.wait().await,
         };
+    }
+}
+
+/// The further delay between attempts to reach a peer in a large cluster.
+#[derive(Default)]
+struct Backoff {
+    failures: u32,
+}
+
+impl Backoff {
+    /// `pace_factor` is 1 in a small cluster.
+    fn next_delay(&mut self, pace_factor: u32, is_attentive: bool) -> Duration {
+        if is_attentive {
+            self.failures = 0;
+        }
+
+        let factor = 2_u32.saturating_pow(self.failures).min(MAX_BACKOFF);
+        self.failures = self.failures.saturating_add(1);
+        RETRY_DELAY * (pace_factor - 1) * factor
     }
 }
 
@@ -222,7 +245,9 @@ impl PeerSender {
         sleep_until(self.free).await;
         let (translations, strays) = match &message {
             Message::Translations(records) => (records.len(), 0),
-            Message::Strays(records) => (0, records.len()),
+            Message::Strays(records) | Message::Relayed { sessions: records, .. } => {
+                (0, records.len())
+            }
             _ => (0, 0),
         };
         self.free =
@@ -251,6 +276,7 @@ impl PeerSender {
                 self.outbox.disable_sessions();
                 Ok(())
             }
+            Some(Response { outcome: Outcome::Unsupported, .. }) if message.is_optional() => Ok(()),
             Some(Response { outcome: Outcome::RetryLater, .. }) => Err(RETRY_DELAY),
             // The peer runs an incompatible version, possibly during a rolling upgrade.
             _ => Err(INCOMPATIBLE_RETRY_DELAY),
@@ -272,12 +298,12 @@ async fn keepalive_due(outbox: &Outbox, interval: Duration, is_idle: bool) {
     let _ = timeout_at(beat::after(earliest, IDLE_DELAY), greeting).await;
 }
 
-/// Builds a message from local stray flows, converting timestamps to ages.
-fn strays(records: &[Recorded]) -> Message {
+/// Converts timestamps to ages.
+fn strays(records: &[Recorded]) -> Vec<Stray> {
     let now = Records::now();
     let age = |since| if since == 0 { UNKNOWN_AGE } else { now.saturating_sub(since) };
     let stray = |it: &Recorded| Stray { flow: it.flow, age: age(it.since) };
-    Message::Strays(records.iter().map(stray).collect())
+    records.iter().map(stray).collect()
 }
 
 /// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
@@ -317,5 +343,22 @@ fn translated(snapshot: &MapSnapshot, known: &Translation) -> NatRecord {
         idle: Records::now().saturating_sub(known.seen),
         to_client: there(known.to_client, snapshot.uplink_of(known.flow.vip.ip())),
         to_server: there(known.to_server, snapshot.uplink),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delays(pace_factor: u32, is_attentive: bool) -> Vec<u128> {
+        let mut backoff = Backoff::default();
+        (0..7).map(|_| backoff.next_delay(pace_factor, is_attentive).as_millis()).collect()
+    }
+
+    #[test]
+    fn only_a_host_that_owns_nothing_in_a_large_cluster_backs_off() {
+        assert_eq!(delays(2, false), [200, 400, 800, 1600, 3200, 6400, 6400]);
+        assert_eq!(delays(2, true), [200; 7]);
+        assert_eq!(delays(1, false), [0; 7]);
     }
 }

@@ -1,5 +1,5 @@
 //! Finds stray flows, local connections whose table slot now maps to another host, and reports them to that host.
-//! [UDP sessions](super::udp_sessions) are reported before their slot moves.
+//! [UDP sessions](super::udp_sessions) are reported before their slot moves, and relayed while their host is silent.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -38,6 +38,9 @@ const MAX_ENTRY_HOSTS: usize = 16;
 /// reports would fill the peers' tables, and more peers would keep too many connections open.
 const MAX_REPORTS_TO_ALL: usize = 131_072;
 const MAX_PEERS_TO_TELL: usize = 64;
+
+/// The peers that are told of a session for which no other host has a part yet.
+const WITNESSES: usize = 2;
 
 /// How long the task sleeps if no scan is due.
 const IDLE: Duration = Duration::from_secs(3600);
@@ -103,6 +106,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let tracked = shared.udp_sessions().update(&udp_flows, now);
     let peers = shared.outboxes().len();
     let tells_all = peers <= MAX_PEERS_TO_TELL && peers * tracked.len() <= MAX_REPORTS_TO_ALL;
+    finder.witnesses = witnesses(shared);
 
     let mut sessions = HashMap::<Symbol, Vec<Recorded>>::new();
     for session in tracked {
@@ -118,6 +122,44 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
         }
         outbox.udp_sessions(sessions.remove(&host).unwrap_or_default(), now);
     }
+
+    if is_full {
+        relay(shared, records, &mut finder)?;
+    }
+    Ok(())
+}
+
+fn witnesses(shared: &Shared) -> Vec<Symbol> {
+    let outboxes = shared.outboxes();
+    let reachable = outboxes.values().filter(|(_, outbox)| outbox.is_reachable());
+    reachable.take(WITNESSES).map(|(name, _)| name.into()).collect()
+}
+
+/// Passes on the reports of silent hosts, which cannot tell a slot's new host or a new owner themselves.
+fn relay(shared: &Shared, records: &Records, finder: &mut Finder<'_>) -> Result<(), SysError> {
+    let silent_hosts = shared.silent_hosts.borrow().clone();
+    let mut by_peer = HashMap::<Symbol, BTreeMap<Symbol, Vec<Recorded>>>::new();
+
+    if !silent_hosts.is_empty() {
+        records.strays(|flow, node| {
+            let Some(host) = finder.name(node) else { return };
+            if !flow.is_udp() || !silent_hosts.contains(&host) {
+                return;
+            }
+
+            for peer in finder.next_hosts(&flow) {
+                if !silent_hosts.contains(&peer) {
+                    let sessions = by_peer.entry(peer).or_default().entry(host).or_default();
+                    sessions.push(Recorded { flow, since: 0 });
+                }
+            }
+        })?;
+    }
+
+    let now = Records::now();
+    for (name, outbox) in shared.outboxes().values() {
+        outbox.relay(by_peer.remove(&Symbol::from(name)).unwrap_or_default(), now);
+    }
     Ok(())
 }
 
@@ -129,6 +171,7 @@ struct Finder<'a> {
     /// Like `tables`, without this host.
     standby_tables: HashMap<TransportAddr, Vec<u16>>,
     names: BTreeMap<u16, Symbol>,
+    witnesses: Vec<Symbol>,
 }
 
 impl<'a> Finder<'a> {
@@ -138,7 +181,13 @@ impl<'a> Finder<'a> {
             tables: HashMap::new(),
             standby_tables: HashMap::new(),
             names: snapshot.all_names(),
+            witnesses: Vec::new(),
         }
+    }
+
+    /// The peer at an index of `NODES`.
+    fn name(&self, node: u32) -> Option<Symbol> {
+        self.names.get(&node.try_into().ok()?).copied()
     }
 
     /// The peers that receive a flow's packets: normally one, but all if the VIP is routed and the slot's host has no
@@ -154,18 +203,33 @@ impl<'a> Finder<'a> {
     }
 
     /// The peers that receive a flow's packets now, or would without this host.
-    fn possible_hosts(&mut self, flow: &Flow, tells_all: bool) -> Vec<Symbol> {
-        let Some((_, is_routed)) = self.slot(flow) else { return Vec::new() };
-
-        let mut hosts = self.hosts(flow);
-        // A successor's own proxy can serve the client at once. A report would lead it to this host, which may be dead.
+    fn next_hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
         if self.is_left_to_owners_proxy(flow) {
-            return hosts;
+            return Vec::new();
         }
 
+        let mut hosts = self.hosts(flow);
         hosts.extend(self.standby(flow));
         // The owner keeps the packets of empty slots, and those for NAT or the service proxy.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
+        hosts.sort_unstable();
+        hosts.dedup();
+        hosts
+    }
+
+    /// The peers to tell of a local session.
+    fn possible_hosts(&mut self, flow: &Flow, tells_all: bool) -> Vec<Symbol> {
+        let Some((_, is_routed)) = self.slot(flow) else { return Vec::new() };
+
+        // A successor's own proxy can serve the client at once. A report would lead it to this host, which may be dead.
+        if self.is_left_to_owners_proxy(flow) {
+            return self.hosts(flow);
+        }
+
+        let mut hosts = self.next_hosts(flow);
+        if hosts.is_empty() {
+            hosts.clone_from(&self.witnesses);
+        }
         if tells_all {
             hosts.extend(self.snapshot.nodes.keys().map(Symbol::from));
         } else if is_routed {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use kube_vip_common::flow::{BACKEND_DONE, CLIENT_DONE};
 use kube_vip_common::stray::Stray;
 
 use super::ip_version::{Version, flow};
@@ -122,6 +123,51 @@ pub(super) fn put_udp_stray<V: Version>(
         tables.established::<V>().remove(&key)?;
     }
     Ok(Put::Written)
+}
+
+pub(super) fn offer_udp_stray<V: Version>(
+    tables: &FlowTables,
+    flow: &Flow,
+    node: u32,
+) -> Result<Put, SysError> {
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    let is_reported = tables.strays::<V>().lookup::<_, Stray>(&key)?.is_some();
+    let is_local = tables.established::<V>().lookup::<_, V::Endpoint>(&key)?.is_some();
+    if is_reported || is_local {
+        return Ok(Put::Kept);
+    }
+    put_udp_stray::<V>(tables, flow, node, false)
+}
+
+pub(super) fn strays<V: Version>(
+    tables: &FlowTables,
+    each: &mut impl FnMut(Flow, u32),
+) -> Result<(), SysError> {
+    tables.strays::<V>().read_batches(|keys: &[V::Tuple], values: &[Stray]| {
+        for (key, stray) in keys.iter().zip(values) {
+            each(flow::<V>(key), stray.node);
+        }
+    })
+}
+
+pub(super) fn stray_node<V: Version>(
+    tables: &FlowTables,
+    flow: &Flow,
+) -> Result<Option<u32>, SysError> {
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    Ok(tables.strays::<V>().lookup::<_, Stray>(&key)?.map(|stray| stray.node))
+}
+
+pub(super) fn remove_stray<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
+    tables.strays::<V>().remove(&V::tuple(flow.client, flow.vip, flow.protocol))
+}
+
+pub(super) fn may_be_open<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<bool, SysError> {
+    const FINS: u16 = CLIENT_DONE | BACKEND_DONE;
+
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    let record = tables.established::<V>().lookup::<_, V::Endpoint>(&key)?;
+    Ok(record.is_some_and(|record| V::flags(&record) & FINS != FINS))
 }
 
 /// The start times of conflicting flows with the same key: a local one, and one on a host other than `node`.

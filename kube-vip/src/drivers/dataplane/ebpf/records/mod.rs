@@ -292,6 +292,48 @@ impl Records {
         }
     }
 
+    /// Like [`Self::put_udp_stray`], unless the session is known already.
+    pub(crate) fn offer_udp_stray(&self, flow: &Flow, node: u32) -> Result<Put, SysError> {
+        match flow.vip.ip() {
+            IpAddr::V4(_) => flows::offer_udp_stray::<V4>(&self.tables, flow, node),
+            IpAddr::V6(_) => flows::offer_udp_stray::<V6>(&self.tables, flow, node),
+        }
+    }
+
+    /// Visits the flows that peers have reported, each with the peer's index into `NODES`.
+    pub(crate) fn strays(&self, mut each: impl FnMut(Flow, u32)) -> Result<(), SysError> {
+        flows::strays::<V4>(&self.tables, &mut each)?;
+        flows::strays::<V6>(&self.tables, &mut each)
+    }
+
+    /// The index into `NODES` of the peer that has reported a flow.
+    pub(crate) fn stray_node(&self, flow: &Flow) -> Result<Option<u32>, SysError> {
+        match flow.vip.ip() {
+            IpAddr::V4(_) => flows::stray_node::<V4>(&self.tables, flow),
+            IpAddr::V6(_) => flows::stray_node::<V6>(&self.tables, flow),
+        }
+    }
+
+    pub(crate) fn remove_stray(&self, flow: &Flow) -> Result<(), SysError> {
+        match flow.vip.ip() {
+            IpAddr::V4(_) => flows::remove_stray::<V4>(&self.tables, flow),
+            IpAddr::V6(_) => flows::remove_stray::<V6>(&self.tables, flow),
+        }
+    }
+
+    /// Whether this host has a connection that not both ends have closed. An RST may have been forged.
+    pub(crate) fn may_be_open(&self, flow: &Flow) -> Result<bool, SysError> {
+        match flow.vip.ip() {
+            IpAddr::V4(_) => flows::may_be_open::<V4>(&self.tables, flow),
+            IpAddr::V6(_) => flows::may_be_open::<V6>(&self.tables, flow),
+        }
+    }
+
+    /// Whether some flows are still only in the previous agent's maps.
+    pub(crate) fn is_migrating(&self) -> Result<bool, SysError> {
+        self.tables.is_migrating()
+    }
+
     /// The number of NAT changes lost because the ring buffer was full.
     pub fn untold(&self) -> u64 {
         let count = || {
