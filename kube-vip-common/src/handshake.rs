@@ -19,7 +19,7 @@ pub struct Handshakes {
     pub completed: u32,
     /// Resets of a SYN, and ICMP errors that end an attempt.
     pub refused: u32,
-    /// Those of `opened` that repeat an earlier packet's addresses and ports.
+    /// First packets that repeat the addresses and ports of a half-open flow.
     pub retried: u32,
     /// Those of `refused` that were dropped, so that the client retries.
     pub withheld: u32,

@@ -1,5 +1,6 @@
 //! Counts how handshakes end. No packet of an established connection gets here.
 
+use kube_vip_common::flow;
 use kube_vip_common::handshake::Handshakes;
 use kube_vip_common::nat::{ESTABLISHED, REPLIED, RESET};
 
@@ -38,6 +39,14 @@ extern "C" fn count_handshake(backend: u32, events: u32) -> u32 {
     add(&mut counts.retried, RETRIED);
     add(&mut counts.withheld, WITHHELD);
     1
+}
+
+/// The events of a SYN whose half-open flow has these marks. If that was answered, only the next answer can tell
+/// whether the SYN opens another connection.
+#[inline(always)]
+pub(crate) fn of_repeated_syn(marks: u16) -> u32 {
+    let is_unanswered = u32::from((!marks & flow::ANSWERED) / flow::ANSWERED);
+    RETRIED + is_unanswered * OPENED
 }
 
 /// The events of a NAT flow whose state changes.

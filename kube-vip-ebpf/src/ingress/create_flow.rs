@@ -7,7 +7,7 @@
 //! If a connection's slot has moved to another backend, a SYN with the same tuple starts a new flow and breaks the
 //! old one.
 
-use kube_vip_common::flow::{ANSWERED, DIRECT, STATE};
+use kube_vip_common::flow::{DIRECT, STATE};
 use kube_vip_common::stats::Reason;
 
 use super::{Action, Chosen, Verdict, deliver, flooded, is_for_other_host, transport};
@@ -165,9 +165,8 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
 
     let is_reused = maps::change(F::half(), reply, |origin| {
         let is_ours = reclaim::<F>(origin, flow, reply);
-        // After an answer this may be a retransmission. Only the next answer can tell.
-        if is_ours && origin.marks() & ANSWERED == 0 {
-            handshake::count(backend_id::<F>(origin), handshake::OPENED | handshake::RETRIED);
+        if is_ours {
+            handshake::count(backend_id::<F>(origin), handshake::of_repeated_syn(origin.marks()));
         }
         is_ours
     });

@@ -4,7 +4,7 @@
 //! DNAT rule looks up.
 
 use kube_vip_common::backend::{DOWN, IN_USE};
-use kube_vip_common::flow::{ANSWERED, STATE};
+use kube_vip_common::flow::STATE;
 use kube_vip_common::frontend::THROUGH_NETFILTER;
 use kube_vip_common::settings::USES_NETFILTER;
 use kube_vip_common::stats::Reason;
@@ -73,9 +73,7 @@ pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> O
 
     match maps::in_place(F::half(), reply) {
         Some(earlier) if F::parts(earlier).2 == id => {
-            if earlier.marks() & ANSWERED == 0 {
-                handshake::count(id, handshake::OPENED | handshake::RETRIED);
-            }
+            handshake::count(id, handshake::of_repeated_syn(earlier.marks()));
         }
         _ => {
             let origin = &*endpoint;

@@ -35,22 +35,29 @@ struct Streak {
     unanswered: u64,
     retried: u64,
     incomplete: u64,
+    /// All SYNs that were sent again since the first failure, answered or not.
+    repeated: u64,
     first: Instant,
     last: Instant,
 }
 
 impl Streak {
-    fn traffic(self) -> Option<Traffic> {
+    /// A client retransmits its SYN (RFC 6298 §5). A forged source or a scanner does not.
+    fn are_real_clients(self, failures: u64, retries: u64) -> bool {
         /// Clients that get no answer do not retry this often.
         const FLOOD_PER_SECOND: u64 = 100;
+
         let flood = FLOOD_PER_SECOND * (1 + (self.last - self.first).as_secs());
+        failures <= flood.min(4 * retries)
+    }
+
+    fn traffic(self) -> Option<Traffic> {
         let amount = |count| match count {
             0..3 => None,
             3..10 => Some(Amount::Few),
             _ => Some(Amount::Many),
         };
-        // A client retransmits its SYN (RFC 6298 §5). A forged source does not.
-        let has_real_clients = self.unanswered <= flood.min(4 * self.retried);
+        let has_real_clients = self.are_real_clients(self.unanswered, self.retried);
         let unanswered =
             amount(self.unanswered).map(|amount| Traffic::Unanswered { amount, has_real_clients });
         let refused = amount(self.refused).map(|_| Traffic::Refused);
@@ -157,6 +164,15 @@ impl Counts {
         streak.and_then(Streak::traffic).or(is_flawless.then_some(Traffic::Accepted))
     }
 
+    /// Whether clients repeat SYNs that a backend has answered, and none completes a handshake.
+    pub(super) fn loses_replies(&self, backend: &TransportAddr) -> bool {
+        let Some(streak) = self.backends.get(backend).and_then(|history| history.streak) else {
+            return false;
+        };
+        matches!(streak.traffic(), Some(Traffic::Incomplete(_)))
+            && streak.are_real_clients(streak.incomplete, streak.repeated)
+    }
+
     /// Whether a UDP backend has had several clients lately, and replied to none.
     pub(super) fn is_silent(&self, backend: &TransportAddr) -> bool {
         self.backends.get(backend).is_some_and(|history| history.silence.flows >= 3)
@@ -220,6 +236,7 @@ impl History {
                 unanswered: 0,
                 retried: 0,
                 incomplete: 0,
+                repeated: 0,
                 first: now,
                 last: now,
             };
@@ -229,6 +246,9 @@ impl History {
             streak.retried += retried;
             streak.incomplete += incomplete;
             streak.last = now;
+        }
+        if let Some(streak) = &mut self.streak {
+            streak.repeated += delta(old.retried, new.retried);
         }
         self.accepted = self.accepted.max((totals.accepted > before.accepted).then_some(now));
         for time in [&mut self.accepted, &mut self.failed] {

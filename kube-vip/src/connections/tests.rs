@@ -240,6 +240,27 @@ fn a_handshake_in_flight_is_not_a_failure() {
     assert_eq!((signs, totals), (vec![None, Some(Sign::Answers), None], [5, 0, 0, 0]));
 }
 
+/// Whether replies count as lost after eight answered SYNs, of which none is acknowledged.
+fn loses_replies(retried: u32) -> bool {
+    let backend = port().backend_address(address(0));
+    let mut counts = Counts::default();
+    let mut reading = Handshakes::default();
+
+    for interval in 0..10 {
+        counts.update(vec![(1, reading)], |_| Some(backend), false, Instant::now());
+        reading.opened = 8;
+        reading.answered = 8;
+        reading.retried = if interval > 4 { retried } else { 0 };
+    }
+    counts.loses_replies(&backend)
+}
+
+#[test]
+fn repeated_syns_tell_lost_replies_from_a_scan() {
+    assert!(loses_replies(8));
+    assert!(!loses_replies(1));
+}
+
 #[test]
 fn only_a_majority_of_failures_raises_a_suspicion() {
     assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Sign::Answers)], [2, 1, 2, 4]));

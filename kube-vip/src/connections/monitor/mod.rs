@@ -147,7 +147,9 @@ impl Monitor {
     }
 
     /// The frontends with a local backend whose answers no client has acknowledged lately.
-    pub(crate) fn incomplete_ports(&self) -> Vec<Port> {
+    ///
+    /// Each comes with whether its clients retry, which rules out a scan.
+    pub(crate) fn incomplete_ports(&self) -> Vec<(Port, bool)> {
         let inputs = self.inputs();
         let counts = self.shared.counts();
         if !counts.has_streaks() {
@@ -156,7 +158,12 @@ impl Monitor {
 
         let targets = inputs
             .targets(|backend| matches!(counts.traffic(backend), Some(Traffic::Incomplete(_))));
-        targets.into_iter().map(|(port, _)| port).collect()
+
+        let mut ports = Vec::new();
+        for (port, backend) in targets {
+            ports.push((port, counts.loses_replies(&port.backend_address(backend))));
+        }
+        ports
     }
 
     /// The problems of all nodes and backends.

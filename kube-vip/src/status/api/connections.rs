@@ -59,10 +59,11 @@ impl ConnectionEvents {
             BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.summary())));
 
         let mut all = conditions(&inputs, &monitor.verdicts());
-        for port in monitor.incomplete_ports() {
+        for (port, has_retries) in monitor.incomplete_ports() {
             // On the address's own network, the likelier cause is a scan.
-            if is_off_link(port.address().ip())
-                && let Some(condition) = lost_replies(&inputs, port)
+            let is_off_link = is_off_link(port.address().ip());
+            if (is_off_link || has_retries)
+                && let Some(condition) = lost_replies(&inputs, port, is_off_link)
             {
                 all.entry(inputs.name(port)).or_insert(condition);
             }
@@ -130,13 +131,18 @@ fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, 
     all
 }
 
-fn lost_replies(inputs: &Inputs, port: Port) -> Option<Failure> {
+fn lost_replies(inputs: &Inputs, port: Port, is_off_link: bool) -> Option<Failure> {
     let name = &inputs.service(port)?.name;
+    let cause = if is_off_link {
+        format!("which is not on the network of {}", port.address().ip())
+    } else {
+        "whose replies are lost".to_owned()
+    };
+
     let note = format!(
-        "no client completes a connection to a Pod on {}, which is not on the network of {}; \
+        "no client completes a connection to a Pod on {}, {cause}; \
          give that node a route to the clients, or let kube-proxy reply through the owner: {}",
         inputs.host(),
-        port.address().ip(),
         announce_only_command(&name.namespace, &name.name)
     );
     Some(Failure { port, reason: Code::ConnectionsFail.name(), note, is_local: true })

@@ -193,6 +193,28 @@ pub(super) fn node_without_the_clients_network(cluster: &mut Services) -> Result
     cluster.expect_event("far", "ConnectionsFail", "n3, which is not on the network of")
 }
 
+/// The Pod's node is on the address's network, but its route to one client leads nowhere.
+pub(super) fn route_that_loses_replies(cluster: &mut Services) -> Result<()> {
+    cluster.run_pod("n3", "lossy")?;
+    cluster.serve("lossy", "lossy", &annotated(&["10.77.0.131"]))?;
+    expect_served(cluster, "10.77.0.131", 80)?;
+
+    let client = cluster.lab.host("c1");
+    let route = format!("{} via {}", client.v4(), cluster.server.host().v4());
+    let node = cluster.lab.host("n3");
+    node.shell(&format!("ip route add {route}"))?;
+
+    // The client retransmits its SYN after a second.
+    let target = "10.77.0.131:80".parse()?;
+    let result = expect_advice(cluster, "lossy", || {
+        let _ = Attempt::to(client, target, Duration::from_millis(1200));
+    });
+    node.shell(&format!("ip route delete {route}"))?;
+
+    result?;
+    cluster.expect_event("lossy", "ConnectionsFail", "n3, whose replies are lost")
+}
+
 /// Only n1 has a card on the clients' network, and the Pod's node has no route there.
 pub(super) fn second_card_on_one_node(cluster: &mut Services) -> Result<()> {
     const ADDRESS: &str = "10.77.200.110";
