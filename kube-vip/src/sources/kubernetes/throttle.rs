@@ -18,8 +18,10 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Records an `idle` period followed by a `busy` one, and returns how long to pause.
-    pub(super) fn pause(&mut self, idle: Duration, busy: Duration) -> Duration {
+    /// Records an `idle` period followed by an evaluation, and returns how long to pause.
+    pub(super) fn pause(&mut self, idle: Duration, elapsed: Duration, cpu: Duration) -> Duration {
+        // On a busy host, the wait for a CPU has delayed the change enough.
+        let busy = elapsed.min(cpu);
         self.debt = self.debt.saturating_sub(idle / PAUSE_FACTOR) + busy;
         let pause = self.debt.saturating_sub(BURST) * PAUSE_FACTOR;
 
@@ -40,7 +42,13 @@ mod tests {
     #[test]
     fn single_changes_are_not_delayed() {
         let mut pace = Throttle::default();
-        assert_eq!((0..100).map(|_| pace.pause(ms(100), ms(10))).max(), Some(ms(0)));
+        assert_eq!((0..100).map(|_| pace.pause(ms(100), ms(10), ms(10))).max(), Some(ms(0)));
+    }
+
+    #[test]
+    fn a_wait_for_a_cpu_causes_no_pause() {
+        let mut pace = Throttle::default();
+        assert_eq!((0..100).map(|_| pace.pause(ms(100), ms(300), ms(10))).max(), Some(ms(0)));
     }
 
     #[test]
@@ -48,12 +56,12 @@ mod tests {
         let mut pace = Throttle::default();
         let (mut worked, mut waited, mut idle) = (ms(0), ms(0), ms(0));
         for _ in 0..100 {
-            idle = pace.pause(idle, ms(10));
+            idle = pace.pause(idle, ms(10), ms(10));
             (worked, waited) = (worked + ms(10), waited + idle);
         }
         assert!(waited >= worked * (PAUSE_FACTOR - 1), "{waited:?} after {worked:?}");
         assert!(waited <= worked * PAUSE_FACTOR, "{waited:?} after {worked:?}");
         let mut pace = Throttle::default();
-        assert_eq!((0..9).map(|_| pace.pause(ms(0), ms(5000))).max(), Some(MAX_PAUSE));
+        assert_eq!((0..9).map(|_| pace.pause(ms(0), ms(5000), ms(5000))).max(), Some(MAX_PAUSE));
     }
 }

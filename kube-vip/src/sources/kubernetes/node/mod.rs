@@ -31,6 +31,7 @@ use super::throttle::Throttle;
 use super::watches::ClusterWatches;
 use super::{capacity, channels, lease_name, wireguard};
 use crate::config::{Config, ConfigError, DhcpBindings, FeatureData, Limits, ServicePorts};
+use crate::linux::cpu_time;
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::links::Links;
 use crate::sources::{Change, Source};
@@ -325,6 +326,7 @@ impl Node {
             }
 
             let started = Instant::now();
+            let cpu_before = cpu_time::of_process();
             let change = self.evaluate_change(&mut cluster, scope, &current);
             let is_changed = match &change {
                 Ok(change) => apply_change(&mut current, change),
@@ -339,7 +341,8 @@ impl Node {
             tokio::task::yield_now().await;
 
             // Changes that arrive during the pause are batched.
-            let pause = throttle.pause(started - ended, started.elapsed());
+            let cpu = cpu_time::of_process().saturating_sub(cpu_before);
+            let pause = throttle.pause(started - ended, started.elapsed(), cpu);
             ended = Instant::now();
             sleep(pause).await;
         }
