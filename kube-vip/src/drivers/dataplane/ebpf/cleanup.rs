@@ -6,7 +6,7 @@ use std::path::Path;
 
 use aya::maps::{Array, Map, MapData, MapError};
 use kube_vip_common::lease::Lease;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use super::attach::{Filters, chain, detach_clsact};
 use super::object::Direction;
@@ -39,8 +39,11 @@ pub fn remove_left<'a>(
     if let Some(pins) = pins.filter(Pins::exists) {
         // The kernel detaches an unpinned link from a work queue, which can take long on a busy host.
         for version in entries(&Pins::all().join(instance)) {
-            if let Err(error) = end_leases(&version.join("LEASES")) {
-                debug!(path = %version.display(), %error, "failed to end the leases");
+            let pin = version.join("LEASES");
+            if pin.exists()
+                && let Err(error) = end_leases(&pin)
+            {
+                warn!(path = %pin.display(), %error, "failed to end the leases; this host may answer for a few more seconds");
             }
         }
 
