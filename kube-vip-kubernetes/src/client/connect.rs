@@ -191,3 +191,34 @@ fn referenced_files(kubeconfig: &Kubeconfig) -> Option<Vec<&str>> {
     let files = [authority, &user.client_certificate, &user.client_key, &user.token_file];
     Some(files.into_iter().filter_map(Option::as_deref).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const KUBECONFIG: &str = "
+        current-context: lab
+        contexts: [{name: lab, context: {cluster: lab}}]
+        clusters: [{name: lab, cluster: {server: 'https://api.invalid', proxy-url: 'http://proxy.invalid'}}]";
+
+    #[test]
+    fn a_health_check_waits_for_no_name_server_and_uses_no_proxy() {
+        let path = std::env::temp_dir().join(format!("kubeconfig-{}", std::process::id()));
+        std::fs::write(&path, KUBECONFIG).unwrap();
+        let options = ClientOptions {
+            kubeconfig: Some(path.clone()),
+            control_plane: true,
+            ..ClientOptions::default()
+        };
+
+        let config = connect_to(&options, "10.0.0.2:6443".parse().unwrap()).now_or_never();
+        std::fs::remove_file(path).unwrap();
+
+        let config = config.expect("no wait").expect("a valid kubeconfig");
+        assert_eq!(config.cluster_url, "https://10.0.0.2:6443");
+        assert_eq!(config.tls_server_name.as_deref(), Some(SERVER_NAME));
+        assert_eq!(config.proxy_url, None);
+    }
+}

@@ -19,6 +19,28 @@ pub async fn estimate_ports(server: &Access, namespace: Option<&str>) -> Option<
 
     let ports: usize =
         sample.iter().filter_map(Service::read).map(|service| service.ports.len()).sum();
-    let remaining = usize::try_from(sample.metadata.remaining_item_count.unwrap_or(0)).ok()?;
-    Some(ports + ports.checked_mul(remaining)?.checked_div(sample.items.len())?)
+    extrapolate(ports, sample.items.len(), sample.metadata.remaining_item_count.unwrap_or(0))
+}
+
+fn extrapolate(ports: usize, sampled: usize, remaining: i64) -> Option<usize> {
+    let remaining = usize::try_from(remaining).ok()?;
+    ports.checked_mul(remaining)?.checked_div(sampled)?.checked_add(ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_services_are_taken_to_be_like_the_sample() {
+        assert_eq!(extrapolate(16, 32, 9968), Some(5000));
+        assert_eq!(extrapolate(16, 32, 0), Some(16));
+    }
+
+    #[test]
+    fn an_empty_sample_or_an_invalid_count_gives_no_estimate() {
+        assert_eq!(extrapolate(0, 0, 0), None);
+        assert_eq!(extrapolate(16, 32, -1), None);
+        assert_eq!(extrapolate(16, 32, i64::MAX), None);
+    }
 }

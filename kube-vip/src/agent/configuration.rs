@@ -129,8 +129,7 @@ impl Agent {
                 &mut state.desired,
             );
         if !is_planned {
-            let mut ports = self.configs.next_ports.as_ref().unwrap_or(&state.view.ports).clone();
-            ports.extend(changed);
+            let ports = merge_ports(&state.view.ports, self.configs.next_ports.as_ref(), changed);
             self.set_next_ports(state, &ports);
             return false;
         }
@@ -267,4 +266,39 @@ fn refuse(state: &mut State, error: &anyhow::Error) {
         error!("configuration refused; keeping the previous one: {reason}");
     }
     state.refused = Some(reason);
+}
+
+/// `pending` are ports that no plan has had yet, such as those that changed while the agent started.
+fn merge_ports(
+    planned: &ServicePorts,
+    pending: Option<&ServicePorts>,
+    changed: Vec<(TransportAddr, Arc<LoadBalancer>)>,
+) -> ServicePorts {
+    let mut ports = pending.unwrap_or(planned).clone();
+    ports.extend(changed);
+    ports
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Protocol;
+
+    fn port(number: u16) -> (TransportAddr, Arc<LoadBalancer>) {
+        let text = "localPeer: {id: a, address: 10.0.0.2}\ninterface: eth0\nvip: 10.0.0.1\n\
+                    loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.3}]}]";
+        let config = Config::parse(text, "test", "a").unwrap();
+        let balancer = Arc::new(LoadBalancer { port: number, ..config.load_balancers[0].clone() });
+        (([10, 0, 0, 1].into(), number, Protocol::Tcp), balancer)
+    }
+
+    #[test]
+    fn a_change_of_endpoints_keeps_the_ports_that_await_their_plan() {
+        let planned = ServicePorts::from_iter([port(80)]);
+        let pending = ServicePorts::from_iter([port(80), port(443)]);
+
+        let merged = merge_ports(&planned, Some(&pending), vec![port(80)]);
+        let numbers: Vec<u16> = merged.keys().map(|(_, number, _)| *number).collect();
+        assert_eq!(numbers, [80, 443]);
+    }
 }
