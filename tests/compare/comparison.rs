@@ -10,6 +10,7 @@ use crate::names::name;
 use crate::options::{NODES, Options};
 use crate::plan::sequence::{Round, Sequence};
 use crate::plan::shrink::shrink;
+use crate::plan::surroundings::Surrounding;
 use crate::plan::{Mode, generate};
 use crate::record::Record;
 use crate::report::{Timeline, Totals, examples};
@@ -26,8 +27,9 @@ const MAX_PAUSE: Millis = 500;
 
 /// The percentage of requests that may be allowed to fail for another reason than the reference's failure.
 const MAX_EXCUSED: usize = 50;
+const MAX_EXCUSED_WITHOUT_FAULTS: usize = 30;
 
-/// With fewer requests, one long fault can exceed that cap.
+/// With fewer requests, one long fault can exceed a cap.
 const MIN_SAMPLE: usize = 5000;
 
 /// One symptom of one scenario.
@@ -88,8 +90,9 @@ pub(crate) fn compare(mode: Mode) -> Result<()> {
     }
 
     let mut rounds = generate::rounds(options.seed, mode, options.size);
-    // Its bounds need an idle machine, which a run beside other tests lacks.
-    if options.is_strict && options.size.fault_sequences > 0 && mode.has_bpf() {
+    // Its bounds need an idle machine and the plain lab.
+    let is_plain = options.is_strict && options.surroundings.is_empty();
+    if is_plain && options.size.fault_sequences > 0 && mode.has_bpf() {
         rounds.insert(0, generate::lone_silences());
     }
     if rounds.is_empty() {
@@ -140,16 +143,19 @@ fn replay(mode: Mode, mut options: Options, sequence: Sequence) -> Result<Vec<Re
     Ok(records)
 }
 
+pub(crate) fn log_directory() -> PathBuf {
+    Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("xtask/tests")
+}
+
 impl Comparison {
     /// `purpose` begins the name of the directory with the logs.
     fn start(mode: Mode, options: Options, purpose: &str) -> Result<Self> {
-        let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("xtask/tests");
         let mut label = format!("{purpose}-{}-{}", name(&mode), options.seed);
         if !options.surroundings.is_empty() {
             label = format!("{label}-{}", options.surroundings);
         }
 
-        let directory = logs.join(label);
+        let directory = log_directory().join(label);
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
@@ -201,13 +207,18 @@ impl Comparison {
 
     /// A verdict that excuses too much would let a broken agent pass.
     fn check_excuses(&self) -> Result<()> {
-        let excuses = &self.totals.excuses;
-        let is_meaningful = self.options.is_strict && excuses.requests >= MIN_SAMPLE;
-        ensure!(
-            !is_meaningful || excuses.own_percent() <= MAX_EXCUSED,
-            "{}: the verdict excuses over {MAX_EXCUSED}%: {excuses}",
-            self.title()
-        );
+        let caps = [
+            (&self.totals.excuses, MAX_EXCUSED),
+            (&self.totals.excuses_without_faults, MAX_EXCUSED_WITHOUT_FAULTS),
+        ];
+        for (excuses, cap) in caps {
+            let is_meaningful = self.options.is_strict && excuses.requests >= MIN_SAMPLE;
+            ensure!(
+                !is_meaningful || excuses.own_percent() <= cap,
+                "{}: the verdict excuses over {cap}%: {excuses}",
+                self.title()
+            );
+        }
         Ok(())
     }
 
@@ -319,12 +330,15 @@ impl Comparison {
     }
 
     fn replay_command(&self, sequence: &Sequence) -> String {
+        let surroundings = &self.options.surroundings;
+        if surroundings.has(Surrounding::Ipvs) {
+            return format!("cargo xtask compare --mode ipvs --replay '{sequence}'");
+        }
+
         let mut command = format!("cargo xtask compare --mode {}", name(&self.mode));
         if *NODES != 3 {
             command = format!("{command} --nodes {}", *NODES);
         }
-
-        let surroundings = &self.options.surroundings;
         if !surroundings.is_empty() {
             command =
                 format!("{command} --surroundings {surroundings} --seed {}", self.ruleset_seed);

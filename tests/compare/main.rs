@@ -7,6 +7,7 @@
 
 mod comparison;
 mod control_plane;
+mod ipvs;
 mod kube_proxy;
 mod names;
 mod options;

@@ -22,7 +22,7 @@ pub(crate) struct Options {
     pub replay: Option<Sequence>,
     pub surroundings: Surroundings,
     pub shrinks: bool,
-    /// Whether a lost connection fails the run even if a replay keeps it.
+    /// Whether the test has the machine to itself. Bounds are then tighter, and a lost connection needs no replay.
     pub is_strict: bool,
     /// Go kube-vip, to hold the reference's addresses.
     pub go: Option<PathBuf>,

@@ -139,6 +139,8 @@ pub(crate) struct Record {
     pub scenario: u8,
     /// From the clients' start until they began their last exchanges.
     pub span: Span,
+    /// Whether the round had the machine to itself, which allows tighter bounds.
+    pub is_strict: bool,
     /// Whether TCP retransmits at least once a second, which needs Linux 6.15.
     pub has_capped_backoff: bool,
     /// Whether kube-proxy may have connections under the same Lease, which slows failover.

@@ -33,6 +33,7 @@ pub(crate) struct Totals {
     kept_out: usize,
     findings: BTreeMap<(Class, Symptom), usize>,
     pub excuses: Excuses,
+    pub excuses_without_faults: Excuses,
     excuses_beside_faults: Excuses,
 }
 
@@ -53,7 +54,9 @@ impl Totals {
         }
 
         self.excuses.add(record);
-        if !record.outages.is_empty() {
+        if record.outages.is_empty() {
+            self.excuses_without_faults.add(record);
+        } else {
             self.excuses_beside_faults.add(record);
         }
     }
@@ -68,6 +71,7 @@ impl fmt::Display for Totals {
         }
         write!(out, "\n  allowed to fail: {}", self.excuses)?;
         if self.excuses_beside_faults.requests > 0 {
+            write!(out, "\n  in rounds without faults: {}", self.excuses_without_faults)?;
             write!(out, "\n  in rounds with faults: {}", self.excuses_beside_faults)?;
         }
         for ((class, symptom), count) in &self.findings {

@@ -54,7 +54,8 @@ pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Resul
     let proxy = node.spawn("kube-proxy", command)?;
     eventually(TIMEOUT, "the rules of kube-proxy", || {
         let tables = node.run(&["nft", "list", "tables"])?;
-        ensure!(tables.contains("kube-proxy"), "{tables}\n{}", proxy.log());
+        let table = if flags.contains(&"--proxy-mode=ipvs") { "ip6 nat" } else { "kube-proxy" };
+        ensure!(tables.contains(table), "{tables}\n{}", proxy.log());
         Ok(())
     })?;
     Ok(proxy)

@@ -66,6 +66,8 @@ enum Mode {
     NoBpf,
     /// The same with a Lease for each Service
     NoBpfElection,
+    /// Like tc, with kube-proxy in IPVS mode, in a slow virtual machine; not run by default
+    Ipvs,
     /// The control plane's VIP, beside its owner's own address
     ControlPlane,
     /// Plain hosts, without a reference
@@ -81,13 +83,14 @@ impl Mode {
             Self::Bgp => "kube_proxy::bgp",
             Self::NoBpf => "kube_proxy::no_bpf",
             Self::NoBpfElection => "kube_proxy::no_bpf_election",
+            Self::Ipvs => "ipvs::in_a_virtual_machine",
             Self::ControlPlane => "control_plane::hiccups_move_nothing",
             Self::Quorum => "quorum::never_two_owners_and_no_lost_connection_under_random_faults",
         }
     }
 
-    fn has_services(self) -> bool {
-        !matches!(self, Self::ControlPlane | Self::Quorum)
+    fn allows_surroundings(self) -> bool {
+        !matches!(self, Self::Ipvs | Self::ControlPlane | Self::Quorum)
     }
 }
 
@@ -136,7 +139,7 @@ impl Surrounding {
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Modes to run (default: all)
+    /// Modes to run (default: all but ipvs)
     #[arg(long, value_delimiter = ',')]
     mode: Vec<Mode>,
     /// Seed of the sequences (default: random, and printed)
@@ -179,18 +182,23 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    fn modes(&self) -> &[Mode] {
+    fn modes(&self) -> Vec<Mode> {
         if !self.mode.is_empty() {
-            &self.mode
-        } else if self.service_sabotage().is_some() {
-            &[Mode::Tc]
-        } else if self.minutes.is_some() || self.step_clock || self.sabotage.is_some() {
-            &[Mode::Quorum]
-        } else if !self.surroundings.is_empty() {
-            &[Mode::Tc, Mode::Xdp, Mode::Election, Mode::Bgp, Mode::NoBpf, Mode::NoBpfElection]
-        } else {
-            Mode::value_variants()
+            return self.mode.clone();
         }
+        if self.service_sabotage().is_some() {
+            return vec![Mode::Tc];
+        }
+        if self.minutes.is_some() || self.step_clock || self.sabotage.is_some() {
+            return vec![Mode::Quorum];
+        }
+
+        let mut modes = Mode::value_variants().to_vec();
+        modes.retain(|mode| *mode != Mode::Ipvs);
+        if !self.surroundings.is_empty() {
+            modes.retain(|mode| mode.allows_surroundings());
+        }
+        modes
     }
 
     fn service_sabotage(&self) -> Option<&'static Sabotage> {
@@ -209,8 +217,8 @@ impl Args {
 
 pub(crate) fn run(args: &Args) -> Result<bool> {
     ensure!(
-        args.surroundings.is_empty() || args.modes().iter().all(|mode| mode.has_services()),
-        "--surroundings does not apply to control-plane and quorum; remove them from --mode"
+        args.surroundings.is_empty() || args.modes().iter().all(|mode| mode.allows_surroundings()),
+        "--surroundings does not apply to ipvs, control-plane and quorum; remove them from --mode"
     );
 
     privilege::require_lab(
@@ -221,16 +229,14 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let agent = agent(args)?;
     let seed = args.seed.unwrap_or_else(|| seed::draw().into());
 
-    let mut tests = kubernetes_tests(args, &agent, seed)?;
-    if let Some(Sabotage { sequence, symptom, .. }) = args.service_sabotage() {
-        let (_, mut test) = tests.remove(0);
-        test.env("KUBE_VIP_COMPARE_REPLAY", sequence).env("KUBE_VIP_COMPARE_SHRINK", "false");
-        return fails_with(test, &format!("FAILED: {symptom}"), seed);
+    if let Some(sabotage) = args.service_sabotage() {
+        return finds_sabotage(args, sabotage, &agent, seed);
     }
     if args.sabotage.is_some() {
         return fails_with(quorum_test(args, &agent, seed), "two owners for", seed);
     }
 
+    let mut tests = kubernetes_tests(args, &agent, seed)?;
     if args.modes().contains(&Mode::Quorum) {
         tests.push((Mode::Quorum, quorum_test(args, &agent, seed)));
     }
@@ -248,6 +254,28 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         println!("FAILED with seed {seed}: {}", failed.join(", "));
     }
     Ok(failed.is_empty())
+}
+
+/// The sequence must fail with the sabotaged agent, and pass with a healthy one.
+fn finds_sabotage(args: &Args, sabotage: &Sabotage, agent: &Path, seed: u64) -> Result<bool> {
+    let symptom = format!("FAILED: {}", sabotage.symptom);
+    if !fails_with(replay(args, sabotage.sequence, agent, seed)?, &symptom, seed)? {
+        return Ok(false);
+    }
+
+    let healthy_agent = crate::static_agent::build()?;
+    let control = replay(args, sabotage.sequence, &healthy_agent, seed)?;
+    let has_passed = compile(control)?.status().context("failed to start the test")?.success();
+    if !has_passed {
+        println!("FAILED with seed {seed}: the sequence also fails without the bug");
+    }
+    Ok(has_passed)
+}
+
+fn replay(args: &Args, sequence: &str, agent: &Path, seed: u64) -> Result<Command> {
+    let (_, mut test) = kubernetes_tests(args, agent, seed)?.remove(0);
+    test.env("KUBE_VIP_COMPARE_REPLAY", sequence).env("KUBE_VIP_COMPARE_SHRINK", "false");
+    Ok(test)
 }
 
 fn agent(args: &Args) -> Result<PathBuf> {
@@ -293,8 +321,8 @@ fn compile(mut cargo: Command) -> Result<Command> {
 }
 
 fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, Command)>> {
-    let mut modes: Vec<Mode> =
-        args.modes().iter().copied().filter(|it| *it != Mode::Quorum).collect();
+    let mut modes = args.modes();
+    modes.retain(|mode| *mode != Mode::Quorum);
     if modes.is_empty() {
         return Ok(Vec::new());
     }
@@ -326,6 +354,9 @@ fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, C
         test.env("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "1s");
         if mode == Mode::Bgp {
             test.envs([kernels::routers()?]);
+        }
+        if mode == Mode::Ipvs {
+            test.env(kernels::VARIABLE, kernels::ensure(args.toolchain)?);
         }
         if args.surroundings.iter().any(|surrounding| surrounding.needs_packages()) {
             test.envs([kernels::firewalls()?]);

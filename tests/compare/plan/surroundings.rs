@@ -19,6 +19,7 @@ pub(crate) enum Surrounding {
     Rulesets,
     MissingRoute,
     FullQueue,
+    Ipvs,
 }
 
 #[derive(Clone, Debug, Default)]

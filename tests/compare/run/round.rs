@@ -36,6 +36,7 @@ const SETTLING_TIME: Millis = 2000;
 /// Our side and the reference.
 pub(crate) struct Labs {
     pub(super) mode: Mode,
+    is_strict: bool,
     pub(super) ours: Side,
     reference: Side,
     /// The number of rounds so far.
@@ -70,7 +71,16 @@ impl Labs {
         let ours = sides.remove(0);
         let reference = sides.remove(0);
         reference.check_silence()?;
-        Ok(Self { mode, ours, reference, round: 0, api: RwLock::new(()), burst: Mutex::new(()) })
+
+        Ok(Self {
+            mode,
+            is_strict: options.is_strict,
+            ours,
+            reference,
+            round: 0,
+            api: RwLock::new(()),
+            burst: Mutex::new(()),
+        })
     }
 
     pub(super) fn sides(&self) -> [&Side; 2] {
@@ -225,6 +235,7 @@ impl Labs {
                 surroundings: self.ours.surroundings.clone(),
                 scenario,
                 span,
+                is_strict: self.is_strict,
                 has_capped_backoff: can_cap_backoff(),
                 shares_lease_with_proxy: are_all_proxied || instance.uses_kube_proxy(),
                 longest_pause,

@@ -80,7 +80,7 @@ impl Side {
         let admin = Admin::new(&api_server, api_server.host())?;
         let mut nodes = Vec::new();
         for host in lab.nodes() {
-            nodes.push(start_node(&lab, host, &api_server, &admin)?);
+            nodes.push(start_node(&lab, host, &api_server, &admin, &surroundings)?);
         }
         for node in Node::all() {
             if surroundings.lacks_route(node) {
@@ -276,7 +276,13 @@ fn start_lab(holder: &Holder, mode: Mode) -> Result<Lab> {
     Ok(lab)
 }
 
-fn start_node(lab: &Lab, host: &Host, api_server: &ApiServer, admin: &Admin) -> Result<LabNode> {
+fn start_node(
+    lab: &Lab,
+    host: &Host,
+    api_server: &ApiServer,
+    admin: &Admin,
+    surroundings: &Surroundings,
+) -> Result<LabNode> {
     api_server.register(host, true)?;
     let labels = json!({ "metadata": { "labels": { "kubernetes.io/hostname": host.name() } } });
     admin.merge(&format!("/api/v1/nodes/{}", host.name()), &labels)?;
@@ -292,7 +298,12 @@ fn start_node(lab: &Lab, host: &Host, api_server: &ApiServer, admin: &Admin) -> 
         // Linux's default, which avoids the node ports.
         ("net.ipv4.ip_local_port_range", "32768 60999"),
     ])?;
-    let flags = ["--cluster-cidr=10.244.0.0/16,fd00:10:244::/48", "--vmodule=cleanup=4"];
+
+    let mut flags = vec!["--cluster-cidr=10.244.0.0/16,fd00:10:244::/48", "--vmodule=cleanup=4"];
+    if surroundings.has(Surrounding::Ipvs) {
+        // Without strict ARP, every node of the reference would answer for every address.
+        flags.extend(["--proxy-mode=ipvs", "--ipvs-strict-arp"]);
+    }
     let kube_proxy = kube_proxy_with(api_server, host, &flags)?;
     kube_proxy.prefer();
 

@@ -17,6 +17,9 @@ const SLOW_FAILOVER: Millis = 3000;
 /// Replaces the margin where a silence is all that happens.
 const LONE_SILENCE_MARGIN: Millis = 600;
 
+/// Replaces the margin in a strict run, where a change needs only new tables or rules.
+const TABLE_MARGIN: Millis = 1000;
+
 /// The longest silence that must end no connection.
 pub(crate) const MAX_HICCUP: Millis = 2000;
 
@@ -51,6 +54,10 @@ impl Outage {
         self.span.widen(0, MARGIN + if backs_off { self.span.length() } else { 0 })
     }
 
+    fn delays_running_agents(&self) -> bool {
+        !self.fault.kind.stops_agent() || self.fault.kind == FaultKind::Reboot
+    }
+
     /// The time in which a node may not know of changes.
     fn stale_view(&self, has_capped_backoff: bool) -> Option<Span> {
         let kind = self.fault.kind;
@@ -71,16 +78,42 @@ impl Outage {
 impl Record {
     /// Extends `span` to the oldest state that a running agent or kube-proxy may still act on.
     pub(super) fn with_lag(&self, span: Span) -> Span {
-        self.extend_over(span, |kind| !kind.stops_agent() || kind == FaultKind::Reboot)
+        self.extend_over(span, Outage::delays_running_agents).widen(PROXY_SYNC + MARGIN, 0)
     }
 
     /// The same, including the data plane of a node whose agent is away.
     pub(super) fn with_agent_lag(&self, span: Span) -> Span {
-        self.extend_over(span, |_| true)
+        self.extend_over(span, |_| true).widen(PROXY_SYNC + MARGIN, 0)
     }
 
-    fn extend_over(&self, mut span: Span, counts: impl Fn(FaultKind) -> bool) -> Span {
-        let outages = self.outages.iter().filter(|outage| counts(outage.fault.kind));
+    /// Like [`Self::with_lag`], for the tables or rules that serve the target.
+    pub(super) fn with_table_lag(&self, target: Target, span: Span) -> Span {
+        if !self.is_strict {
+            return self.with_lag(span);
+        }
+
+        let stale = self.extend_over(span, |outage| {
+            let kind = outage.fault.kind;
+            let is_still_silent =
+                kind.silences_node() && span.to < outage.span.from + outage.length;
+            let is_relevant = kind.stops_api() || self.concerns(outage, target, span);
+            outage.delays_running_agents() && is_relevant && !is_still_silent
+        });
+
+        let proxy_lag = if self.may_use_kube_proxy(target, span) { PROXY_SYNC } else { 0 };
+        stale.widen(proxy_lag + TABLE_MARGIN, 0)
+    }
+
+    /// How far from a request a failure of the reference excuses it; `None` if none does.
+    pub(super) fn reference_margin(&self, target: Target, span: Span) -> Option<Millis> {
+        if !self.is_strict || !self.surroundings.is_empty() {
+            return Some(MARGIN);
+        }
+        self.may_use_kube_proxy(target, span).then_some(TABLE_MARGIN)
+    }
+
+    fn extend_over(&self, mut span: Span, counts: impl Fn(&Outage) -> bool) -> Span {
+        let outages = self.outages.iter().filter(|outage| counts(outage));
         let mut stale: Vec<Span> =
             outages.filter_map(|outage| outage.stale_view(self.has_capped_backoff)).collect();
         stale.sort_by_key(|period| period.from);
@@ -90,7 +123,7 @@ impl Record {
                 span.from = period.from;
             }
         }
-        span.widen(PROXY_SYNC + MARGIN, 0)
+        span
     }
 
     /// The faults that dropped frames during `span`, or shortly before.
@@ -112,7 +145,13 @@ impl Record {
 
     /// Includes the margin.
     fn failover_time(&self, outage: &Outage, target: Target) -> Millis {
-        let margin = if self.has_only_silences() { LONE_SILENCE_MARGIN } else { MARGIN };
+        let margin = if self.has_only_silences() {
+            LONE_SILENCE_MARGIN
+        } else if self.is_strict && self.surroundings.is_empty() {
+            TABLE_MARGIN
+        } else {
+            MARGIN
+        };
         if self.mode == Mode::Bgp {
             return BFD_TIMEOUT + margin;
         }

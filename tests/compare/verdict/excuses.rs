@@ -13,7 +13,9 @@ use crate::time::{Millis, Span};
 /// Why a request may fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Excuse {
-    /// The nodes may not know of a change yet.
+    /// The address is new, or has just got an owner or a route again.
+    Announcement,
+    /// The nodes may not know of another change yet.
     Change,
     /// It is within the bound of a fault.
     Fault,
@@ -71,7 +73,8 @@ impl fmt::Display for Excuses {
 
         for (excuse, count) in &self.excused {
             let cause = match excuse {
-                Excuse::Change => "after a change",
+                Excuse::Announcement => "for a new announcement",
+                Excuse::Change => "after another change",
                 Excuse::Fault => "in a fault's bound",
                 Excuse::Reference => "like the reference",
                 Excuse::Listed => "listed",

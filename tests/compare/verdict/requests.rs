@@ -51,7 +51,10 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
 pub(super) fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Result<Class, Excuse> {
     let target = flow.target;
     let span = Span::at(exchange.span.from).widen(0, exchange.span.length().min(250));
-    if !is_servable(record, flow, record.with_lag(span)) {
+    if !is_announced(record, target, record.with_lag(span)) {
+        return Err(Excuse::Announcement);
+    }
+    if !is_servable(record, flow, record.with_table_lag(target, span)) {
         return Err(Excuse::Change);
     }
 
@@ -60,11 +63,16 @@ pub(super) fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Res
     if outages.iter().any(|outage| is_within_bounds(record, outage, flow, span)) {
         return Err(Excuse::Fault);
     }
-    if outages.is_empty() && !reference_succeeds(record, flow, span.widen(MARGIN, MARGIN)) {
+    if outages.is_empty()
+        && let Some(margin) = record.reference_margin(target, span)
+        && !reference_succeeds(record, flow, span.widen(margin, margin))
+    {
         return Err(Excuse::Reference);
     }
 
-    if !is_servable(record, flow, record.with_agent_lag(span)) || record.has_unnoticed_pod(span) {
+    let has_missed_change = record.agent_is_away(record.with_lag(span))
+        && !is_servable(record, flow, record.with_agent_lag(span));
+    if has_missed_change || record.has_unnoticed_pod(span) {
         return Ok(Class::Listed(Difference::AbsentAgent));
     }
 
@@ -161,6 +169,21 @@ pub(super) fn has_entry_node(record: &Record, target: Target, span: Span) -> boo
         }
     }
     true
+}
+
+/// Whether the target's address needs no new owner or route in `span`, which takes longer than a table.
+fn is_announced(record: &Record, target: Target, span: Span) -> bool {
+    record.states(span).iter().all(|state| {
+        let Some(service) = state.service(target.frontend.role) else { return false };
+        let has_address =
+            service.frontends().iter().any(|it| it.address == target.frontend.address)
+                && service.families().contains(&target.client.family);
+
+        // On a link, an address outlasts its endpoints by longer than a round.
+        let needs_endpoints = record.mode == Mode::Bgp
+            || follows_pods(record.mode, service) && service.has(settings::LOCAL);
+        has_address && (!needs_endpoints || service.usable_endpoints().next().is_some())
+    })
 }
 
 /// Whether a request succeeds whichever of the states in `span` the nodes act on.

@@ -28,6 +28,7 @@ fn record(steps: &str, traffic: Traffic, ours: &str, reference: &str) -> Record 
         surroundings: Surroundings::default(),
         scenario: 0,
         span: Span::new(0, 1000 * (reference.len() as Millis - 1)),
+        is_strict: false,
         has_capped_backoff: true,
         shares_lease_with_proxy: false,
         longest_pause: 0,
@@ -135,6 +136,36 @@ fn requests_recover_within_the_margin() {
     assert_eq!(verdict(steps, Traffic::TcpRequests, "0xxxx00000", "0x00000000"), []);
     assert_eq!(verdict(steps, Traffic::TcpRequests, "0xxxxxx000", "0x00000000"), late);
     assert_eq!(verdict("2 scale 2", Traffic::UdpRequests, "00x0000000", STEADY), late);
+}
+
+fn strict_verdict(steps: &str, ours: &str, reference: &str) -> Vec<(Symptom, Class)> {
+    let mut record = record(steps, Traffic::TcpRequests, ours, reference);
+    record.is_strict = true;
+    summary(&record)
+}
+
+#[test]
+fn a_strict_run_gives_a_table_one_second_and_a_new_address_the_margin() {
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(strict_verdict("1+1.5 unready n1/a", "0xxx000000", STEADY), []);
+    assert_eq!(strict_verdict("1+1.5 unready n1/a", "0xxxx00000", STEADY), late);
+    assert_eq!(strict_verdict("1+1.5 set deleted=true", "0xxxxx0000", STEADY), []);
+    assert_eq!(strict_verdict("1+1.5 set deleted=true", "0xxxxxxx00", STEADY), late);
+}
+
+#[test]
+fn in_a_strict_run_the_reference_excuses_only_kube_proxy() {
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(strict_verdict("2 scale 2", "00000x0000", DENIED), late);
+    assert_eq!(strict_verdict("0 set announce-only=true", "00000x0000", DENIED), []);
+}
+
+#[test]
+fn a_silent_nodes_old_tables_excuse_nothing_until_it_returns() {
+    let steps = "0 start n2/a blue; 0 start n3/a blue; 2+0 terminate n2/a; 1+8 silence n1";
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(strict_verdict(steps, "0xxx22x22222", STEADY), late);
+    assert_eq!(strict_verdict(steps, "0xxx222222x2", STEADY), []);
 }
 
 #[test]

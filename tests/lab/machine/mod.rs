@@ -86,6 +86,8 @@ pub struct Machine {
     files: Archive,
     /// In MiB.
     memory: u32,
+    processors: usize,
+    kernel_options: String,
     devices: Vec<String>,
     environment: Vec<String>,
 }
@@ -117,6 +119,8 @@ impl Machine {
             kernel: kernel.clone(),
             files,
             memory: 768,
+            processors: 1,
+            kernel_options: String::new(),
             devices: Vec::new(),
             environment: Vec::new(),
         })
@@ -164,6 +168,19 @@ impl Machine {
         self.memory = mebibytes;
     }
 
+    /// Sets the number of CPUs (default: 1).
+    pub fn processors(&mut self, count: usize) {
+        self.processors = count;
+    }
+
+    /// Makes an amd64 guest's time pass about `factor` times slower, by overstating the rate of its TSC.
+    pub fn slow_clock(&mut self, factor: u32) {
+        const TYPICAL_TSC_KHZ: u32 = 2_500_000;
+
+        let rate = TYPICAL_TSC_KHZ * factor;
+        self.kernel_options = format!("tsc_early_khz={rate} tsc=reliable clocksource=tsc");
+    }
+
     /// Adds qemu device arguments.
     pub fn hardware(&mut self, words: &[&str]) {
         self.devices.extend(words.iter().map(|word| (*word).to_owned()));
@@ -176,13 +193,13 @@ impl Machine {
 
     /// Completes a `nice` command to one that runs the machine, with its console on standard input and output.
     fn qemu(self, mut command: Command, directory: &Path, arguments: &[&str]) -> Result<Command> {
-        let Self { kernel, files, memory, devices, environment } = self;
+        let Self { kernel, files, memory, processors, kernel_options, devices, environment } = self;
         let archive = directory.join("files");
         fs::write(&archive, files.finish()).context("writing the machine's files")?;
         // The kernel passes unknown variables and everything after `--` to init. `no_timer_check` is needed because
         // the timer appears broken when the VM is starved of CPU.
         let line = format!(
-            "console={} quiet no_timer_check panic=-1 mitigations=off {MACHINE} {} -- {}",
+            "console={} quiet no_timer_check panic=-1 mitigations=off {kernel_options} {MACHINE} {} -- {}",
             kernel.architecture.console(),
             environment.join(" "),
             arguments.join(" ")
@@ -191,7 +208,7 @@ impl Machine {
         command
             .args(["-n", "19"])
             .args(kernel.architecture.qemu())
-            .args(["-accel", "tcg", "-smp", "1"])
+            .args(["-accel", "tcg", "-smp", &processors.to_string()])
             .args(["-display", "none", "-monitor", "none", "-serial", "stdio", "-no-reboot"])
             .args(["-nodefaults", "-m", &format!("{memory}M")])
             .args(&devices)
