@@ -46,6 +46,17 @@ jobs:
   compare:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        arguments:
+          - ""
+          - "--mode tc --nodes 6 --services 60 --faults 3"
+          - "--mode ipvs --services 4 --faults 1"
+          - "--sabotage second-chance"
+          - "--sabotage stray-reports"
+          - "--sabotage fence"
+          - "--sabotage slow-failover"
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init
@@ -55,20 +66,24 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
       # Each run draws a fresh seed, and prints it.
-      - run: cargo xtask compare
-      - run: cargo xtask compare --mode tc --nodes 6 --services 24 --faults 4
-      - run: |
-          for bug in second-chance stray-reports fence slow-failover; do
-            cargo xtask compare --sabotage "$bug"
-          done
+      - run: cargo xtask compare ${{ matrix.arguments }}
       - if: always()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
-          name: logs-compare
+          name: logs-compare-${{ strategy.job-index }}
           path: target/xtask/tests
   upgrade:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - release: last
+            tests: outage::mixed services::sessions coexistence::upgrade firewalls::real from_the_released_chart
+          # It predates the address registry, the TC hook and the table pool.
+          - release: f63a97b
+            tests: an_upgrade_may_change_the_mode host::hooks:: outage::limits
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init
@@ -79,17 +94,22 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
       - run: apt-get update && apt-get install -y kmod && modprobe br_netfilter
-      - name: Build the last release
+      - name: Build the release
         run: |
-          # HEAD itself may have the tag of the release that is being tested.
-          git worktree add ../released "$(git describe --tags --abbrev=0 --match 'v*' HEAD^ || echo bf82aa9e)"
+          release=${{ matrix.release }}
+          if [ "$release" = last ]; then
+            # HEAD itself may have the tag of the release that is being tested.
+            release=$(git describe --tags --abbrev=0 --match 'v*' HEAD^ || echo bf82aa9e)
+          fi
+          git worktree add ../released "$release"
           cd ../released
           cargo xtask build
           echo "KUBE_VIP_RELEASED=$PWD/target/debug/kube-vip" >>"$GITHUB_ENV"
-      - run: cargo xtask test outage::mixed -- --ignored
-      - run: cargo xtask test services::sessions -- --ignored
-      - run: cargo xtask test coexistence::upgrade -- --ignored
-      - run: cargo xtask test firewalls::real -- --ignored
+          echo "KUBE_VIP_RELEASED_CHART=$PWD/manifests/helm/kube-vip" >>"$GITHUB_ENV"
+      - run: |
+          for test in ${{ matrix.tests }}; do
+            cargo xtask test "$test" -- --ignored
+          done
   mutants:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
