@@ -6,10 +6,11 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
 use kube_vip_kubernetes::lease::Group;
+use kube_vip_quorum::transport::Keys;
 use lab::{Burst, Lab, Server, Services, Topology, eventually};
 use serde_json::{Value, json};
 
-use super::{NODES, TIMEOUT, WEB, addresses, annotated, sessions, visit};
+use super::{NODES, TIMEOUT, WEB, addresses, annotated, visit};
 
 const MORE_NODES: usize = 300;
 
@@ -28,8 +29,7 @@ fn three_hundred_further_nodes_disturb_no_service() -> Result<()> {
         })?;
         restart_with_far_indices(cluster)?;
         keeping_connections(cluster, |cluster| cluster.run_pod("n1", "web").map(drop))?;
-        expect_egress(cluster)?;
-        sessions::outlast_silent_owner(cluster)
+        expect_egress(cluster)
     })
 }
 
@@ -139,6 +139,33 @@ fn expect_egress(cluster: &mut Services) -> Result<()> {
         .pods()
         .iter()
         .try_for_each(|pod| pod.host().expect_source(target, addresses()[0]).map(drop))
+}
+
+/// Adds more peers than a host tells of each UDP session. The real nodes remain delegates.
+pub(super) fn add_replicas(cluster: &Services, owner: &str) -> Result<()> {
+    const REPLICAS: usize = 70;
+
+    let metadata = cluster.admin.get("/api/v1/nodes/n1")?["metadata"].take();
+    let card = metadata["annotations"][SERVICES_PEER].as_str().context("no annotation")?;
+    let mut card: Value = serde_json::from_str(card)?;
+    card["addresses"] = json!([]);
+    card["claims"] = json!(format!("{}=", "A".repeat(43)));
+
+    let names = (0..).map(|number| format!("b{number}"));
+    for name in names.filter(|name| NODES.iter().all(|node| precedes(node, name))).take(REPLICAS) {
+        card["key"] = json!(Keys::random()?.public().to_string());
+        let node = json!({
+            "apiVersion": "v1", "kind": "Node",
+            "metadata": {"name": name, "annotations": {SERVICES_PEER: card.to_string()}},
+        });
+        cluster.admin.apply(&node.to_string())?;
+    }
+
+    eventually(TIMEOUT, "the owner's peers for replication", || {
+        let hosts = cluster.status_of(owner)?["replication"]["hosts"].take();
+        ensure!(hosts.as_array().is_some_and(|it| it.len() > REPLICAS), "{owner} has {hosts}");
+        Ok(())
+    })
 }
 
 #[test]

@@ -11,7 +11,7 @@ use lab::{Burst, Host, Services, ask_by_datagram, eventually};
 use serde_json::json;
 
 use super::workloads::{By, at, expect_hosts};
-use super::{NODES, TIMEOUT, annotated, http3};
+use super::{NODES, TIMEOUT, annotated, http3, large_cluster};
 
 #[test]
 fn sessions_keep_their_pods() -> Result<()> {
@@ -23,6 +23,7 @@ fn sessions_keep_their_pods() -> Result<()> {
         ("a reused Pod address", reused_address),
         ("a silent node", silent_node),
         ("HTTP/3 downloads", http3::downloads_survive),
+        ("a silent owner in a large cluster", silent_owner_of_a_large_cluster),
     ])
 }
 
@@ -351,23 +352,49 @@ fn silent_node(cluster: &mut Services) -> Result<()> {
     )
 }
 
-/// For a cluster that is too large to tell all nodes. The sessions are on the owner, and another node gets their slots.
-pub(super) fn outlast_silent_owner(cluster: &mut Services) -> Result<()> {
-    let [first, second, owner] = nodes_by_role(cluster, super::addresses()[0])?;
-    let pod = cluster.run_pod(owner, "game")?;
-    cluster.serve("game", "game", &annotated(&["10.77.0.117"]))?;
-    let targets = [at("10.77.0.117", 80)];
-    expect_pods(cluster, &targets, &[pod])?;
+/// Not all nodes are told of a session. Those on the owner must outlast its silence, although a node that was not told
+/// gets its address and their slots.
+fn silent_owner_of_a_large_cluster(cluster: &mut Services) -> Result<()> {
+    let ([target, _], _) = deploy(cluster, 117, &["n1"])?;
+    let [standby, successor, owner] = nodes_by_role(cluster, target.ip())?;
+    large_cluster::add_replicas(cluster, owner)?;
 
-    let sessions = Sessions::open(cluster.lab.host("c1"), &targets)?;
+    let labels = json!({ "node.kubernetes.io/exclude-from-external-load-balancers": "" });
+    let exclusion = json!({ "metadata": { "labels": labels } });
+    cluster.admin.merge(&format!("/api/v1/nodes/{standby}"), &exclusion)?;
+
+    // One Service has a Pod only on the owner, and the other also on the standby.
+    let mut targets = Vec::new();
+    let mut pods = Vec::new();
+    for (app, vip, nodes) in
+        [("one", "10.77.0.119", &[owner][..]), ("two", "10.77.0.120", &[owner, standby])]
+    {
+        pods.clear();
+        for node in nodes {
+            pods.push(cluster.run_pod(node, app)?);
+        }
+        cluster.serve(app, app, &annotated(&[vip]))?;
+        expect_pods(cluster, &[at(vip, 80)], &pods)?;
+        targets.push(at(vip, 80));
+    }
+
+    let mut sessions = Sessions::open(cluster.lab.host("c1"), &targets)?;
+    sessions.0.retain(|(_, pod)| pod.starts_with(owner));
     thread::sleep(Duration::from_secs(5));
 
     during(
         || {
-            cluster.lab.partition(&[owner], &[first, second, "c1", "x1"])?;
-            let pod = cluster.run_pod(first, "game")?;
-            expect_pods(cluster, &targets, &[pod])?;
+            cluster.lab.partition(&[owner], &[standby, successor, "c1", "x1"])?;
+            expect_pods(cluster, &targets[1..], &pods[1..])?;
             thread::sleep(Duration::from_secs(1));
+
+            let new = [cluster.run_pod(successor, "one")?, cluster.run_pod(successor, "two")?];
+            cluster.end_pod(&pods[1])?;
+            expect_pods(cluster, &targets[..1], &new[..1])?;
+            expect_pods(cluster, &targets[1..], &new[1..])?;
+
+            // The standby is visited for 2 s more.
+            thread::sleep(Duration::from_secs(3));
             cluster.lab.heal()
         },
         || sessions.expect_kept(),
