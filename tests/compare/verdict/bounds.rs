@@ -323,13 +323,32 @@ impl Record {
                     && outage.contains(event.at)
                     && matches!(event.ownership, Ownership::MovedFrom(node) if node == fault.node)
             });
-            if let Some(moved) = moved.filter(|event| back < event.at)
-                && Span::new(back, moved.at).overlaps(span)
-            {
+
+            let served_again = match moved {
+                Some(event) => event.at,
+                // Its own agent has taken the address back.
+                None if self.owner_at(target, back) == Some(fault.node) => outage.to,
+                None => continue,
+            };
+            if back < served_again && Span::new(back, served_again).overlaps(span) {
                 return true;
             }
         }
         false
+    }
+
+    /// The node that was last seen to answer for the target's address.
+    fn owner_at(&self, target: Target, time: Millis) -> Option<Node> {
+        let mut owner = None;
+        for event in self.address_events.iter().filter(|event| event.at <= time) {
+            if let Ownership::HeldBy(node) = event.ownership
+                && event.address == target.frontend.address
+                && event.family == target.client.family
+            {
+                owner = Some(node);
+            }
+        }
+        owner
     }
 
     /// Whether no node should announce the target by BGP at some time in `span`.

@@ -246,6 +246,18 @@ fn only_a_silent_owner_has_the_failover_delay() {
 }
 
 #[test]
+fn only_the_owners_reboot_ends_connections_to_other_nodes() {
+    let mut record = record("1+2 reboot n2", Traffic::BusyTcp, "00--x", STEADY);
+    record.outages[0].span.to = 5000;
+
+    let listed = [(Symptom::TcpLost, Class::Listed(Difference::DeadNode))];
+    let lost = [(Symptom::TcpLost, Class::Failure)];
+    assert_eq!(summary(&with_owner(record.clone(), Node::N2)), listed);
+    assert_eq!(summary(&with_owner(record.clone(), Node::N3)), lost);
+    assert_eq!(summary(&record), lost);
+}
+
+#[test]
 fn a_fixed_port_waits_only_for_the_node_of_its_udp_session() {
     let steps = "0 scale 2; 1+8 silence n1";
     let late = [(Symptom::RequestFailed, Class::Timing)];
