@@ -230,8 +230,8 @@ impl Fault {
             ),
             Self::NoDefaultRoute => Code::NoRouteToClients.condition(
                 host,
-                format!("{host} has no default route, or none to its clients: {remote}"),
-                "give every host with backends a route to the clients",
+                format!("{host} has no default route, or no working route to its clients: {remote}"),
+                "give every host with backends a route to the clients, through a gateway that answers",
             ),
             Self::ReversePath(device) => Code::StrictReversePath.condition(
                 device,

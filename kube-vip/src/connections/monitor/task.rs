@@ -19,7 +19,7 @@ use crate::config::TransportAddr;
 use crate::connections::counts::{INTERVAL, Sign};
 use crate::connections::path::Tracer;
 use crate::connections::refusals::Refusals;
-use crate::connections::report::{Evidence, Report, Target};
+use crate::connections::report::{Evidence, Report, Target, Traffic};
 use crate::connections::schedule::{Entry, Reason, Schedule};
 use crate::connections::unrouted::UnroutedClients;
 use crate::connections::{
@@ -29,6 +29,7 @@ use crate::drivers::dataplane::HandshakeCounters;
 use crate::drivers::peers::Bulletin;
 use crate::linux::beat;
 use crate::sources::links::Links;
+use crate::sources::neighbours;
 
 /// A report is repeated while it has content, and expires when its agent stops.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -482,7 +483,9 @@ async fn trace(
     backends: Vec<(Port, Backend)>,
 ) -> Vec<(Target, Evidence)> {
     let verdicts = spawn_blocking({
-        let (inputs, backends) = (Arc::clone(&inputs), backends.clone());
+        let inputs = Arc::clone(&inputs);
+        let backends = backends.clone();
+        let counters = counters.clone();
         move || {
             Tracer { inputs: &inputs, links: &links, counters: counters.as_deref() }
                 .judge(&backends)
@@ -496,7 +499,7 @@ async fn trace(
     let targets: Vec<_> = backends.iter().map(|(port, backend)| (*port, backend.address)).collect();
     let mut checks = Vec::new();
     for ((port, backend), verdict) in backends.into_iter().zip(verdicts) {
-        checks.push(complete_evidence(&shared, &inputs, port, backend, verdict));
+        checks.push(complete_evidence(&shared, &inputs, counters.as_ref(), port, backend, verdict));
     }
     targets.into_iter().zip(join_all(checks).await).collect()
 }
@@ -505,10 +508,20 @@ async fn trace(
 async fn complete_evidence(
     shared: &Shared,
     inputs: &Inputs,
+    counters: Option<&Arc<HandshakeCounters>>,
     port: Port,
     backend: Backend,
     verdict: Verdict,
 ) -> Evidence {
+    let traffic = shared.counts().traffic(&port.backend_address(backend.address));
+    if matches!(verdict, Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute))
+        && matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }))
+        && let Some(counters) = counters
+        && replies_meet_dead_gateway(Arc::clone(counters), port, backend).await
+    {
+        return Verdict::Fails(Fault::NoDefaultRoute).into();
+    }
+
     let is_silent = || shared.counts().is_silent(&port.backend_address(backend.address));
     let may_ignore_clients = backend.is_pod
         && backend.route == Route::Local
@@ -523,4 +536,18 @@ async fn complete_evidence(
         }
     }
     listener::behind_proxy(inputs, port, backend, verdict).await
+}
+
+/// Replies that wait for ARP or ND never reach the egress program, and a trace ends before that.
+async fn replies_meet_dead_gateway(
+    counters: Arc<HandshakeCounters>,
+    port: Port,
+    backend: Backend,
+) -> bool {
+    // Where netfilter translates, the record of the replies has the frontend's address.
+    let servers = [backend.address, port.address()];
+    let clients = spawn_blocking(move || counters.waiting_clients(servers)).await;
+
+    let checks = clients.unwrap_or_default().into_iter().map(neighbours::has_dead_gateway);
+    join_all(checks).await.iter().any(|result| matches!(result, Ok(true)))
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, Interval, sleep, sleep_until};
 use tracing::{debug, warn};
 
 use self::query::Query;
-pub(crate) use self::query::{default_router, gateways, list};
+pub(crate) use self::query::{default_router, gateways, has_dead_gateway, list};
 use self::table::{Effect, Neighbour, Route, Table, Target};
 use super::throttle;
 use crate::linux::beat;

@@ -1,6 +1,7 @@
 //! Netlink requests for routes and neighbour entries.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::neighbour::{
@@ -10,6 +11,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use tokio::time::sleep;
 
 use super::table::{Neighbour, Route};
 use crate::linux::netlink::{NetlinkError, Requests};
@@ -37,6 +39,23 @@ pub(crate) async fn gateways() -> Result<Vec<Entry>, NetlinkError> {
         }
     }
     Ok(gateways)
+}
+
+/// Whether the route to `address` leads to a gateway that does not answer ARP or ND.
+pub(crate) async fn has_dead_gateway(address: IpAddr) -> Result<bool, NetlinkError> {
+    /// Each packet restarts a failed resolution, so the entry is mostly incomplete. A live gateway answers sooner.
+    const ANSWER_TIME: Duration = Duration::from_millis(500);
+
+    let query = Query::open()?;
+    let Route::Via { gateway, interface, .. } = query.path(address).await? else {
+        return Ok(false);
+    };
+
+    if query.neighbour(interface, gateway).await? == Neighbour::Incomplete {
+        sleep(ANSWER_TIME).await;
+    }
+    let neighbour = query.neighbour(interface, gateway).await?;
+    Ok(matches!(neighbour, Neighbour::Incomplete | Neighbour::Failed))
 }
 
 /// The default router on an interface, with its other addresses. IPv6 routers are often known by a link-local one.

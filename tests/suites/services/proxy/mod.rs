@@ -41,6 +41,7 @@ fn what_kube_proxy_serves_is_served() -> Result<()> {
         ("TFTP", nat::tftp),
         ("a node without the clients' network", nat::node_without_the_clients_network),
         ("a route that loses replies", nat::route_that_loses_replies),
+        ("a route through a dead gateway", nat::route_through_a_dead_gateway),
         ("a second card on one node", nat::second_card_on_one_node),
         ("connections of a predecessor", clients::opened_under_a_predecessor),
         ("svc_redirect_pods", clients::redirected_by_setting),

@@ -215,6 +215,34 @@ pub(super) fn route_that_loses_replies(cluster: &mut Services) -> Result<()> {
     cluster.expect_event("lossy", "ConnectionsFail", "n3, whose replies are lost")
 }
 
+/// The replies wait for the gateway's address, so the programs never see them.
+pub(super) fn route_through_a_dead_gateway(cluster: &mut Services) -> Result<()> {
+    cluster.run_pod("n3", "stuck")?;
+    cluster.serve("stuck", "stuck", &annotated(&["10.77.0.132"]))?;
+    expect_served(cluster, "10.77.0.132", 80)?;
+
+    let client = cluster.lab.host("c1");
+    let route = format!("{} via 10.77.0.249", client.v4());
+    let node = cluster.lab.host("n3");
+    node.shell(&format!("ip route add {route}"))?;
+
+    let target = "10.77.0.132:80".parse()?;
+    let result = eventually(TIMEOUT, "the event", || {
+        let _ = Attempt::to(client, target, Duration::from_millis(1200));
+        ensure!(events(cluster, "stuck")?.contains("no working route"), "no event");
+        Ok(())
+    });
+    node.shell(&format!("ip route delete {route}"))?;
+
+    result?;
+    cluster.expect_event(
+        "stuck",
+        "ConnectionsFail",
+        "n3 has no default route, or no working route",
+    )?;
+    expect_served(cluster, "10.77.0.132", 80)
+}
+
 /// Only n1 has a card on the clients' network, and the Pod's node has no route there.
 pub(super) fn second_card_on_one_node(cluster: &mut Services) -> Result<()> {
     const ADDRESS: &str = "10.77.200.110";

@@ -111,6 +111,32 @@ impl HandshakeCounters {
         newest.map(|(_, client)| client)
     }
 
+    /// Some clients whose handshakes with one of these servers have not completed. Reads a whole flow table.
+    pub(crate) fn waiting_clients(&self, servers: [SocketAddr; 2]) -> BTreeSet<IpAddr> {
+        match servers[0] {
+            SocketAddr::V4(_) => self.waiting_clients_in::<V4>(servers),
+            SocketAddr::V6(_) => self.waiting_clients_in::<V6>(servers),
+        }
+    }
+
+    fn waiting_clients_in<V: Version>(&self, servers: [SocketAddr; 2]) -> BTreeSet<IpAddr> {
+        const MAX_CLIENTS: usize = 8;
+
+        let mut clients = BTreeSet::new();
+        let table = self.flows.half_open::<V>();
+
+        // A partial read will do.
+        let _ = table.read_batches(|replies: &[V::Tuple], _: &[V::Endpoint]| {
+            for reply in replies {
+                let (server, client, _) = V::parts(reply);
+                if servers.contains(&server) && clients.len() < MAX_CLIENTS {
+                    clients.insert(client.ip());
+                }
+            }
+        });
+        clients
+    }
+
     /// The last client of each frontend that the programs have returned to the owner since the previous call.
     ///
     /// A frontend's entry stays until it `is_gone`, because it also leads open connections to the owner.
