@@ -327,7 +327,8 @@ impl Driver {
     /// Takes the handles for flow replication; `None` if they were already taken.
     pub fn travels(&mut self) -> Option<ReplicationMaps> {
         let kernel = self.kernel.as_mut()?;
-        let replication_maps = kernel.object.maps.travels.take()?;
+        let mut replication_maps = kernel.object.maps.travels.take()?;
+        replication_maps.records.is_inherited = !kernel.started_empty;
         Some(ReplicationMaps { sessions: kernel.map_sync.sessions(), ..replication_maps })
     }
 

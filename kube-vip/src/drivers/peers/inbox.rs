@@ -228,7 +228,7 @@ impl Shared {
                 continue;
             }
 
-            let displaces = self.udp_sessions().yields_to(&stray, now);
+            let displaces = self.udp_sessions().receive(&stray, now);
             match records.put_udp_stray(&stray.flow, node, displaces)? {
                 Put::Written => count(&self.counters.strays, 1),
                 Put::Kept => count(&self.counters.refused, 1),

@@ -154,6 +154,8 @@ impl Peers {
             }
             None => Default::default(),
         };
+        let is_inherited = records.as_ref().is_some_and(|records| records.is_inherited);
+
         let shared = Arc::new(Shared {
             post,
             records,
@@ -165,7 +167,7 @@ impl Peers {
             outboxes: Mutex::default(),
             life: RandomState::new().build_hasher().finish(),
             moved: Notify::new(),
-            udp_sessions: Mutex::default(),
+            udp_sessions: Mutex::new(UdpSessions::new(is_inherited)),
             silent_hosts: watch::Sender::default(),
             counters: Counters::default(),
             caught_up: CaughtUp::new(),

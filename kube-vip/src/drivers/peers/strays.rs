@@ -94,7 +94,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let mut udp_flows = Vec::new();
     records.flows(|record| {
         if record.flow.is_udp() {
-            udp_flows.push(record.flow);
+            udp_flows.push(record);
         } else if is_full {
             for host in finder.hosts(&record.flow) {
                 connections.entry(host).or_default().push(record);

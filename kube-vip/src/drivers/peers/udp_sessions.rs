@@ -16,37 +16,80 @@ const REFRESH_SECONDS: u32 = 60;
 /// Seconds for which a new session yields to an older one with the same ports on another host.
 const PROVISIONAL_SECONDS: u32 = 20;
 
-/// The local sessions, with the second in which each was first seen. The flow records have only their last use.
+/// The local sessions. The flow records have only their last use.
 #[derive(Default)]
-pub(super) struct UdpSessions(HashMap<Flow, u32>);
+pub(super) struct UdpSessions {
+    sessions: HashMap<Flow, Session>,
+    /// The next scan finds the sessions of an earlier agent, which are not new.
+    is_inherited: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Session {
+    /// When it was first seen.
+    since: u32,
+    /// When another host, which will not yield, last reported the same ports.
+    contested_at: Option<u32>,
+}
 
 impl UdpSessions {
-    /// Adopts the result of a scan, and returns the sessions with their start times.
-    pub(super) fn update(&mut self, flows: &[Flow], now: u32) -> Vec<Recorded> {
-        let previous = std::mem::take(&mut self.0);
-        for flow in flows {
-            if let Some(since) = previous.get(flow) {
-                self.0.insert(*flow, *since);
-            }
-        }
-
-        for flow in flows {
-            if self.0.len() < MAX_SESSIONS {
-                self.0.entry(*flow).or_insert(now);
-            }
-        }
-        self.0.iter().map(|(&flow, &since)| Recorded { flow, since }).collect()
+    pub(super) fn new(is_inherited: bool) -> Self {
+        Self { is_inherited, ..Self::default() }
     }
 
-    /// Whether a local flow with these ports would be a datagram of the `reported` session that went astray.
-    pub(super) fn yields_to(&self, reported: &Recorded, now: u32) -> bool {
+    /// Adopts the result of a scan, whose times are those of the last use. Returns the sessions to report, with their
+    /// start times.
+    pub(super) fn update(&mut self, records: &[Recorded], now: u32) -> Vec<Recorded> {
+        let previous = std::mem::take(&mut self.sessions);
+        for record in records {
+            if let Some(session) = previous.get(&record.flow) {
+                self.sessions.insert(record.flow, *session);
+            }
+        }
+
+        let age = if self.is_inherited { PROVISIONAL_SECONDS + 1 } else { 0 };
+        let new = Session { since: now.saturating_sub(age), contested_at: None };
+        self.is_inherited = false;
+
+        let mut reports = Vec::new();
+        for &Recorded { flow, since: last_used } in records {
+            if self.sessions.len() < MAX_SESSIONS {
+                self.sessions.entry(flow).or_insert(new);
+            }
+
+            // Peers follow the latest report, so an unused duplicate would draw the session away from its Pod.
+            if let Some(session) = self.sessions.get(&flow)
+                && session.contested_at.is_none_or(|time| time < last_used)
+            {
+                reports.push(Recorded { flow, since: session.since });
+            }
+        }
+        reports
+    }
+
+    /// Notes a peer's report. Returns whether a local flow with these ports is a datagram of that session that went
+    /// astray.
+    pub(super) fn receive(&mut self, reported: &Recorded, now: u32) -> bool {
         // This host has not reported its flow, so the other one keeps its own.
-        let Some(&since) = self.0.get(&reported.flow) else { return true };
+        let Some(session) = self.sessions.get_mut(&reported.flow) else {
+            return !self.is_inherited;
+        };
 
-        // Ages are sent in whole seconds, and both hosts must not yield.
-        let is_newer = reported.since != 0 && since > reported.since + 1;
-        is_newer && now.saturating_sub(since) <= PROVISIONAL_SECONDS
+        if yields(session.since, reported.since, now) {
+            return true;
+        }
+        if !yields(reported.since, session.since, now) {
+            session.contested_at = Some(now);
+        }
+        false
     }
+}
+
+/// Whether the flow that began at `since` gives way to one that began at `other`. Zero is an unknown time.
+fn yields(since: u32, other: u32, now: u32) -> bool {
+    // Ages are sent in whole seconds, and both hosts must not yield.
+    let is_newer = other != 0 && since > other + 1;
+    is_newer && now.saturating_sub(since) <= PROVISIONAL_SECONDS
 }
 
 /// The reports for one peer.
@@ -109,25 +152,59 @@ mod tests {
         }
     }
 
+    fn record(port: u16, time: u32) -> Recorded {
+        Recorded { flow: flow(port), since: time }
+    }
+
+    /// A host with a session that began at 100.
+    fn with_session(port: u16) -> UdpSessions {
+        let mut sessions = UdpSessions::default();
+        sessions.update(&[record(port, 100)], 100);
+        sessions
+    }
+
     #[test]
     fn a_flow_yields_if_it_is_unreported_or_recent_and_newer() {
-        let mut sessions = UdpSessions::default();
-        sessions.update(&[flow(1)], 100);
+        let mut sessions = with_session(1);
 
-        assert!(sessions.yields_to(&Recorded { flow: flow(1), since: 50 }, 105));
-        assert!(!sessions.yields_to(&Recorded { flow: flow(1), since: 50 }, 200));
-        assert!(!sessions.yields_to(&Recorded { flow: flow(1), since: 99 }, 105));
-        assert!(sessions.yields_to(&Recorded { flow: flow(2), since: 105 }, 105));
+        assert!(sessions.receive(&record(1, 50), 105));
+        assert!(!sessions.receive(&record(1, 50), 200));
+        assert!(!sessions.receive(&record(1, 99), 105));
+        assert!(sessions.receive(&record(2, 105), 105));
+    }
+
+    #[test]
+    fn the_sessions_of_an_earlier_agent_do_not_yield() {
+        let mut sessions = UdpSessions::new(true);
+        assert!(!sessions.receive(&record(1, 50), 100));
+
+        sessions.update(&[record(1, 100)], 100);
+        assert!(!sessions.receive(&record(1, 50), 101));
+    }
+
+    #[test]
+    fn a_duplicate_is_reported_only_while_it_is_in_use() {
+        let mut sessions = with_session(1);
+        assert!(!sessions.receive(&record(1, 100), 110));
+
+        assert_eq!(sessions.update(&[record(1, 109)], 170), []);
+        assert_eq!(sessions.update(&[record(1, 171)], 171), [record(1, 100)]);
+    }
+
+    #[test]
+    fn a_session_is_still_reported_to_a_newer_flow_that_will_yield() {
+        let mut sessions = with_session(1);
+        assert!(!sessions.receive(&record(1, 108), 110));
+        assert_eq!(sessions.update(&[record(1, 105)], 111), [record(1, 100)]);
     }
 
     #[test]
     fn a_burst_displaces_no_known_session() {
-        let mut sessions = UdpSessions::default();
-        sessions.update(&[flow(u16::MAX)], 100);
+        let mut sessions = with_session(u16::MAX);
 
-        let burst: Vec<_> = (0..=u16::MAX).map(flow).collect();
+        let burst: Vec<_> = (0..=u16::MAX).map(|port| record(port, 101)).collect();
         let tracked = sessions.update(&burst, 101);
         assert_eq!(tracked.len(), MAX_SESSIONS);
-        assert!(tracked.contains(&Recorded { flow: flow(u16::MAX), since: 100 }));
+        assert!(tracked.contains(&record(u16::MAX, 100)));
     }
 }

@@ -156,6 +156,7 @@ impl Maps {
                 tables: Arc::clone(&flow_tables),
                 stats: fd("STATS")?,
                 backends: fd("BACKENDS")?,
+                is_inherited: false,
             })
         };
         let (own, records) = ([Some(records()?), Some(records()?)], records()?);

@@ -42,6 +42,8 @@ pub struct Records {
     pub(crate) tables: Arc<FlowTables>,
     pub(crate) stats: OwnedFd,
     pub(crate) backends: OwnedFd,
+    /// The tables may have the flows of an earlier agent.
+    pub(crate) is_inherited: bool,
 }
 
 /// A connection, as its client sees it.
