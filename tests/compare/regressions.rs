@@ -26,6 +26,18 @@ fn sessions_outlive_silent_nodes_and_absent_agents() -> Result<()> {
 }
 
 #[test]
+fn a_rebooted_node_resets_no_connection_of_another() -> Result<()> {
+    // Without its agent, n3 reports no stray, so its connections are looked for on n2 first.
+    replay_all(
+        Mode::Tc,
+        &[
+            "routed/v4; 0 start n3/b blue; 2.6 start n2/host blue; 9.5+2.5 unready n3/b; 2.8+6 reboot n2; \
+           5+9 freeze-agent n3",
+        ],
+    )
+}
+
+#[test]
 fn clients_follow_edits_of_a_service() -> Result<()> {
     replay_all(
         Mode::Tc,

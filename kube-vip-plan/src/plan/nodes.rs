@@ -145,11 +145,19 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
 }
 
 /// A tunnel over the link, where the network drops frames with a client's source address.
+///
+/// A host that may have rebooted gets one too, which only a data plane opens. Segments of other hosts' connections pass
+/// it for their second chance, and its service proxy would reset them.
 fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
     // Both hosts need an address of the family.
     primary_address(&view.config.local_peer, v4)?;
     let end = primary_address(peer, v4)?;
-    if paths::of(&view.probes, peer, v4).direct != PathState::Blocked {
+
+    let is_blocked = paths::of(&view.probes, peer, v4).direct == PathState::Blocked;
+    let silent_host = view.silent_hosts().get(&peer.id);
+    let may_have_rebooted =
+        silent_host.is_some_and(|host| host.may_have_rebooted && host.keeps_connections());
+    if !is_blocked && !may_have_rebooted {
         return None;
     }
 

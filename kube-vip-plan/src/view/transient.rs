@@ -22,6 +22,8 @@ pub struct SilentHost {
     pub silence: Silence,
     /// The clients of its API server are reset, even while its Pods keep their connections.
     pub has_lost_api_server: bool,
+    /// Its kernel answers again, but its data plane has not yet.
+    pub may_have_rebooted: bool,
     /// The next hops to its addresses before it fell silent.
     pub hops: BTreeMap<IpAddr, Hop>,
     /// Its probe results at that time, which chose between link and tunnel.
@@ -56,6 +58,7 @@ impl SilentHost {
         let mut host = Self {
             silence: Silence::Brief,
             has_lost_api_server: false,
+            may_have_rebooted: false,
             hops: BTreeMap::new(),
             probes: BTreeMap::new(),
         };

@@ -147,6 +147,8 @@ impl Timer {
         self.awaits_probe = self.probe_deadline.is_some_and(|deadline| now < deadline)
             && seen.probes_of(peer).any(|probe| self.is_unanswered(probe));
 
+        self.host.may_have_rebooted = self.probe_deadline.is_some() && !has_answered;
+
         let duration = now - self.since;
         self.host.has_lost_api_server =
             self.has_api_server && !is_back && duration >= RESET_API_SERVER_AFTER;
@@ -280,6 +282,10 @@ mod tests {
 
             let silence = current.silent_hosts().get("b").map(|host| host.silence);
             assert_eq!(silence, expected, "at {second} s");
+
+            let may_have_rebooted =
+                current.silent_hosts().values().any(|host| host.may_have_rebooted);
+            assert_eq!(may_have_rebooted, answers == Answers::Kernel, "at {second} s");
             previous = current;
         }
     }
