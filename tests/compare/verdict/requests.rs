@@ -107,11 +107,36 @@ pub(super) fn classify(record: &Record, flow: &Flow, exchange: &Exchange) -> Res
         if stays_with_kube_proxy(record, flow, span) {
             return Err(Excuse::Reference);
         }
-        if record.may_use_absent_agent([target.client.place.node(), None], span) {
+        if record.may_use_absent_agent([target.client.place.node(), None], span)
+            || is_sought_on_silent_node(record, flow, span, &outages)
+        {
             return Ok(Class::Listed(Difference::AbsentAgent));
         }
     }
     Ok(Class::Timing)
+}
+
+/// Whether a Pod's node without an agent looks for the datagram's session on a silent node, which its last table still
+/// names. That counts only while kube-proxy loses datagrams to the silent node too.
+fn is_sought_on_silent_node(record: &Record, flow: &Flow, span: Span, outages: &[&Outage]) -> bool {
+    let mut nodes = Vec::new();
+    for state in record.states(record.with_agent_lag(span)) {
+        let service = state.service_at(flow.target, Protocol::Udp);
+        nodes.extend(
+            service.iter().flat_map(|service| service.active_endpoints()).map(|pod| pod.slot.node),
+        );
+    }
+
+    let has_silent_node = outages
+        .iter()
+        .any(|outage| outage.fault.kind.silences_node() && nodes.contains(&outage.fault.node));
+    let lacks_agent =
+        nodes.iter().any(|node| record.agent_absences(*node).any(|absence| absence.overlaps(span)));
+
+    flow.traffic.protocol() == Protocol::Udp
+        && has_silent_node
+        && lacks_agent
+        && !reference_succeeds(record, flow, span.widen(MARGIN, MARGIN))
 }
 
 /// Whether kube-proxy chooses the Pod even while a node is silent.
