@@ -21,6 +21,8 @@ pub struct CheckOptions {
     /// The name that `tls` asks for and verifies. Without one, any name passes.
     pub server_name: Option<String>,
     pub test: Option<Test>,
+    /// An HTTP probe uses version 1.0, and sends a Host header only if it has a name.
+    pub is_http_1_0: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -10,7 +10,7 @@ use crate::config::rules::CHECK_PERIODS;
 use crate::config::{CheckOptions, HealthCheck, HttpProbe, HttpTest, Probe, Protocol, Test, Trust};
 use crate::text::quote;
 
-pub(super) const KEYS: [&str; 26] = [
+pub(super) const KEYS: [&str; 27] = [
     "type",
     "port",
     "period",
@@ -23,6 +23,7 @@ pub(super) const KEYS: [&str; 26] = [
     "host",
     "status",
     "method",
+    "httpVersion",
     "headers",
     "caFile",
     "insecureSkipVerify",
@@ -45,7 +46,7 @@ const TYPES: [&str; 10] =
 /// The keys that only some types have.
 const TYPE_KEYS: [(&[&str], &[&str]); 8] = [
     (&["host"], &["http", "https", "tls", "mysql", "postgresql", "redis"]),
-    (&["path", "status", "method", "headers"], &["http", "https"]),
+    (&["path", "status", "method", "httpVersion", "headers"], &["http", "https"]),
     (&["caFile", "insecureSkipVerify"], &["https", "tls", "mysql", "postgresql", "redis"]),
     (&["send", "sendHex", "steps"], &["tcp", "tls"]),
     (&["expect", "expectRegex", "rejectRegex"], &["tcp", "tls", "http", "https"]),
@@ -53,6 +54,9 @@ const TYPE_KEYS: [(&[&str], &[&str]); 8] = [
     (&["password", "role"], &["redis"]),
     (&["command"], &["command"]),
 ];
+
+/// Each with whether it is 1.0.
+const HTTP_VERSIONS: [(&str, bool); 2] = [("HTTP/1.0", true), ("HTTP/1.1", false)];
 
 pub(super) const MAX_THRESHOLD: u32 = 100;
 /// The status codes that kubelet probes treat as healthy.
@@ -97,6 +101,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         server_name: if tls.is_some() { server_name(section) } else { None },
         tls,
         test,
+        is_http_1_0: section.choice("httpVersion", &HTTP_VERSIONS) == Some(true),
     };
     Some(HealthCheck {
         probe,

@@ -111,6 +111,25 @@ impl View {
         }
     }
 
+    /// Whether the configuration is a host's file, and not that of a Kubernetes node.
+    #[doc(hidden)]
+    pub fn is_plain_host(&self) -> bool {
+        let config = &self.config;
+        let has_services = self.expects_services() || !self.ports.is_empty();
+        let has_cluster = config.election.is_by_lease()
+            || config.election.vrrp().is_some_and(|vrrp| vrrp.discovered)
+            || config.local_server.is_some()
+            || config.routing.is_some();
+        if has_services || has_cluster {
+            return false;
+        }
+
+        let balancers = config.load_balancers.iter();
+        balancers
+            .flat_map(|balancer| balancer.backends.iter())
+            .all(|backend| backend.node.is_none())
+    }
+
     /// The configured uplinks that exist.
     pub(crate) fn uplinks(&self) -> impl Iterator<Item = &Link> {
         self.config.interfaces().filter_map(|name| self.links.get(name))
@@ -176,6 +195,11 @@ impl Check {
         format!("{} #{digest:08x}", self.target())
     }
 
+    #[doc(hidden)]
+    pub fn is_http_1_0(&self) -> bool {
+        self.how.options.as_ref().is_some_and(|options| options.is_http_1_0)
+    }
+
     fn target(&self) -> String {
         let address = self.address();
         match &self.how.probe {
@@ -183,7 +207,8 @@ impl Check {
             config::Probe::Http(HttpProbe { path, host, status: (first, last), tls }) => {
                 let scheme = if tls.is_some() { "https" } else { "http" };
                 let host = host.as_ref().map(|host| format!(" of {host}")).unwrap_or_default();
-                format!("{scheme}://{address}{path}{host} for {first}-{last}")
+                let version = if self.is_http_1_0() { " by HTTP/1.0" } else { "" };
+                format!("{scheme}://{address}{path}{host}{version} for {first}-{last}")
             }
         }
     }

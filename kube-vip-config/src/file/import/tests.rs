@@ -101,7 +101,7 @@ loadBalancers:
   listen: 0.0.0.0
   natSource: node
   allDown: refuse
-  healthCheck: {type: https, insecureSkipVerify: true, path: /readyz, status: 200, period: 500ms, fall: 2}
+  healthCheck: {type: https, insecureSkipVerify: true, path: /readyz, status: 200, httpVersion: HTTP/1.0, period: 500ms, fall: 2}
   backends: [{address: 10.0.0.1, port: 6443, weight: 3}, {address: cp2, port: 6443}]
 "#,
     );

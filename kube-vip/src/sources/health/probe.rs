@@ -275,7 +275,7 @@ async fn request(
         Some(Test::Http(test)) => test,
         _ => &HttpTest::default(),
     };
-    let request = http::request(probe, test, check.address(), check.how.held)?;
+    let request = http::request(probe, test, check.address(), check.how.held, check.is_http_1_0())?;
     let status = http::perform(stream, request, probe, test).await?;
 
     match api_server {

@@ -193,17 +193,23 @@ async fn a_failure_names_a_check_port_that_is_not_the_backends() {
 async fn each_check_type_distinguishes_good_and_bad_responses() {
     const CHUNKED: &[u8] =
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n0\r\n\r\n";
-    let cases: [(&str, &[u8], Option<&str>); 19] = [
+    let cases: [(&str, &[u8], Option<&str>); 21] = [
         (
             "type: http, expectRegex: '^lag=[0-9]$'",
             b"HTTP/1.0 200 OK\r\n\r\nlag=1|20",
             Some("does not match"),
         ),
         ("type: http, expectRegex: '^lag=[0-9]$'", b"HTTP/1.0 200 OK\r\n\r\nlag=|1", None),
+        ("type: http, expect: ok", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok", None),
         (
             "type: http, expect: ok",
-            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nok",
-            Some("incomplete"),
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\no",
+            Some("does not match"),
+        ),
+        (
+            "type: http, rejectRegex: bad",
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n",
+            Some("missing"),
         ),
         ("type: http", b"HTTP/1.1 103 Early Hints\r\n\r\n|HTTP/1.1 200 OK\r\n\r\n", None),
         ("type: http, path: '/?q=<a>'", b"HTTP/1.1 200\nnot a header\n\n", None),

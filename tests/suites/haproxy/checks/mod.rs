@@ -2,6 +2,7 @@
 //!
 //! kube-vip on n1 checks the servers on x1, while HAProxy on n2 checks those on x2.
 
+mod odd_servers;
 mod servers;
 
 use std::fmt::Write as _;

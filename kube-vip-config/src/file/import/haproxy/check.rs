@@ -158,13 +158,16 @@ fn http(
     let mut headers = Vec::from_iter(
         option.peek(4).lines().skip(1).filter(|it| !it.is_empty()).map(str::to_owned),
     );
+    let mut is_http_1_1 = option.peek(4).starts_with("HTTP/1.1");
     let (mut statuses, mut has_body) = (Vec::from_iter(100..600), false);
     for rule in rules.iter().filter(|it| it.peek(1) != "connect") {
         if rule.peek(1) == "send" && !rule.words.iter().any(|it| it == "body" || it.contains("%["))
         {
             method = rule.argument(2, "meth")?.unwrap_or(method);
             path = rule.argument(2, "uri")?.unwrap_or(path);
-            rule.argument::<String>(2, "ver")?;
+            if let Some(version) = rule.argument::<String>(2, "ver")? {
+                is_http_1_1 = version != "HTTP/1.0";
+            }
             for index in
                 (2..rule.words.len()).filter(|it| rule.peek(*it) == "hdr" && rule.word(*it).is_ok())
             {
@@ -191,6 +194,11 @@ fn http(
             .unwrap_or("/".into());
         option.differs(format!("the check asks for {}", crate::text::quote(&path)));
     }
+    // HAProxy makes up no Host header. A server that accepts that speaks HTTP/1.0, where our check sends none either.
+    let has_host = option.words.len() > 5
+        || headers.iter().any(|header| header.to_ascii_lowercase().starts_with("host:"));
+    let version = if is_http_1_1 && has_host { None } else { Some("HTTP/1.0") };
+
     // `host` is the TLS server name too, so a Host header beside another name stays a header.
     let host = headers
         .extract_if(.., |it| name.is_none() && it.to_ascii_lowercase().starts_with("host:"))
@@ -206,7 +214,8 @@ fn http(
         .text("path", Some(path))
         .text("host", host.or(option.words.get(5).cloned()).or(name))
         .texts("headers", headers)
-        .texts("status", ranges.filter(|_| has_expectation)))
+        .texts("status", ranges.filter(|_| has_expectation))
+        .text("httpVersion", version))
 }
 
 /// `expect [!] KIND VALUE`.

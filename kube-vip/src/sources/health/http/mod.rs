@@ -1,4 +1,4 @@
-//! HTTP health checks: one request, whose final status and whole body are judged.
+//! HTTP health checks: one request, whose final status and body are judged.
 
 mod transport;
 
@@ -10,13 +10,13 @@ use std::net::SocketAddr;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::{Request, Response};
+use hyper::{Request, Response, Version};
 use hyper_util::rt::TokioIo;
 
 use self::transport::Transport;
 use super::dialogue::{MAX_BYTES, compile};
 use super::stream::Stream;
-use crate::config::{HttpProbe, HttpTest};
+use crate::config::{HttpProbe, HttpTest, Pattern};
 use crate::text::quote;
 
 const MAX_HEADERS: usize = 256;
@@ -27,6 +27,7 @@ pub(super) fn request(
     test: &HttpTest,
     address: SocketAddr,
     held: bool,
+    is_http_1_0: bool,
 ) -> io::Result<Request<Empty<Bytes>>> {
     let host = probe.host.clone().unwrap_or_else(|| address.to_string());
     let configured: Vec<_> = test.headers.iter().filter_map(|line| line.split_once(':')).collect();
@@ -37,11 +38,15 @@ pub(super) fn request(
         ("Accept", "*/*"),
         ("Connection", if held { "keep-alive" } else { "close" }),
     ];
+    if is_http_1_0 && probe.host.is_none() {
+        headers.retain(|(name, _)| *name != "Host");
+    }
     headers.retain(|(name, _)| !configured.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)));
     headers.extend(configured);
 
     let method = test.method.as_deref().unwrap_or("GET");
-    let mut request = Request::builder().method(method).uri(escape(&probe.path));
+    let version = if is_http_1_0 { Version::HTTP_10 } else { Version::HTTP_11 };
+    let mut request = Request::builder().version(version).method(method).uri(escape(&probe.path));
     for (name, value) in headers {
         request = request.header(name, value.trim());
     }
@@ -98,27 +103,44 @@ async fn judge(
         return Err(io::Error::other(format!("status {status}")));
     }
 
-    let Some(pattern) = &test.body else { return Ok(status) };
-    let body = read_body(response.into_body()).await?;
-    if compile(pattern)?.is_match(&body) == pattern.is_forbidden {
-        let verb = if pattern.is_forbidden { "matches" } else { "does not match" };
-        return Err(io::Error::other(format!("the body {verb} {}", quote(&pattern.regex))));
+    if let Some(pattern) = &test.body {
+        judge_body(response.into_body(), pattern).await?;
     }
     Ok(status)
 }
 
-/// Reads to the end, or up to [`MAX_BYTES`].
-async fn read_body(mut body: Incoming) -> io::Result<Vec<u8>> {
+/// Reads until the verdict is certain, or up to [`MAX_BYTES`]. As in HAProxy, a body that is cut short is judged by
+/// what has arrived.
+async fn judge_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
+    let regex = compile(pattern)?;
+    let is_first_match_final = !looks_at_end(pattern);
+
     let mut bytes = Vec::new();
     while bytes.len() < MAX_BYTES
         && let Some(frame) = body.frame().await
     {
-        let frame = frame.map_err(|_| io::Error::other("the body is incomplete"))?;
-        bytes.extend(frame.into_data().unwrap_or_default());
+        match frame {
+            Ok(frame) => bytes.extend(frame.into_data().unwrap_or_default()),
+            Err(_) if bytes.is_empty() => return Err(io::Error::other("the body is missing")),
+            Err(_) => break,
+        }
+
+        bytes.truncate(MAX_BYTES);
+        if is_first_match_final && regex.is_match(&bytes) {
+            break;
+        }
     }
 
-    bytes.truncate(MAX_BYTES);
-    Ok(bytes)
+    if regex.is_match(&bytes) == pattern.is_forbidden {
+        let verb = if pattern.is_forbidden { "matches" } else { "does not match" };
+        return Err(io::Error::other(format!("the body {verb} {}", quote(&pattern.regex))));
+    }
+    Ok(())
+}
+
+/// Whether further bytes might undo a match.
+fn looks_at_end(pattern: &Pattern) -> bool {
+    ["$", r"\z", r"\b", r"\B", r"\>"].iter().any(|anchor| pattern.regex.contains(anchor))
 }
 
 fn describe(error: &hyper::Error) -> io::Error {
@@ -136,8 +158,8 @@ fn describe(error: &hyper::Error) -> io::Error {
 pub(crate) fn status(response: &[u8]) -> Option<u16> {
     let probe = super::api_server::readyz();
     let mut test = HttpTest::default();
-    test.body = Some(crate::config::Pattern { regex: "ok".into(), is_forbidden: false });
-    let request = request(&probe, &test, ([192, 0, 2, 1], 80).into(), false).ok()?;
+    test.body = Some(Pattern { regex: "ok".into(), is_forbidden: false });
+    let request = request(&probe, &test, ([192, 0, 2, 1], 80).into(), false, false).ok()?;
 
     let response = io::Cursor::new(response.to_vec());
     let mut stream: Stream = Box::new(tokio::io::join(response, tokio::io::sink()));
