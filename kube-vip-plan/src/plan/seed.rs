@@ -14,7 +14,14 @@ pub(super) fn of(view: &View) -> u64 {
         return secret;
     }
 
-    let mut peers: Vec<_> = view.config.peers().map(|peer| (&peer.id, &peer.addresses)).collect();
+    // VRRP needs no list, and each host's would name only itself. Groups and VIPs may differ, and change.
+    let config = &view.config;
+    if config.remote_peers.is_empty() && config.election.vrrp().is_some_and(|vrrp| !vrrp.discovered)
+    {
+        return from(b"vrrp");
+    }
+
+    let mut peers: Vec<_> = config.peers().map(|peer| (&peer.id, &peer.addresses)).collect();
     peers.sort();
 
     // NUL is a safe separator: no name or address contains it.
