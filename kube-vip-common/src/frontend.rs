@@ -134,6 +134,10 @@ pub const AWAITS_BACKEND: u32 = 1 << 12;
 #[doc(hidden)]
 pub const PROXY_CAN_SERVE: u32 = 1 << 13;
 
+/// Flag of [`Frontend`]: it only remains for its open connections, so sockets are not redirected.
+#[doc(hidden)]
+pub const RETIRED: u32 = 1 << 14;
+
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
 
 #[deprecated = "renamed to `CACHE_BUCKETS`"]

@@ -155,6 +155,16 @@ pub const fn is_idle(seen: u32, now: u32, state: u16, tcp: bool) -> bool {
     now.wrapping_sub(seen) > patience(state, tcp)
 }
 
+/// Whether both ends have closed, and their last segments have had time to arrive. The backend may still have the
+/// connection in TIME-WAIT.
+#[doc(hidden)]
+#[inline(always)]
+pub const fn is_finished(seen: u32, now: u32, state: u16) -> bool {
+    const DONE: u16 = CLIENT_DONE | BACKEND_DONE;
+    const LINGER_SECONDS: u32 = 2;
+    state & DONE == DONE && now.wrapping_sub(seen) > LINGER_SECONDS
+}
+
 /// Attempts to find a free SNAT port before the packet is dropped.
 pub const PORT_TRIES: u32 = 64;
 

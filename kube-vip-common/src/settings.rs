@@ -88,6 +88,10 @@ pub const USES_NETFILTER: u32 = 1 << 17;
 #[doc(hidden)]
 pub const LACKS_ROUTES: u32 = 1 << 18;
 
+/// Some entry of `DEVICES` is a side device.
+#[doc(hidden)]
+pub const HAS_SIDE_DEVICES: u32 = 1 << 19;
+
 assert_size!(Settings: 40);
 
 #[deprecated = "renamed to `REDIRECT_WITHOUT_AGENT`"]

@@ -8,6 +8,7 @@ use aya_ebpf::helpers::generated as raw;
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::checksum::Sum;
 
+use crate::family::protocol;
 use crate::hook::{Hook, Raw};
 
 /// Nanoseconds of `CLOCK_BOOTTIME`. About 30 ns: only on rare paths.
@@ -69,25 +70,46 @@ pub fn has_connected_socket<const WORDS: usize>(
     tuple: &[u64; WORDS],
     length: u32,
 ) -> bool {
+    has_connection(ctx, tuple, length, protocol::UDP)
+}
+
+/// Like [`has_connected_socket`], for TCP or UDP.
+#[inline(always)]
+pub fn has_connection<const WORDS: usize>(
+    ctx: impl Hook,
+    tuple: &[u64; WORDS],
+    length: u32,
+    protocol: u8,
+) -> bool {
     /// `BPF_F_CURRENT_NETNS`: the namespace of the receiving interface.
     const CURRENT_NETNS: u64 = u64::MAX;
-    /// `TCP_ESTABLISHED`, also the state of connected UDP sockets (Linux net/ipv4/datagram.c).
-    const CONNECTED: u32 = 1;
+    /// `TCP_CLOSE`, the state of unconnected UDP sockets (Linux net/ipv4/datagram.c), and `TCP_LISTEN`.
+    const UNCONNECTED: u32 = 7;
+    const LISTENING: u32 = 10;
+
     let ctx = match ctx.raw() {
         Raw::Xdp(ctx) => ctx.cast(),
         Raw::Tc(ctx) => ctx.cast(),
     };
     let tuple = tuple.as_ptr().cast_mut().cast();
-    // SAFETY: the context is the program's own; the helper reads `length` bytes, which callers have.
-    let socket = unsafe { raw::bpf_sk_lookup_udp(ctx, tuple, length, CURRENT_NETNS, 0) };
+    // SAFETY: the context is the program's own; the helpers read `length` bytes, which callers have.
+    let socket = unsafe {
+        if protocol == protocol::TCP {
+            // LLVM would otherwise merge both calls into an indirect one.
+            core::hint::black_box(raw::bpf_sk_lookup_tcp(ctx, tuple, length, CURRENT_NETNS, 0))
+        } else {
+            raw::bpf_sk_lookup_udp(ctx, tuple, length, CURRENT_NETNS, 0)
+        }
+    };
     if socket.is_null() {
         return false;
     }
+
     // SAFETY: the socket stays until it is released.
     let state = unsafe { (&raw const (*socket).state).read_volatile() };
     // SAFETY: releases the reference from the lookup, which is not used afterwards.
     unsafe { raw::bpf_sk_release(socket.cast()) };
-    state == CONNECTED
+    state != UNCONNECTED && state != LISTENING
 }
 
 /// Redirects the frame to another interface and returns the program's return code.

@@ -35,6 +35,7 @@ mod plain;
 pub mod record;
 pub mod refusal;
 mod relay_cache;
+mod side_device;
 pub mod tc;
 mod virtual_mac;
 

@@ -19,7 +19,7 @@ use crate::hook::{Frame as _, Hook as _, Tc};
 use crate::ingress::{self, Action};
 use crate::maps::FILTER;
 use crate::packet::Packet;
-use crate::{bridge_port, count, device, ethertype, helpers, loopback, virtual_mac};
+use crate::{bridge_port, count, device, ethertype, helpers, loopback, side_device, virtual_mac};
 
 /// Bytes that are made linear where the length of the headers is not obvious.
 const MAX_HEADERS: usize = 512;
@@ -50,6 +50,7 @@ fn needs_preparation(ctx: &TcContext) -> bool {
         || tc.linear() < tc.received()
         || device::mirror_target(ctx).is_some()
         || device::may_lack_ethernet(ctx)
+        || side_device::exists()
 }
 
 #[unsafe(no_mangle)]
@@ -69,6 +70,9 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
         }
     } else {
         device::mirror(&ctx);
+    }
+    if side_device::exists() && !side_device::admit(&ctx) {
+        return SKIP;
     }
     if device::lacks_ethernet(&ctx) {
         if add_ethernet(&mut ctx).is_none() {

@@ -47,6 +47,34 @@ fn clients_with_the_same_port_get_different_ones() {
 }
 
 #[test]
+fn a_clients_port_keeps_its_nat_port_for_the_next_connection() {
+    let mut kernel = kernel();
+    for v6 in FAMILIES {
+        // A system port is never kept, so its NAT port is searched for.
+        let port = open(&mut kernel, v6, 1000);
+        let reset = tcp_from(v6, 1000, RST, b"");
+        assert_eq!(kernel.run_xdp(&reset.frame()).0, Verdict::Transmit);
+        assert_eq!(open(&mut kernel, v6, 1000), port);
+    }
+}
+
+#[test]
+fn a_closed_connection_keeps_its_port_while_others_are_free() {
+    let mut kernel = kernel();
+    for v6 in FAMILIES {
+        kernel.set_clock(1000);
+        let taken = open(&mut kernel, v6, 1000);
+        let fin = tcp_from(v6, 1000, FIN | ACK, b"");
+        for packet in [answer(fin.clone(), taken), fin] {
+            assert_eq!(kernel.run_xdp(&packet.frame()).0, Verdict::Transmit);
+        }
+
+        kernel.set_clock(1000 + idle::CLOSED);
+        assert_ne!(open(&mut kernel, v6, taken), taken);
+    }
+}
+
+#[test]
 fn service_ports_are_never_used_as_source_ports() {
     let mut desired = owner(&[SERVER]);
     for v6 in FAMILIES {
@@ -166,7 +194,8 @@ fn idle_connections_give_their_port_to_another_client() {
             assert_eq!(kernel.run_xdp(&ack).0, Verdict::Transmit);
         }),
         (idle::HALF_CLOSED, |kernel, v6, fin| fin(kernel, v6, true)),
-        (idle::CLOSED, |kernel, v6, fin| {
+        // Ports are scarce, so a closed connection does not keep its own for `idle::CLOSED`.
+        (2, |kernel, v6, fin| {
             fin(kernel, v6, true);
             fin(kernel, v6, false);
         }),

@@ -6,7 +6,7 @@ use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::client::{ClientEnd, TO_BACKEND, TO_VIP};
 use kube_vip_common::filter::{Bit, TRANSPORT};
 use kube_vip_common::frontend::{
-    CLIENT_AFFINITY, Frontend, HOST_ADDRESS, PROXY_SERVES_PODS, RESTRICTED,
+    CLIENT_AFFINITY, Frontend, HOST_ADDRESS, PROXY_SERVES_PODS, RESTRICTED, RETIRED,
 };
 use kube_vip_common::growth::Group;
 use kube_vip_common::hash::FlowHash;
@@ -62,6 +62,9 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
+    if frontend.flags & RETIRED != 0 {
+        return Verdict::Proceed;
+    }
     if frontend.flags & HOST_ADDRESS != 0 && call.priority() == PROBE_PRIORITY {
         // The agent's health checks must reach the exact backend.
         return Verdict::Proceed;

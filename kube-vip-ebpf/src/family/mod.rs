@@ -287,6 +287,9 @@ pub trait Family {
     /// Whether a local UDP socket is connected to the packet's sender.
     fn has_connected_socket(ctx: impl Hook, ip: &Self::Header, ports: Ports) -> bool;
 
+    /// Whether packets with this tuple belong to a connected TCP or UDP socket of this host.
+    fn has_connection(ctx: impl Hook, arriving: &Self::Tuple) -> bool;
+
     /// Whether this ICMP type is an error that quotes a packet.
     fn is_error(kind: u8) -> bool;
     /// The ICMP checksum delta for changing an address in the outer or quoted header.

@@ -200,6 +200,13 @@ impl Family for V4 {
     }
 
     #[inline(always)]
+    fn has_connection(ctx: impl Hook, arriving: &Tuple4) -> bool {
+        let ([a, b, c, d], [e, f, g, h], ports) = Self::tuple_parts(arriving);
+        let tuple = [u64::from_ne_bytes([a, b, c, d, e, f, g, h]), super::halves(ports.wire(), 0)];
+        helpers::has_connection(ctx, &tuple, 12, ports.protocol)
+    }
+
+    #[inline(always)]
     fn is_error(kind: u8) -> bool {
         // Unreachable, time exceeded, parameter problem (RFC 792).
         matches!(kind, 3 | 11 | 12)

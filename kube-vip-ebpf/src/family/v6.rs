@@ -182,6 +182,13 @@ impl Family for V6 {
     }
 
     #[inline(always)]
+    fn has_connection(ctx: impl Hook, arriving: &Tuple6) -> bool {
+        let (from, to, ports) = Self::tuple_parts(arriving);
+        let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
+        helpers::has_connection(ctx, &tuple, 36, ports.protocol)
+    }
+
+    #[inline(always)]
     fn is_error(kind: u8) -> bool {
         // Unreachable, packet too big, time exceeded, parameter problem (RFC 4443 §3).
         matches!(kind, 1..=4)

@@ -128,6 +128,12 @@ pub trait Hook: Frame {
     /// The receiving interface. For native XDP on a bond, that is one of its ports.
     fn ifindex(self) -> u32;
 
+    /// See [`SIDE_DEVICE`](kube_vip_common::device::SIDE_DEVICE). Only TC runs on them.
+    #[inline(always)]
+    fn is_from_side_device(self) -> bool {
+        false
+    }
+
     /// The number of bytes that the frame is known to have.
     fn received(self) -> u64;
 

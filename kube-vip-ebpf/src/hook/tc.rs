@@ -16,12 +16,16 @@ use kube_vip_common::mark::AGENT_PRIORITY;
 
 use super::{ChecksumChange, Frame, Headroom, Hook, Raw, field};
 
-/// Words of the control block: the checksum's offset and flags, two sums, the length of a reply, and a flag.
+/// Words of the control block: the checksum's offset and flags, two sums, the length of a reply, and more flags.
 const CHECK: usize = 0;
 const PSEUDO_HEADER: usize = 1;
 const PACKET_SUM: usize = 2;
 const REPLY: usize = 3;
-const ETHERNET_ADDED: usize = 4;
+const ARRIVAL: usize = 4;
+
+/// Flags in [`ARRIVAL`].
+const ETHERNET_ADDED: u32 = 1;
+const FROM_SIDE_DEVICE: u32 = 2;
 
 /// Flag in [`CHECK`].
 const UDP: u32 = 1 << 16;
@@ -74,6 +78,11 @@ impl Hook for Tc {
     #[inline(always)]
     fn segment_size(self) -> u32 {
         field!(self.0, gso_size)
+    }
+
+    #[inline(always)]
+    fn is_from_side_device(self) -> bool {
+        self.get::<ARRIVAL>() & FROM_SIDE_DEVICE != 0
     }
 
     #[inline(always)]
@@ -214,18 +223,23 @@ impl Tc {
         self.set::<PSEUDO_HEADER>(0);
         self.set::<PACKET_SUM>(0);
         self.set::<REPLY>(0);
-        self.set::<ETHERNET_ADDED>(0);
+        self.set::<ARRIVAL>(0);
     }
 
     /// Kept in a register, this would make the verifier walk the balancer twice.
     #[inline(always)]
     pub(crate) fn note_added_ethernet(self) {
-        self.set::<ETHERNET_ADDED>(1);
+        self.set::<ARRIVAL>(self.get::<ARRIVAL>() | ETHERNET_ADDED);
+    }
+
+    #[inline(always)]
+    pub(crate) fn note_side_device(self) {
+        self.set::<ARRIVAL>(self.get::<ARRIVAL>() | FROM_SIDE_DEVICE);
     }
 
     #[inline(always)]
     pub(crate) fn has_added_ethernet(self) -> bool {
-        self.get::<ETHERNET_ADDED>() != 0
+        self.get::<ARRIVAL>() & ETHERNET_ADDED != 0
     }
 
     /// Applies the changes noted since [`begin`](Self::begin).

@@ -89,7 +89,7 @@ pub(super) fn handle<F: Family>(
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
     }
 
-    if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) {
+    if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) || ctx.is_from_side_device() {
         return Verdict::nat(chosen);
     }
     if may_be_translated && chosen.slot.was_here() {

@@ -39,8 +39,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let is_ongoing = transport.is_tcp() && !transport.opens;
 
+    let mut former_port = 0;
     if let Some(entry) = F::translation(&flow) {
         if is_over::<F>(entry, &transport) {
+            if transport.opens {
+                former_port = entry.ports(0).source;
+            }
             forget::<F>(&flow, entry);
         } else if is_ongoing && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), entry) {
             return Some(chosen().refuse(Refusal::Closed(Reason::NoFlowReset)));
@@ -52,7 +56,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
     }
 
     let is_lost = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_ongoing;
-    Some(if is_lost { Verdict::unestablished(chosen()) } else { Verdict::nat_open(chosen()) })
+    Some(if is_lost {
+        Verdict::unestablished(chosen())
+    } else {
+        Verdict::nat_open(chosen(), former_port)
+    })
 }
 
 /// Whether a second-chance packet came from the VIP's new owner, which also hosts the flow's backend. The flow cannot

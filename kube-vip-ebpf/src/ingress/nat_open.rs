@@ -15,12 +15,18 @@ use crate::maps::{self, NODES};
 use crate::packet::Packet;
 use crate::{count, log};
 
-stage!(run[nat_open4, nat_open6, tc_nat_open4, tc_nat_open6] = chosen(handle));
+stage!(run[nat_open4, nat_open6, tc_nat_open4, tc_nat_open6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+    handle::<F>(packet, word).unwrap_or(Verdict::done(Action::Drop)).pack()
+}
 
 /// `None` if parsing or a map lookup fails.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Verdict> {
     let ctx = packet.context();
+    let chosen = Chosen::unpack(word);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
@@ -45,7 +51,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return Some(refusal);
     }
 
-    Some(Verdict::nat_port(chosen, 0))
+    Some(Verdict::first_nat_port(word))
 }
 
 /// Only the owner gets the replies, so only it may translate.

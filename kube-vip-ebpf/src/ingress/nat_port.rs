@@ -1,4 +1,8 @@
 //! Allocates the source port of a NAT flow. It is a separate stage because the search needs most of the stack.
+//!
+//! A backend that closed first keeps the port in TIME-WAIT, and accepts only a SYN with a higher sequence number or
+//! timestamp. It answers another with an ACK. The client resets that, which ends TIME-WAIT, and repeats its SYN. So a
+//! client's port keeps its NAT port from one connection to the next, and others get it only when ports are scarce.
 
 use kube_vip_common::nat::{self, PORT_TRIES, PortRange};
 
@@ -16,7 +20,7 @@ stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
-    let Some(port) = handle::<F>(packet, Chosen::unpack(word)) else {
+    let Some(port) = handle::<F>(packet, word) else {
         return Verdict::done(Action::Drop).pack();
     };
 
@@ -45,11 +49,14 @@ fn exhausted(ctx: impl Hook, chosen: Chosen) -> Verdict {
 const TRIES_PER_ROUND: u32 = 4;
 /// Maximum calls of this stage per packet.
 pub(super) const MAX_ROUNDS: u32 = PORT_TRIES / TRIES_PER_ROUND;
+/// From this round on, ports are scarce.
+const SCARCE_ROUND: u32 = MAX_ROUNDS / 2;
 
 /// The allocated port, or 0 if none was free. `None` if parsing or a map lookup fails.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<u16> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u16> {
     let ctx = packet.context();
+    let chosen = Chosen::unpack(word);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let vip = F::destination(ip);
     let ports = transport.ports;
@@ -70,30 +77,34 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (source, range) = source::<F>(vip, ports, chosen)?;
-    let server =
-        Ports { source: backend.port, destination: ports.source, protocol: ports.protocol };
-    Some(reserve_port::<F>(F::bytes(&backend.address), source, server, range, &reply_entry))
+    let first_try = Verdict::former_port_or(word, ports.source);
+    let server = Ports { source: backend.port, destination: first_try, protocol: ports.protocol };
+    let is_scarce = u32::from(Verdict::turn(word)) >= SCARCE_ROUND;
+
+    let address = F::bytes(&backend.address);
+    Some(reserve_port::<F>(ctx, address, source, server, range, &reply_entry, is_scarce))
 }
 
 /// Reserves a port by inserting `reply_entry`; returns 0 if none was free. `ports` holds the server's port
-/// and the client's.
+/// and the first to try.
 ///
-/// The client's port is tried first, since it is random (RFC 6056) and usually free. Only the reply tuple must be
+/// That is normally the client's, since it is random (RFC 6056) and usually free. Only the reply tuple must be
 /// unique, so each server has the full range.
 #[inline(always)]
 fn reserve_port<F: Family>(
+    ctx: impl Hook,
     server: F::Bytes,
     source: F::Bytes,
     mut ports: Ports,
     range: PortRange,
     reply_entry: &F::Nat,
+    is_scarce: bool,
 ) -> u16 {
-    let is_tcp = ports.protocol == protocol::TCP;
     for _ in 0..TRIES_PER_ROUND {
         // Skip frontend ports, where replies would be balanced as client traffic.
         if range.contains(ports.destination) && !maps::is_frontend(F::frontend_key(source, ports)) {
             let reply = F::tuple(server, source, ports);
-            if reclaim::<F>(&reply, is_tcp) && F::nat_insert(&reply, reply_entry) {
+            if reclaim::<F>(ctx, &reply, is_scarce) && F::nat_insert(&reply, reply_entry) {
                 return ports.destination;
             }
         }
@@ -104,11 +115,17 @@ fn reserve_port<F: Family>(
 
 /// Whether the reply tuple is available. Deletes an expired flow that holds it.
 #[inline(never)]
-fn reclaim<F: Family>(reply: &F::Tuple, is_tcp: bool) -> bool {
+fn reclaim<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool {
     let Some(NatState { state, seen }) = F::nat_state(reply) else {
-        return true;
+        // A connection of this host may be older than the reservation of the NAT ports.
+        return !F::has_connection(ctx, reply);
     };
-    if !nat::is_idle(seen, maps::clock(), state, is_tcp) {
+
+    let (_, _, ports) = F::tuple_parts(reply);
+    let now = maps::clock();
+    let is_expired = nat::is_idle(seen, now, state, ports.protocol == protocol::TCP)
+        || (is_scarce && nat::is_finished(seen, now, state));
+    if !is_expired {
         return false;
     }
 

@@ -79,6 +79,8 @@ pub(crate) const FIRST_FRAGMENT: u64 = 1 << 63;
 /// Bit offset of the port or search round, above the packed [`Chosen`].
 const PORT: u32 = 40;
 const TURN: u32 = 40;
+/// Smaller values in the port's place are search rounds.
+const MIN_PORT: u16 = 16;
 
 impl Verdict {
     /// The fast path declined the packet.
@@ -171,10 +173,16 @@ impl Verdict {
         Self::new(MAYBE_NAT | chosen.pack())
     }
 
-    /// The first packet of a NAT flow.
+    /// The first packet of a NAT flow. `former_port` is the source port of the connection that it replaces, or 0.
     #[inline(always)]
-    pub const fn nat_open(chosen: Chosen) -> Self {
-        Self::new(NAT_OPEN | chosen.pack())
+    pub const fn nat_open(chosen: Chosen, former_port: u16) -> Self {
+        Self::new(NAT_OPEN | chosen.pack() | (former_port as u64) << PORT)
+    }
+
+    /// The first search round for a packed [`Self::nat_open`], which keeps its former port.
+    #[inline(always)]
+    pub(super) const fn first_nat_port(word: u64) -> Self {
+        Self::new(NAT_PORT | word & !KIND)
     }
 
     /// A new NAT flow needs a source port; holds the number of failed search rounds.
@@ -234,7 +242,15 @@ impl Verdict {
     /// The search round in a packed `nat_port`.
     #[inline(always)]
     pub(super) const fn turn(word: u64) -> u8 {
-        (word >> TURN & 0xf) as u8
+        let turn = (word >> TURN) as u16;
+        if turn < MIN_PORT { turn as u8 } else { 0 }
+    }
+
+    /// The former port in a packed `nat_port`, or else `default`.
+    #[inline(always)]
+    pub(super) const fn former_port_or(word: u64, default: u16) -> u16 {
+        let port = Self::port(word);
+        if port < MIN_PORT { default } else { port }
     }
 
     /// Whether a packed verdict is an [`Action`] that needs no further stage.

@@ -116,6 +116,7 @@ pub(super) fn handle(
     if !goes_on && !translated && !frontend.is_for(ip.source) {
         return excluded(host, frame);
     }
+    let preferred_port = nat::preferred_port(host, ip, &transport);
     if translatable
         && (translated || goes_on)
         && let Some(end) = nat::known(host, frame, ip, &transport, way)
@@ -139,7 +140,8 @@ pub(super) fn handle(
         }
     } else if translated {
         let visit = visit::before_nat(host, frame, ip, &transport, slot, settling);
-        return visit.unwrap_or_else(|| nat::open(host, frame, ip, &transport, way));
+        return visit
+            .unwrap_or_else(|| nat::open(host, frame, ip, &transport, way, preferred_port));
     } else {
         let tables = slot;
         let slot = if from_agent && slot.node != THIS { local } else { slot };

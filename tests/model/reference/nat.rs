@@ -39,14 +39,7 @@ pub(super) fn known(
 ) -> Option<Action> {
     let key = flow(ip, transport);
     let to = *host.has.translations.get(&key)?;
-    let gone = is_backend_gone(host, &to);
-    let ended =
-        to.state & RESET != 0 || to.state & CLIENT_DONE != 0 && to.state & BACKEND_DONE != 0;
-    let over = match transport.protocol {
-        TCP => transport.opens() && (ended || gone),
-        _ => gone,
-    };
-    if over {
+    if is_over(host, transport, &to) {
         host.has.translations.remove(&to.other(key.protocol));
         host.has.translations.remove(&key);
         return None;
@@ -57,6 +50,24 @@ pub(super) fn known(
         return Some(refuse(host, frame, ip, Refusal::Closed(Reason::NoFlowReset)));
     }
     translate(host, frame, ip, transport, to, Some(way))
+}
+
+fn is_over(host: &Host, transport: &Transport, to: &Translation) -> bool {
+    let gone = is_backend_gone(host, to);
+    let ended =
+        to.state & RESET != 0 || to.state & CLIENT_DONE != 0 && to.state & BACKEND_DONE != 0;
+    match transport.protocol {
+        TCP => transport.opens() && (ended || gone),
+        _ => gone,
+    }
+}
+
+/// The NAT port to try first: that of the connection that a SYN replaces, or else the client's own.
+pub(super) fn preferred_port(host: &Host, ip: &Ip, transport: &Transport) -> u16 {
+    match host.has.translations.get(&flow(ip, transport)) {
+        Some(to) if transport.protocol == TCP && is_over(host, transport, to) => to.source_port,
+        _ => transport.source,
+    }
 }
 
 /// Whether a UDP flow is translated to a backend that is still in service.
@@ -136,6 +147,7 @@ pub(super) fn open(
     ip: &Ip,
     transport: &Transport,
     NatContext { slot, from_agent, .. }: NatContext,
+    preferred_port: u16,
 ) -> Action {
     if host.is_anothers(frame.to) {
         return Action::Dropped(Reason::Flooded);
@@ -159,7 +171,8 @@ pub(super) fn open(
     let Some(backend) = host.is.backends.get(&slot.backend).copied() else {
         return Action::Many(vec![], Verdict::Drop);
     };
-    let Some(port) = port(host, ip, transport, backend.address, backend.port) else {
+    let Some(port) = port(host, ip, transport, preferred_port, backend.address, backend.port)
+    else {
         return Action::Dropped(Reason::NatPortsExhausted);
     };
     let key = flow(ip, transport);
@@ -206,17 +219,18 @@ fn hand_over(
     }
 }
 
-/// Allocates a NAT port: the client's own, or else the first of 64 pseudo-random ports from 1024 up that is neither
+/// Allocates a NAT port: the preferred one, or else the first of 64 pseudo-random ports from 1024 up that is neither
 /// in use nor a frontend's.
 fn port(
     host: &mut Host,
     ip: &Ip,
     transport: &Transport,
+    preferred: u16,
     server: IpAddr,
     server_port: u16,
 ) -> Option<u16> {
     let (vip, protocol) = (ip.destination, transport.protocol);
-    let mut port = transport.source;
+    let mut port = preferred;
     for _ in 0..65 {
         let reply = Tuple {
             source: server,
