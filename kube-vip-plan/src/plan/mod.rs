@@ -79,6 +79,8 @@ pub use self::pace::{Pace, is_entry};
 pub use self::paths::degradation;
 pub use self::peers::{peer_obstacles, targets};
 pub use self::previous::PreviousPlan;
+#[doc(hidden)]
+pub use self::reply_devices::is_side_device;
 pub use self::routes::{
     Routing, Withheld, aggregates_for, has_lost_all_peers, is_server_up, routes_for, withheld,
 };

@@ -2,6 +2,9 @@
 //!
 //! They are chosen by what they are, not by the current routes, so that no reply escapes while a route or a policy
 //! rule changes.
+//!
+//! On a plain host they are also **side devices**: clients behind them reach the VIPs that this host holds, as they
+//! would reach a proxy's socket.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +31,9 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     // Without eBPF, conntrack translates replies on every device.
     let needs_routable = rules.by_kind && view.forwards.is_none() && uplinks::is_balancing(view);
 
+    let has_side_devices =
+        needs_routable && view.is_plain_host() && view.config.xdp_mode != XdpMode::None;
+
     let mut devices = Vec::new();
     let mut routable = Vec::new();
     for (name, link) in &view.links {
@@ -39,7 +45,9 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
         let is_overlay = OVERLAYS.contains(&link.kind.as_str());
         if rules.name(name) || (rules.by_kind && is_overlay) {
             devices.push((name, link));
-        } else if needs_routable && is_routable(view, name, link) {
+        } else if (needs_routable && is_routable(view, name, link))
+            || (has_side_devices && leads_to_containers(view, name, link))
+        {
             routable.push((name, link));
         }
     }
@@ -48,7 +56,22 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     routable.truncate(MAX_ROUTABLE);
     devices.extend(routable);
 
-    devices.into_iter().map(|(name, link)| (name.clone(), reply_device(link))).collect()
+    devices.sort_by_key(|(_, link)| link.index);
+    let mut planned = BTreeMap::new();
+    for (name, link) in devices {
+        let mut device = reply_device(link);
+        if has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link) {
+            device.xdp = XdpMode::Tc;
+        }
+        planned.insert(name.clone(), device);
+    }
+    planned
+}
+
+/// Whether a reply device gets the balancer too, provided that the uplinks use TC.
+#[doc(hidden)]
+pub fn is_side_device(reply_device: &Uplink) -> bool {
+    reply_device.xdp == XdpMode::Tc
 }
 
 fn reply_device(link: &Link) -> Uplink {
@@ -65,6 +88,10 @@ fn is_routable(view: &View, name: &str, link: &Link) -> bool {
     }
 
     !is_port(view, link) && !is_above_uplink(view, link) && !is_pod_bridge(view, link)
+}
+
+fn leads_to_containers(view: &View, name: &str, link: &Link) -> bool {
+    link.up && !is_port(view, link) && (leads_to_pod(name, link) || is_pod_bridge(view, link))
 }
 
 /// Whether the link is a port of another device, such as a bond or a bridge.

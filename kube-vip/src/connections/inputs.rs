@@ -31,6 +31,7 @@ pub(crate) struct Inputs {
     /// The hosts exchange reports.
     pub(super) has_peers: bool,
     pub(super) is_drained: bool,
+    is_plain_host: bool,
 }
 
 /// A backend that gets new connections.
@@ -71,6 +72,7 @@ impl Inputs {
             delivery: DeliveryPolicy::of(view),
             has_peers,
             is_drained: view.drained,
+            is_plain_host: view.is_plain_host(),
         }
     }
 
@@ -187,13 +189,23 @@ impl Inputs {
         vip.and_then(|vip| vip.owner.as_deref()).unwrap_or(self.host())
     }
 
-    /// Without reports, a non-owner cannot keep the owner from sending it connections.
+    /// Without reports, a non-owner cannot keep the owner from sending it connections, but may pass them on.
     pub(super) fn may_exclude(&self, port: Port) -> bool {
         let vip = self.vips.get(&port.address().ip());
         let is_entry = vip.is_some_and(|vip| vip.grant.is_some() || vip.host_address);
         self.config.outlier_detection
-            && (self.has_peers || is_entry)
+            && (self.has_peers || is_entry || self.can_pass_on(port))
             && self.frontends.get(&port.key()).is_some_and(|frontend| frontend.delegated.is_none())
+    }
+
+    /// Whether this host can give the owner's new connections to another backend. Only the owner could use NAT.
+    fn can_pass_on(&self, port: Port) -> bool {
+        if !self.is_plain_host || port.is_udp() {
+            return false;
+        }
+        self.backends(port)
+            .values()
+            .all(|backend| matches!(backend.route, Route::Local | Route::Peer))
     }
 
     /// Whether NAT backends see the VIP as their client, and a socket of this host can use it too.

@@ -7,6 +7,7 @@ pub(crate) mod command;
 pub(crate) mod cpu_time;
 pub(crate) mod descriptors;
 pub(crate) mod frames;
+pub(crate) mod local_ports;
 pub(crate) mod locked_memory;
 pub(crate) mod memory;
 pub(crate) mod netfilter;

@@ -301,6 +301,8 @@ fn leftovers_on_a_former_uplink_are_removed() -> Result<()> {
     let before = node.snapshot()?;
     let mut config = lab::Config::of(&lab, node, &web(&lab));
     config.interface = "eth0,eth1";
+    // Otherwise eth1 would keep the balancer, as a side device.
+    config.extra = "replyDevices: []\n".into();
     let mut agent = lab::Agent::start(node, &config)?;
     agent.wait_until("both", |status| status["uplinks"][1]["xdp"] == "tc")?;
     // Remove and add eth1 at runtime.
@@ -333,7 +335,6 @@ fn overlay(name: &'static str, adapt: fn(&mut lab::Config)) -> Result<()> {
     Cluster::start_as(lab, &balancers, setup(adapt))?.explain(|cluster| {
         let device = cluster.agents.on("n2").status()?["reply_devices"][0].clone();
         ensure!(device["name"] == name && device["egress"] == "tcx", "{device}");
-        ensure!(!cluster.host("n2").has_balancer(name)?);
         let client = cluster.host("c1").clone();
         let [v4, v6] = client.overlay_addresses();
         for (vip, source) in VIPS.into_iter().zip([v4, v6]) {

@@ -647,6 +647,8 @@ fn reply_devices_are_the_possible_routes_to_clients() {
                 _ => {}
             }
         }
+        // A plain host also serves its containers.
+        view.set_expects_services(true);
         plan(&view).dataplane.reply_devices.into_keys().collect::<Vec<_>>()
     };
     assert_eq!(devices(""), ["eth1", "flannel.1", "vmbr1"]);
@@ -654,6 +656,40 @@ fn reply_devices_are_the_possible_routes_to_clients() {
     assert_eq!(devices("replyDevices: [cni*, eth0]"), ["cni0"]);
     assert_eq!(devices("replyDevices: auto,cni0"), ["cni0", "eth1", "flannel.1", "vmbr1"]);
     assert_eq!(devices("uplinks: [flannel.1, eth1]"), ["vmbr1"]);
+}
+
+#[test]
+fn only_a_plain_host_has_side_devices() {
+    let links =
+        [("eth1", 3, ""), ("docker0", 4, "bridge"), ("veth1", 5, "veth"), ("veth2", 6, "veth")];
+    let side_devices = |more: &str, is_node: bool| {
+        let mut view = host_with(&links, more);
+        view.links.get_mut("veth1").expect("a link").controller = Some(4);
+        view.set_expects_services(is_node);
+
+        let mut devices = plan(&view).dataplane.reply_devices;
+        devices.retain(|_, device| is_side_device(device));
+        Vec::from_iter(devices.into_keys())
+    };
+
+    assert_eq!(side_devices("", false), ["docker0", "eth1", "veth2"]);
+    assert_eq!(side_devices("replyDevices: [eth1]", false), [""; 0]);
+    assert_eq!(side_devices("", true), [""; 0]);
+}
+
+#[test]
+fn only_vrrp_hosts_without_a_list_get_the_common_seed() {
+    let seed_of = |own: u8, hosts: &[u8], more: &str| {
+        let mut view = view(own, hosts, &[], false);
+        let text = file(own, hosts, &[], false) + more;
+        view.config = Arc::new(Config::parse(&text, "test", "test").expect("valid"));
+        plan(&view).dataplane.digest
+    };
+    let vrrp = "vrrp: {id: 51}";
+
+    assert_eq!(seed_of(1, &[1], vrrp), seed_of(2, &[2], vrrp));
+    assert_eq!(seed_of(1, &[1], ""), seed(b"n1\x0010.0.0.1\0"));
+    assert_eq!(seed_of(1, &[1, 2], vrrp), seed(b"n1\x0010.0.0.1\0n2\x0010.0.0.2\0"));
 }
 
 #[test]

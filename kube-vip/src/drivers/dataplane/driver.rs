@@ -35,7 +35,9 @@ use super::nftables::delivery::DeliveryTables;
 use super::nftables::driver::NftDataPlane;
 use super::nftables::resets::ResetRules;
 use super::nftables::{self, FenceHook, LocalClientRules};
+use super::sysctl::reserved_ports::PortReservation;
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
+use crate::linux::run_dir;
 use crate::plan::delivery::DeliveryPolicy;
 use crate::plan::{DataPlane, OpenFlows};
 use crate::view::Link;
@@ -61,6 +63,8 @@ pub struct Driver {
     /// `None` until the host's firewall needs them.
     resets: Option<ResetRules>,
     rules_refreshed: Option<Instant>,
+    /// `None` except on a plain host.
+    nat_ports: Option<PortReservation>,
 }
 
 /// The load balancer implementation in use.
@@ -100,6 +104,7 @@ impl Driver {
             own_clients: LocalClientRules::of(""),
             resets: None,
             rules_refreshed: None,
+            nat_ports: None,
         }
     }
 
@@ -360,6 +365,11 @@ impl Driver {
 
     /// Takes effect with the next [`apply`](Self::apply).
     pub(crate) fn prepare_update(&mut self, flows: OpenFlows, view: &View, has_peers: bool) {
+        let is_plain_host = view.is_plain_host();
+        if is_plain_host && self.nat_ports.is_none() {
+            self.nat_ports = Some(PortReservation::new(&run_dir(), &view.config.instance));
+        }
+
         if let Some(kernel) = &mut self.kernel {
             kernel.map_sync.set_open_flows(flows, view);
             kernel.map_sync.set_delivery_policy(&view.config.instance, DeliveryPolicy::of(view));
@@ -368,6 +378,7 @@ impl Driver {
                 redirects_pods: view.redirects_pods(),
                 outlier_detection: view.config.outlier_detection,
                 has_peers,
+                is_plain_host,
             });
 
             if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
@@ -394,12 +405,18 @@ impl Driver {
         for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
             self.fence.give_up(vip, *index)?;
         }
+        if let Some(reservation) = &mut self.nat_ports
+            && desired.frontends.values().any(|frontend| frontend.from_node)
+        {
+            reservation.ensure(desired.nat_ports);
+        }
         let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
         let changes = kernel.map_sync.apply(&mut kernel.object.maps, desired, closed)?;
         let context = AttachContext {
             object: &mut kernel.object,
             pins: kernel.pins.as_ref(),
             tag: kernel.tag,
+            has_frontends: kernel.map_sync.has_frontends(),
         };
         self.interfaces.apply(context, desired)?;
         kernel.map_sync.finish_adoption(&kernel.object.maps, desired)?;
@@ -578,6 +595,9 @@ impl Driver {
             && let Err(error) = pins.remove()
         {
             warn!(%error, "failed to remove the bpffs pins");
+        }
+        if let Some(reservation) = &self.nat_ports {
+            reservation.release();
         }
         qdiscs
     }

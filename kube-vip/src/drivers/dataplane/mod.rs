@@ -14,6 +14,7 @@ pub(crate) use ebpf::pins::can_pin;
 pub(crate) use nftables::delivery::{DeliveryTables, label_of};
 pub(crate) use nftables::{remove_leftovers as remove_rules, remove_tunnel_fence, trace_table};
 pub(crate) use sysctl::parameters::Sysctls;
+pub(crate) use sysctl::reserved_ports::PortReservation;
 
 pub use driver::{Balancer, Driver, DriverError};
 pub use ebpf::affinity::{Session, Sessions};

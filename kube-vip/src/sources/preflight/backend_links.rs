@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::Arc;
 
-use super::ports::free_range;
+use super::ports::auto_range;
 use super::primary_name;
 use crate::config::{Config, Forwarding, NatSource};
 use crate::view::{Link, Mac};
@@ -43,7 +43,7 @@ pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
         (config.load_balancers[*index].nat_source, needs_ports) = (NatSource::Node, true);
     }
     if needs_ports && config.nat_ports.is_none() {
-        config.nat_ports = free_range();
+        config.nat_ports = Some(auto_range());
         Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
     }
     !distant.is_empty()

@@ -2,47 +2,43 @@
 
 use kube_vip_common::nat::PortRange;
 
-use crate::config::{Config, ConfigError, LoadBalancer, NatSource, Problem};
+use crate::config::{Config, ConfigError, Problem};
+use crate::linux::local_ports::{Ports, ephemeral_ports, reserved_ports};
 
-const LOCAL: &str = "/proc/sys/net/ipv4/ip_local_port_range";
-const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+const MIN_AUTO_PORTS: u32 = 2000;
 
-const MIN_AUTO_PORTS: u16 = 2000;
+/// RFC 6335 §6. They are a quarter of all ports.
+const DYNAMIC_PORTS: PortRange = PortRange { first: 49152, last: u16::MAX };
 
 /// Checks that the kernel will not use `natPorts` as ephemeral ports. The sysctls are per network namespace and also
 /// apply to IPv6 (Linux Documentation/networking/ip-sysctl.rst).
 pub fn check_host_ports(config: &Config) -> Result<(), ConfigError> {
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    check(config, &read(LOCAL), &read(RESERVED))
+    check(config, ephemeral_ports(), &reserved_ports().unwrap_or_default())
 }
 
-/// The widest range that the kernel does not use for connections. Listeners in it are not disturbed.
-pub(super) fn free_range() -> Option<PortRange> {
-    let local = range(&std::fs::read_to_string(LOCAL).ok()?, char::is_whitespace)?;
-    let below = PortRange { first: 1024, last: local.first.saturating_sub(1) };
-    let above = PortRange { first: local.last.saturating_add(1), last: u16::MAX };
-    let width = |it: &PortRange| it.last.saturating_sub(it.first);
-    [below, above].into_iter().filter(|it| width(it) >= MIN_AUTO_PORTS).max_by_key(width)
+/// The ports for `natPorts: auto`. Listeners on them are not disturbed.
+pub(super) fn auto_range() -> PortRange {
+    ephemeral_ports().map_or(DYNAMIC_PORTS, choose_range)
 }
 
-fn check(config: &Config, local: &str, reserved: &str) -> Result<(), ConfigError> {
+/// The widest range that the kernel does not use for connections, or else one that the data plane will reserve.
+fn choose_range(ephemeral: PortRange) -> PortRange {
+    let below = PortRange { first: 1024, last: ephemeral.first.saturating_sub(1) };
+    let above = PortRange { first: ephemeral.last.saturating_add(1), last: u16::MAX };
+
+    let widest = if below.len() > above.len() { below } else { above };
+    if widest.len() > MIN_AUTO_PORTS { widest } else { DYNAMIC_PORTS }
+}
+
+fn check(config: &Config, local: Option<PortRange>, reserved: &Ports) -> Result<(), ConfigError> {
     let problem = |message| {
         let path = "natPorts".to_owned();
         Err(ConfigError::new("", vec![Problem { origin: None, line: None, path, message }]))
     };
     if config.features.host.has_auto_nat_ports {
-        // The TCP proxy stands in where it listens anyway.
-        let needs_ports = |it: &LoadBalancer| {
-            it.nat_source == NatSource::Node && config.options_of(&it.name).listen.is_empty()
-        };
-        if config.nat_ports.is_some() || !config.load_balancers.iter().any(needs_ports) {
-            return Ok(());
-        }
-        return problem(
-            "net.ipv4.ip_local_port_range leaves too few ports for NAT; set `natPorts: 50000-65000`, and the same \
-             range in net.ipv4.ip_local_reserved_ports".to_owned(),
-        );
+        return Ok(());
     }
+
     // A routed node uses default NAT ports, so a wide ephemeral range must not prevent it from starting.
     let Some(wanted) = config.nat_ports.filter(|_| config.routing.is_none()) else { return Ok(()) };
     let balanced = config.load_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
@@ -54,10 +50,9 @@ fn check(config: &Config, local: &str, reserved: &str) -> Result<(), ConfigError
              range that excludes it"
         ));
     }
-    let Some(local) = range(local, char::is_whitespace) else { return Ok(()) };
-    let reserved: Vec<PortRange> = reserved.trim().split(',').filter_map(one_or_range).collect();
+    let Some(local) = local else { return Ok(()) };
     let in_use = (wanted.first.max(local.first)..=wanted.last.min(local.last))
-        .find(|port| !reserved.iter().any(|range| range.contains(*port)));
+        .find(|port| !reserved.contains(*port));
     match in_use {
         None => Ok(()),
         Some(port) => problem(format!(
@@ -67,16 +62,6 @@ fn check(config: &Config, local: &str, reserved: &str) -> Result<(), ConfigError
             wanted.first, wanted.last, local.first, local.last, wanted.first, wanted.last
         )),
     }
-}
-
-fn range(text: &str, between: impl Fn(char) -> bool) -> Option<PortRange> {
-    let mut numbers = text.split(between).filter(|word| !word.is_empty()).map(str::parse);
-    Some(PortRange { first: numbers.next()?.ok()?, last: numbers.next()?.ok()? })
-}
-
-fn one_or_range(text: &str) -> Option<PortRange> {
-    let one = |port| PortRange { first: port, last: port };
-    text.trim().parse().ok().map(one).or_else(|| range(text.trim(), |c| c == '-'))
 }
 
 #[cfg(test)]
@@ -89,7 +74,7 @@ mod tests {
              natPorts: {ports}\nloadBalancers: [{{port: 20080, backends: [{{address: 10.0.0.9}}]}}]\n"
         );
         let config = Config::parse(&text, "f", "a").map_err(|error| error.to_string())?;
-        check(&config, "32768\t60999\n", reserved)
+        check(&config, Some(PortRange { first: 32768, last: 60999 }), &Ports::parse(reserved))
             .map_err(|error| error.problems().first().map(ToString::to_string).unwrap_or_default())
     }
 
@@ -112,6 +97,19 @@ mod tests {
         ] {
             let message = verdict(ports, reserved).expect_err("refused");
             assert!(message.contains(port) && message.contains("sysctl"), "{message}");
+        }
+    }
+
+    #[test]
+    fn auto_avoids_the_ephemeral_range_where_it_can() {
+        for (ephemeral, expected) in [
+            ((32768, 60999), (1024, 32767)),
+            ((1024, 60999), (61000, 65535)),
+            ((1024, 65535), (49152, 65535)),
+            ((2000, 65000), (49152, 65535)),
+        ] {
+            let chosen = choose_range(PortRange { first: ephemeral.0, last: ephemeral.1 });
+            assert_eq!((chosen.first, chosen.last), expected);
         }
     }
 

@@ -102,6 +102,7 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
         Err(error) => cleaned.failed.push(format!("nftables rules for delivery: {error}")),
     }
     cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
+    cleaned.removed.extend(dataplane::PortReservation::new(run_dir, instance).release());
     let left =
         status::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
     let saved = state_file::remove_all(run_dir, instance).into_iter();

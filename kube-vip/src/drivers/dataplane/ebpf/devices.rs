@@ -6,13 +6,13 @@ use std::hash::Hash;
 use aya::Pod;
 use aya::maps::{self, MapData};
 use kube_vip_common::address::{Address, MacAddress};
-use kube_vip_common::device::{Device, HAS_UPPER_UPLINK, Mirror, NO_ETHERNET};
+use kube_vip_common::device::{Device, HAS_UPPER_UPLINK, Mirror, NO_ETHERNET, SIDE_DEVICE};
 use kube_vip_common::node::Uplink;
 
 use super::maps::Maps;
 use super::sync::SyncError;
 use crate::config::XdpMode;
-use crate::plan::DataPlane;
+use crate::plan::{DataPlane, is_side_device};
 
 /// The size of `UPLINKS`.
 const MAX_UPLINKS: usize = 64;
@@ -57,6 +57,9 @@ impl Devices {
             for (_, flag) in flags.into_iter().filter(|(is_set, _)| *is_set) {
                 all.devices.entry(link.index).or_default().flags |= flag;
             }
+        }
+        for device in desired.reply_devices.values().filter(|device| is_side_device(device)) {
+            all.devices.entry(device.index).or_default().flags |= SIDE_DEVICE;
         }
         all
     }

@@ -15,7 +15,7 @@ use super::sync::SyncError;
 use super::xdp_chain;
 use crate::config::XdpMode;
 use crate::linux::offloads;
-use crate::plan::{DataPlane, NOT_BALANCING, Uplink, shares_tc_with};
+use crate::plan::{DataPlane, NOT_BALANCING, Uplink, is_side_device, shares_tc_with};
 
 /// The delay before a failed attach is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,6 +34,8 @@ pub(crate) struct Interfaces {
     /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
     /// not follow a reason that comes and goes.
     fallback: Option<(String, String)>,
+    /// Side devices get the balancer.
+    serves_side_devices: bool,
     /// The last contents written to the interface maps.
     devices: Option<Devices>,
     /// A previous agent's programs have been removed from unused interfaces.
@@ -48,6 +50,7 @@ pub(crate) struct AttachContext<'a> {
     pub(crate) pins: Option<&'a Pins>,
     /// Distinguishes this instance's filters from another's.
     pub(crate) tag: u32,
+    pub(crate) has_frontends: bool,
 }
 
 impl Interfaces {
@@ -76,6 +79,7 @@ impl Interfaces {
             self.devices = Some(devices);
         }
         self.update_fallback(desired);
+        self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
         self.bridge_ports.attach(&mut context, &ports, !self.is_trusted);
         // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
         let local = desired.nodes.values().find(|node| node.local);
@@ -90,6 +94,7 @@ impl Interfaces {
             self.fallback =
                 at_tc.find_map(|(name, at)| Some((name.clone(), at.hook_reason.clone()?)));
             if self.fallback.is_some() {
+                self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
                 for (name, (uplink, role)) in &wanted {
                     self.attach(&mut context, name, uplink, *role);
                 }
@@ -99,13 +104,25 @@ impl Interfaces {
             xdp_chain::unpin_program(pins.maps());
         }
         for (name, attachment) in &mut self.attachments {
-            let forwards = attachment.ingress != Ingress::None && !desired.frontends.is_empty();
+            let is_balancing =
+                attachment.role == Role::Uplink && attachment.ingress != Ingress::None;
+            let forwards = is_balancing && !desired.frontends.is_empty();
             if forwards && self.without_lro.insert(attachment.uplink.index) {
                 attachment.disable_lro(name);
             }
         }
         self.is_trusted = true;
         Ok(())
+    }
+
+    /// XDP could not send a NAT reply to a side device: bridges and most drivers drop such frames.
+    fn uses_only_tc(&self, desired: &DataPlane) -> bool {
+        desired.uplinks.iter().all(|(name, uplink)| {
+            let planned = self.with_fallback(name, uplink);
+            let attached = self.attachments.get(name);
+            let is_native = attached.is_some_and(|at| at.ingress == Ingress::Native);
+            planned.xdp == XdpMode::Tc && !(planned.keeps_native && is_native)
+        })
     }
 
     /// Makes the next [`apply`](Self::apply) reattach programs that another process has detached.
@@ -155,7 +172,12 @@ impl Interfaces {
                     wanted.values().filter(|(_, role)| only.is_none_or(|only| only == *role));
                 some.map(|(uplink, _)| uplink.index).collect()
             };
-            let arriving = &of(Some(Role::Uplink)) | ports;
+            let mut arriving = &of(Some(Role::Uplink)) | ports;
+            for (device, role) in wanted.values() {
+                if *role == Role::Replies && is_side_device(device) {
+                    arriving.insert(device.index);
+                }
+            }
             pins.keep_links(&arriving, &of(None));
             remove_filters(pins, context.tag, &arriving, &of(None));
             self.swept = true;
@@ -163,7 +185,18 @@ impl Interfaces {
     }
 
     fn attach(&mut self, context: &mut AttachContext<'_>, name: &str, uplink: &Uplink, role: Role) {
-        let uplink = self.with_fallback(name, uplink);
+        let mut uplink = self.with_fallback(name, uplink);
+        if role == Role::Replies && is_side_device(&uplink) && !self.serves_side_devices {
+            uplink.xdp = XdpMode::None;
+            if context.has_frontends && !self.attachments.contains_key(name) {
+                info!(
+                    interface = name,
+                    "with XDP, clients on this interface do not reach the VIPs' balanced ports; \
+                     if it has any, set xdpMode: tc"
+                );
+            }
+        }
+
         let old = self.attachments.remove(name);
         let state = |at: &Attachment| (at.ingress, at.egress, at.reason.clone());
         let before = old.as_ref().map(state);
@@ -191,7 +224,7 @@ impl Interfaces {
             None => Attachment::new(context.object, &target, uplink, role),
         };
         let hooks = match attachment.ingress {
-            _ if role == Role::Replies => "replies only",
+            Ingress::None if role == Role::Replies => "replies only",
             Ingress::Native => "native XDP",
             Ingress::Generic => "generic XDP",
             Ingress::Tc => "TC ingress",

@@ -4,3 +4,4 @@ pub(super) mod arp_announce;
 pub(super) mod arp_ignore;
 pub(super) mod forwarding;
 pub(super) mod parameters;
+pub(super) mod reserved_ports;

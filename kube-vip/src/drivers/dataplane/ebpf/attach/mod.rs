@@ -24,7 +24,7 @@ use super::pins::{Pins, entries};
 use super::sys::update_link;
 use crate::config::XdpMode;
 use crate::linux::offloads;
-use crate::plan::Uplink;
+use crate::plan::{Uplink, is_side_device};
 
 /// The time that a link gets to renegotiate after its driver has reset it.
 const RESET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ pub enum Egress {
 pub enum Role {
     /// Receives client traffic, and gets both the balancer and the egress program.
     Uplink,
-    /// Only sends replies, and gets only the egress program.
+    /// Sends replies, and gets the egress program. A side device gets the balancer too.
     Replies,
 }
 
@@ -162,6 +162,13 @@ impl Attachment {
                 );
                 self.reset = Some(Instant::now());
             }
+        } else {
+            let result = if is_side_device(&self.uplink) {
+                self.use_tc(object, target)
+            } else {
+                self.detach_tc(target)
+            };
+            self.hook_reason = result.err().map(|error| format!("{error:#}"));
         }
         self.restore_order(object, target);
     }
@@ -303,7 +310,7 @@ impl Attachment {
     pub fn is_whole(&self) -> bool {
         let ingress = self.ingress != Ingress::None
             || self.uplink.xdp == XdpMode::None
-            || self.role == Role::Replies;
+            || (self.role == Role::Replies && !is_side_device(&self.uplink));
         ingress && self.egress != Egress::None
     }
 

@@ -8,7 +8,7 @@ use std::thread::{self, ScopedJoinHandle, available_parallelism};
 
 use kube_vip_common::frontend::{
     AWAITS_BACKEND, Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HAS_SPARE_BACKEND,
-    HOST_ADDRESS, PROXY_CAN_SERVE, PROXY_SERVES_PODS, Protocol, RESTRICTED, SILENT,
+    HOST_ADDRESS, PROXY_CAN_SERVE, PROXY_SERVES_PODS, Protocol, RESTRICTED, RETIRED, SILENT,
     THROUGH_NETFILTER,
 };
 use kube_vip_common::pool::PooledTable;
@@ -530,6 +530,7 @@ impl MapSync {
             | flag_if(PROXY_SERVES_PODS, leaves_pods)
             | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
+            | flag_if(RETIRED, self.retired_ports.contains(port))
             | flag_if(SILENT, frontend.silent);
 
         Frontend {

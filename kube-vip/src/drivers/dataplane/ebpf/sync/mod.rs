@@ -24,6 +24,7 @@ mod nodes;
 mod recovery;
 mod removed_ports;
 mod replaced;
+mod retired_ports;
 mod snapshot;
 mod source_ranges;
 mod udp_flows;
@@ -42,8 +43,8 @@ use kube_vip_common::frontend::{Frontend, Protocol};
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, THIS_NODE};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, ALL_CLIENTS, EXCLUDES_BACKENDS, HAS_UNATTENDED_PEER, LACKS_ROUTES,
-    LIMITS_ERRORS, LOG, PARTITIONED, REDIRECT_WITHOUT_AGENT, REPLICATES, ROUTED_VIPS,
+    ADDRESSES_EXPIRE, ALL_CLIENTS, EXCLUDES_BACKENDS, HAS_SIDE_DEVICES, HAS_UNATTENDED_PEER,
+    LACKS_ROUTES, LIMITS_ERRORS, LOG, PARTITIONED, REDIRECT_WITHOUT_AGENT, REPLICATES, ROUTED_VIPS,
     ROUTES_EXPIRE, SKIP_UDP_SOCKETS, Settings, TRANSLATES, USES_NETFILTER,
 };
 use kube_vip_common::table::TableSize;
@@ -64,6 +65,7 @@ pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
 use self::inherited_hops::InheritedHops;
 use self::removed_ports::RemovedPorts;
 use self::replaced::Replaced;
+use self::retired_ports::RetiredPorts;
 use self::unrouted::Unrouted;
 use super::counters::TrafficReader;
 use super::frontend_cache::FrontendCache;
@@ -165,6 +167,7 @@ pub struct MapSync {
     drains: Drains,
     replaced: Replaced,
     removed_ports: RemovedPorts,
+    retired_ports: RetiredPorts,
     options: Options,
     affinities: Affinities,
     table_pins: TablePins,
@@ -183,8 +186,9 @@ pub(crate) struct Options {
     /// See [`View::redirects_pods`].
     pub(crate) redirects_pods: bool,
     pub(crate) outlier_detection: bool,
-    /// Without reports to its peers, only an owner can exclude a backend.
+    /// Without reports to its peers, a node can exclude a backend only as an owner.
     pub(crate) has_peers: bool,
+    pub(crate) is_plain_host: bool,
 }
 
 /// The number of entries that a reconciliation changed.
@@ -268,6 +272,7 @@ impl MapSync {
             drains: Drains::default(),
             replaced: Replaced::default(),
             removed_ports: RemovedPorts::default(),
+            retired_ports: RetiredPorts::default(),
             options: Options::default(),
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
@@ -297,6 +302,10 @@ impl MapSync {
     /// Pins tables from now on.
     pub(crate) fn pin_tables(&mut self, pins: TablePins) {
         self.table_pins = pins;
+    }
+
+    pub(crate) fn has_frontends(&self) -> bool {
+        !self.ports.is_empty()
     }
 
     /// A frontend's index into `FRONTEND_STATS`.
@@ -337,6 +346,16 @@ impl MapSync {
         let extended = self.removed_ports.add_to(desired, Instant::now());
         let desired = extended.as_ref().unwrap_or(desired);
 
+        if self.options.is_plain_host {
+            self.retired_ports.follow(desired, Instant::now());
+        }
+        // The last update may have failed for lack of room.
+        if is_crowded && !self.is_synced {
+            self.retired_ports.clear();
+        }
+        let extended = self.retired_ports.add_to(desired);
+        let desired = extended.as_ref().unwrap_or(desired);
+
         let addresses = self.changed_vips(desired);
         let was_synced = std::mem::replace(&mut self.is_synced, false);
         if !was_synced {
@@ -371,6 +390,7 @@ impl MapSync {
         let deadlines = [
             self.replaced.next_deadline(),
             self.removed_ports.next_deadline(),
+            self.retired_ports.next_deadline(),
             self.inherited_hops.next_deadline(),
             self.unrouted.deadline,
         ];
@@ -512,7 +532,8 @@ impl MapSync {
         let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
         // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
         let translates = owns_vip || desired.replicates;
-        let can_exclude = self.options.has_peers || owns_vip;
+        let can_exclude = self.options.has_peers || self.options.is_plain_host || owns_vip;
+        let has_side_devices = desired.reply_devices.values().any(plan::is_side_device);
 
         LIMITS_ERRORS
             | self.affinities.flag()
@@ -528,6 +549,7 @@ impl MapSync {
             | flag_if(ROUTES_EXPIRE, desired.routes_expire)
             | flag_if(USES_NETFILTER, self.deliveries.is_possible())
             | flag_if(LACKS_ROUTES, !self.unrouted.networks.is_empty())
+            | flag_if(HAS_SIDE_DEVICES, has_side_devices)
             | flag_if(PARTITIONED, desired.cut_off)
             | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude)
     }

@@ -1,0 +1,96 @@
+//! Reserves the NAT ports. A connection of this host that took one would lose its replies to a client.
+
+use std::path::Path;
+use std::{fs, io};
+
+use kube_vip_common::nat::PortRange;
+use tracing::{info, warn};
+
+use crate::linux::StateFile;
+use crate::linux::local_ports::{Ports, ephemeral_ports, reserved_ports, set_reserved_ports};
+
+const SYSCTL: &str = "net.ipv4.ip_local_reserved_ports";
+
+/// The ports that an instance has added to the sysctl. They stay reserved for as long as its data plane runs.
+pub(crate) struct PortReservation {
+    file: StateFile,
+    has_failed: bool,
+}
+
+impl PortReservation {
+    pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
+        Self { file: StateFile::new(run_dir, instance, "reserved-ports", ""), has_failed: false }
+    }
+
+    /// Reserves those of `nat_ports` that the kernel could give to a connection.
+    pub(crate) fn ensure(&mut self, nat_ports: PortRange) {
+        let result = self.reserve(nat_ports);
+        if let Err(error) = &result
+            && !self.has_failed
+        {
+            let PortRange { first, last } = nat_ports;
+            warn!(
+                %error,
+                "failed to reserve the NAT ports, so this host's own connections to backends may \
+                 fail; add {first}-{last} to {SYSCTL}"
+            );
+        }
+        self.has_failed = result.is_err();
+    }
+
+    fn reserve(&self, nat_ports: PortRange) -> io::Result<()> {
+        let Some(ephemeral) = ephemeral_ports() else { return Ok(()) };
+        let shared = PortRange {
+            first: nat_ports.first.max(ephemeral.first),
+            last: nat_ports.last.min(ephemeral.last),
+        };
+        if shared.is_empty() {
+            return Ok(());
+        }
+        let reserved = reserved_ports()?;
+        if reserved.covers(shared) {
+            return Ok(());
+        }
+
+        // Save first, so that the ports can be released after a crash.
+        let earlier = self.added();
+        let added = Ports::matching(|port| {
+            earlier.contains(port) || (shared.contains(port) && !reserved.contains(port))
+        });
+        if added != earlier
+            && let Err(error) = self.file.write(&added.to_string())
+        {
+            warn!(%error, "failed to save the reserved NAT ports; they will not be released");
+        }
+
+        set_reserved_ports(&Ports::matching(|port| {
+            reserved.contains(port) || shared.contains(port)
+        }))?;
+        info!(sysctl = SYSCTL, ports = %added, "reserved ports for NAT");
+        Ok(())
+    }
+
+    /// Returns a message if there was anything to release.
+    pub(crate) fn release(&self) -> Option<String> {
+        let added = self.added();
+        if added.is_empty() {
+            return None;
+        }
+
+        let result = reserved_ports().and_then(|reserved| {
+            let remaining =
+                Ports::matching(|port| reserved.contains(port) && !added.contains(port));
+            set_reserved_ports(&remaining)
+        });
+        if let Err(error) = result.and(fs::remove_file(self.file.path())) {
+            warn!(sysctl = SYSCTL, ports = %added, %error, "failed to release the NAT ports");
+            return None;
+        }
+        Some(format!("{added} from {SYSCTL}"))
+    }
+
+    fn added(&self) -> Ports {
+        let (text, _age): (String, _) = self.file.read().unwrap_or_default();
+        Ports::parse(&text)
+    }
+}
