@@ -12,6 +12,7 @@ pub(crate) mod nftables;
 mod other_flows;
 pub(crate) mod paths;
 pub(crate) mod persistence;
+mod plain_hosts;
 pub(crate) mod readiness;
 pub(crate) mod replication;
 pub(crate) mod tunnel;
