@@ -2,11 +2,12 @@
 //!
 //! In Kubernetes, one seeded sequence of operations runs on our agents and on plain kube-proxy, and
 //! the test fails wherever our clients fare worse: [`plan`] draws the sequence, [`run`] turns it
-//! into a [`record`], and [`verdict`] judges that. Plain hosts have no reference, so [`quorum`]
-//! checks invariants under random faults.
+//! into a [`record`], and [`verdict`] judges that. [`hosts`] does the same with keepalived and
+//! HAProxy. A quorum has no reference, so [`quorum`] checks invariants under random faults.
 
 mod comparison;
 mod control_plane;
+mod hosts;
 mod ipvs;
 mod kube_proxy;
 mod names;

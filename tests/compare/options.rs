@@ -47,7 +47,7 @@ impl Options {
     }
 }
 
-fn variable<T: FromStr<Err: Display>>(name: &str) -> Result<Option<T>> {
+pub(crate) fn variable<T: FromStr<Err: Display>>(name: &str) -> Result<Option<T>> {
     let text = std::env::var(name).unwrap_or_default();
     if text.is_empty() {
         return Ok(None);

@@ -138,6 +138,7 @@ pub use kubelet::container;
 pub use kubernetes::{Kubernetes, LEASE, managing};
 pub use links::Stacked;
 pub use metallb::{MetalLb, Speakers};
+pub use net::NetRuntime;
 pub use observer::{ProbeResult, WINDOW, Watch, owner, responders, who_has};
 pub use overlap::two_owners;
 pub use owner_poll::{OwnerPoller, OwnerProbe, expect_one_answer, outage};

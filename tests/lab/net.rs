@@ -12,7 +12,7 @@ use crate::host::Host;
 
 /// An event loop in a host's network; its tasks end when it is dropped.
 #[derive(Debug)]
-pub(crate) struct NetRuntime {
+pub struct NetRuntime {
     handle: Handle,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -20,7 +20,7 @@ pub(crate) struct NetRuntime {
 
 impl NetRuntime {
     /// Uses the current namespace if `host` is `None`.
-    pub(crate) fn start(host: Option<&Host>) -> Result<Self> {
+    pub fn start(host: Option<&Host>) -> Result<Self> {
         let (ready, started) = mpsc::channel();
         let (stop, stopped) = oneshot::channel();
         let inside = host.cloned();
@@ -45,8 +45,16 @@ impl NetRuntime {
         Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
     }
 
+    /// Starts `work` on the host's thread.
+    pub fn spawn<F>(&self, work: F) -> tokio::task::JoinHandle<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        self.handle.spawn(work)
+    }
+
     /// Runs `work` to its end on the host's thread.
-    pub(crate) fn run<T, F>(&self, work: F) -> Result<T>
+    pub fn run<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,

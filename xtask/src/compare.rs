@@ -70,7 +70,9 @@ enum Mode {
     Ipvs,
     /// The control plane's VIP, beside its owner's own address
     ControlPlane,
-    /// Plain hosts, without a reference
+    /// Plain hosts with imported files, beside keepalived and HAProxy
+    Hosts,
+    /// Plain hosts in a quorum, without a reference
     Quorum,
 }
 
@@ -85,12 +87,13 @@ impl Mode {
             Self::NoBpfElection => "kube_proxy::no_bpf_election",
             Self::Ipvs => "ipvs::in_a_virtual_machine",
             Self::ControlPlane => "control_plane::hiccups_move_nothing",
+            Self::Hosts => "hosts::clients_fare_no_worse_than_with_keepalived_and_haproxy",
             Self::Quorum => "quorum::never_two_owners_and_no_lost_connection_under_random_faults",
         }
     }
 
     fn allows_surroundings(self) -> bool {
-        !matches!(self, Self::Ipvs | Self::ControlPlane | Self::Quorum)
+        !matches!(self, Self::Ipvs | Self::ControlPlane | Self::Hosts | Self::Quorum)
     }
 }
 
@@ -125,6 +128,8 @@ impl Surrounding {
 /// Two labs get the same changes of Services and Pods, and the same faults. One runs our agents, and the other only
 /// kube-proxy. A failure prints its seed and a shortened sequence for --replay.
 ///
+/// The mode hosts compares with keepalived and HAProxy instead, whose files our side imports.
+///
 /// The mode quorum kills, freezes and partitions plain hosts, and fills and wipes their disks. It fails on two owners
 /// or a lost connection. Its options select it, unless --mode is given.
 #[derive(Debug, clap::Args)]
@@ -134,6 +139,8 @@ impl Surrounding {
   cargo xtask compare --mode tc --replay 'link/v4; 0 start n1/a blue; 2+2 unready n1/a'
   cargo xtask compare --mode tc --services 12 --faults 1 --surroundings ufw,conntrack-bridge
   KUBE_VIP_GO=PATH cargo xtask compare       Go kube-vip holds the reference's addresses
+  cargo xtask compare --mode hosts --rounds 10
+  cargo xtask compare --mode hosts --replay 'mode=http check=tcp; 3+5 crash s1; 6 upgrade'
   cargo xtask compare --minutes 30           only the quorum
   cargo xtask compare --sabotage quorum      must find two owners")]
 pub(crate) struct Args {
@@ -173,6 +180,9 @@ pub(crate) struct Args {
     /// Build the agents with this deliberate bug, and succeed only if the test finds it
     #[arg(long, value_name = "NAME", conflicts_with_all = ["agent", "mode"])]
     sabotage: Option<String>,
+    /// Rounds of 12 sections and about 45 s
+    #[arg(long, value_name = "N", default_value_t = 3, help_heading = "Hosts")]
+    rounds: usize,
     /// Duration in minutes (default: 3)
     #[arg(long, value_name = "N", help_heading = "Quorum")]
     minutes: Option<f64>,
@@ -218,7 +228,7 @@ impl Args {
 pub(crate) fn run(args: &Args) -> Result<bool> {
     ensure!(
         args.surroundings.is_empty() || args.modes().iter().all(|mode| mode.allows_surroundings()),
-        "--surroundings does not apply to ipvs, control-plane and quorum; remove them from --mode"
+        "--surroundings does not apply to ipvs, control-plane, hosts and quorum; remove them from --mode"
     );
 
     privilege::require_lab(
@@ -237,6 +247,9 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     }
 
     let mut tests = kubernetes_tests(args, &agent, seed)?;
+    if args.modes().contains(&Mode::Hosts) {
+        tests.push((Mode::Hosts, hosts_test(args, &agent, seed)));
+    }
     if args.modes().contains(&Mode::Quorum) {
         tests.push((Mode::Quorum, quorum_test(args, &agent, seed)));
     }
@@ -322,7 +335,7 @@ fn compile(mut cargo: Command) -> Result<Command> {
 
 fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, Command)>> {
     let mut modes = args.modes();
-    modes.retain(|mode| *mode != Mode::Quorum);
+    modes.retain(|mode| !matches!(mode, Mode::Hosts | Mode::Quorum));
     if modes.is_empty() {
         return Ok(Vec::new());
     }
@@ -369,6 +382,15 @@ fn kubernetes_tests(args: &Args, agent: &Path, seed: u64) -> Result<Vec<(Mode, C
 /// Divides `total` into parts that differ by at most one.
 fn share(total: usize, parts: usize, index: usize) -> usize {
     total / parts + usize::from(index < total % parts)
+}
+
+fn hosts_test(args: &Args, agent: &Path, seed: u64) -> Command {
+    let mut test = test_command(Mode::Hosts, agent);
+    test.env("KUBE_VIP_BRIEF", "1");
+    test.env("KUBE_VIP_COMPARE_SEED", seed.to_string());
+    test.env("KUBE_VIP_COMPARE_ROUNDS", args.rounds.to_string());
+    test.env("KUBE_VIP_COMPARE_REPLAY", args.replay.clone().unwrap_or_default());
+    test
 }
 
 fn quorum_test(args: &Args, agent: &Path, seed: u64) -> Command {

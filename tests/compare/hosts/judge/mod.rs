@@ -1,0 +1,351 @@
+//! Finds where our clients fared worse than the reference's.
+//!
+//! The two sides choose different servers, so a request is compared with all of the reference's at about that time.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use clap::ValueEnum;
+
+use super::plan::{Action, Balance, HostAction, MAX_SERVERS, Server, ServerAction};
+use super::record::{Connection, Kind, Observed, Outcome, Record, Request};
+use crate::time::{Millis, Span, seconds};
+
+/// Covers the phase of checks and advertisements, and one more retransmission.
+pub(super) const MARGIN: Millis = 2000;
+
+/// A request that starts this shortly before a fault may be under way on one side, and done on the other.
+const UNDER_WAY: Millis = 100;
+
+/// Round robin is counted in windows of this length, once checks have had the time to notice the last step.
+const WINDOW: Millis = 2000;
+const SETTLE_TIME: Millis = 4500;
+
+/// By how many requests a server's count may differ, since a window cuts through a cycle.
+const MAX_IMBALANCE: f64 = 3.0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum Symptom {
+    ConnectionLost,
+    RequestFailed,
+    Hung,
+    StickyMoved,
+    Uneven,
+    WrongServer,
+    Overloaded,
+    Admitted,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Finding {
+    pub symptom: Symptom,
+    pub time: Millis,
+    pub evidence: String,
+}
+
+impl Finding {
+    fn of(symptom: Symptom, request: &Request, reference: &str) -> Self {
+        Self { symptom, time: request.span.from, evidence: format!("{request}; {reference}") }
+    }
+}
+
+pub(super) fn judge(record: &Record) -> Vec<Finding> {
+    let reference = ordinary_requests(record, &record.reference);
+    let ours = ordinary_requests(record, &record.ours);
+
+    let mut findings = Vec::new();
+    for request in &ours {
+        let peers = peers(request, &reference);
+        if !peers.is_empty() {
+            findings.extend(failed(request, &peers));
+            findings.extend(hung(request, &peers));
+            findings.extend(wrong_server(record, request, &peers));
+            findings.extend(overloaded(record, request, &peers));
+        }
+    }
+
+    for connection in &record.ours.connections {
+        findings.extend(lost(connection, &record.reference.connections));
+    }
+    findings.extend(moved(record, &reference, &ours));
+    findings.extend(uneven(record));
+    findings.extend(admitted(record));
+
+    findings.sort_by_key(|finding| finding.time);
+    findings
+}
+
+/// Leaves out the banned client, and requests that raced with a fault.
+fn ordinary_requests<'a>(record: &Record, observed: &'a Observed) -> Vec<&'a Request> {
+    let mut races = Vec::new();
+    for step in &record.steps {
+        match step.action {
+            Action::Server(
+                ServerAction::Refuse | ServerAction::Crash | ServerAction::PowerOff,
+                _,
+            ) => {
+                races.push(step.start.widen(UNDER_WAY, 0));
+            }
+            Action::Host(HostAction::StopMaster | HostAction::KillMaster) => {
+                races.push(Span::at(step.start.from).widen(UNDER_WAY, UNDER_WAY));
+            }
+            _ => {}
+        }
+    }
+
+    let mut requests = Vec::new();
+    for request in &observed.requests {
+        let has_raced = races.iter().any(|race| race.contains(request.span.from));
+        if request.kind != Kind::Banned && !has_raced {
+            requests.push(request);
+        }
+    }
+    requests
+}
+
+/// The reference's requests that were in the same situation.
+fn peers<'a>(request: &Request, reference: &[&'a Request]) -> Vec<&'a Request> {
+    let mut peers = reference.to_vec();
+    peers.retain(|peer| peer.pinned_to == request.pinned_to && is_near(peer, request));
+    peers
+}
+
+fn is_near(one: &Request, other: &Request) -> bool {
+    (one.span.from - other.span.from).abs() <= MARGIN
+}
+
+fn failed(request: &Request, peers: &[&Request]) -> Option<Finding> {
+    // A failure on an open TCP connection counts as its loss.
+    if request.server().is_some() || request.pinned_to.is_some() {
+        return None;
+    }
+    if peers.iter().any(|peer| peer.server().is_none()) {
+        return None;
+    }
+    let reference = format!("the reference served all {}", peers.len());
+    Some(Finding::of(Symptom::RequestFailed, request, &reference))
+}
+
+fn hung(request: &Request, peers: &[&Request]) -> Option<Finding> {
+    let longest = peers.iter().map(|peer| peer.span.length()).max()?;
+    if request.span.length() <= longest + MARGIN {
+        return None;
+    }
+    let reference = format!("the reference took at most {longest} ms");
+    Some(Finding::of(Symptom::Hung, request, &reference))
+}
+
+fn wrong_server(record: &Record, request: &Request, peers: &[&Request]) -> Option<Finding> {
+    let server = request.server()?;
+    if request.pinned_to.is_some() || !may_be_withdrawn(record, request, server) {
+        return None;
+    }
+    if peers.iter().any(|peer| peer.server() == Some(server)) {
+        return None;
+    }
+    Some(Finding::of(Symptom::WrongServer, request, "the reference did not use that server"))
+}
+
+/// Whether the reference can have another reason than chance not to use a server.
+fn may_be_withdrawn(record: &Record, request: &Request, server: usize) -> bool {
+    let time = request.span.from;
+    let section = record.section_at(time);
+    if section.is_removed {
+        return request.kind == Kind::Short;
+    }
+
+    // A stick table keeps clients on a backup or a drained server, for as long as it has their entries.
+    let sticks = section.balance == Balance::Stick;
+    match section.server(server) {
+        Server::Absent => return true,
+        Server::Backup if !sticks => return true,
+        _ => {}
+    }
+
+    record.steps.iter().any(|step| match step.action {
+        Action::Server(action, target) if target == server && step.is_active(time) => {
+            matches!(action, ServerAction::FailCheck | ServerAction::Disable)
+                || (action == ServerAction::Drain && !sticks)
+        }
+        _ => false,
+    })
+}
+
+fn overloaded(record: &Record, request: &Request, peers: &[&Request]) -> Option<Finding> {
+    let maxconn = record.section_at(request.span.from - MARGIN).maxconn;
+    let highest = peers.iter().map(|peer| load(peer)).max()?;
+    if maxconn == 0 || load(request) <= highest.max(maxconn) {
+        return None;
+    }
+    let reference = format!("it had {} at once, and the reference's {highest}", load(request));
+    Some(Finding::of(Symptom::Overloaded, request, &reference))
+}
+
+fn load(request: &Request) -> usize {
+    match request.outcome {
+        Outcome::Served { load, .. } => load,
+        Outcome::Failed(_) => 0,
+    }
+}
+
+/// A loss counts if the reference kept a connection of the same kind to the same server, and lost none.
+fn lost(connection: &Connection, reference: &[Connection]) -> Option<Finding> {
+    let silence = Span::new(connection.replies.to, connection.lost?);
+
+    let mut is_outlived = false;
+    for peer in reference {
+        if peer.kind != connection.kind || peer.pinned_to != connection.pinned_to {
+            continue;
+        }
+        if peer.lost.is_some_and(|time| silence.widen(MARGIN, MARGIN).contains(time)) {
+            return None;
+        }
+        // The first replies on the two sides are not quite simultaneous.
+        is_outlived |=
+            peer.replies.from <= silence.from + UNDER_WAY && peer.replies.to > silence.to;
+    }
+
+    is_outlived.then(|| Finding {
+        symptom: Symptom::ConnectionLost,
+        time: silence.to,
+        evidence: format!("{connection}; the reference kept its own"),
+    })
+}
+
+/// Two successive replies to one client's short connections.
+struct Revisit<'a> {
+    span: Span,
+    previous_server: usize,
+    request: &'a Request,
+}
+
+impl Revisit<'_> {
+    fn is_move(&self) -> bool {
+        self.request.server() != Some(self.previous_server)
+    }
+}
+
+fn revisits<'a>(requests: &[&'a Request]) -> Vec<Revisit<'a>> {
+    let mut revisits = Vec::new();
+    let mut last = BTreeMap::new();
+    for request in requests {
+        if request.kind == Kind::Short
+            && let Some(server) = request.server()
+            && let Some((time, previous_server)) =
+                last.insert(request.client, (request.span.from, server))
+        {
+            revisits.push(Revisit {
+                span: Span::new(time, request.span.to),
+                previous_server,
+                request,
+            });
+        }
+    }
+    revisits
+}
+
+/// A move counts if the reference kept all its clients of the same server.
+fn moved(record: &Record, reference: &[&Request], ours: &[&Request]) -> Vec<Finding> {
+    let reference = revisits(reference);
+
+    let mut findings = Vec::new();
+    for revisit in revisits(ours) {
+        let balance = record.section_at(revisit.span.from).balance;
+        if !revisit.is_move() || !matches!(balance, Balance::Source | Balance::Stick) {
+            continue;
+        }
+
+        let period = revisit.span.widen(MARGIN, MARGIN);
+        let mut peers: Vec<&Revisit<'_>> = reference.iter().collect();
+        peers.retain(|peer| {
+            peer.previous_server == revisit.previous_server && peer.span.overlaps(period)
+        });
+
+        let is_outlasted = peers.iter().any(|peer| peer.span.overlaps(revisit.span));
+        if is_outlasted && !peers.iter().any(|peer| peer.is_move()) {
+            let server = revisit.previous_server + 1;
+            let reference = format!("it was on s{server}, whose clients the reference kept");
+            findings.push(Finding::of(Symptom::StickyMoved, revisit.request, &reference));
+        }
+    }
+    findings
+}
+
+fn uneven(record: &Record) -> Vec<Finding> {
+    let end = record.reference.requests.last().map_or(0, |request| request.span.from);
+
+    let mut findings = Vec::new();
+    for time in (0..=end - WINDOW).step_by(WINDOW as usize / 2) {
+        let window = Span::new(time, time + WINDOW);
+        let section = record.section_at(time);
+        if section.balance != Balance::Roundrobin || section.maxconn > 0 || !is_calm(record, window)
+        {
+            continue;
+        }
+
+        let Some(reference) = counts(&record.reference, window) else { continue };
+        let Some(ours) = counts(&record.ours, window) else { continue };
+        let scale = ours.iter().sum::<f64>() / reference.iter().sum::<f64>();
+
+        if (0..MAX_SERVERS).any(|at| (ours[at] - reference[at] * scale).abs() > MAX_IMBALANCE) {
+            let evidence = format!(
+                "{:.2} s: the servers got {ours:?} requests in {WINDOW} ms, and the reference's {reference:?}",
+                seconds(time)
+            );
+            findings.push(Finding { symptom: Symptom::Uneven, time, evidence });
+        }
+    }
+    findings
+}
+
+fn is_calm(record: &Record, window: Span) -> bool {
+    for step in &record.steps {
+        for span in [Some(step.start), step.end].into_iter().flatten() {
+            if span.widen(UNDER_WAY, SETTLE_TIME).overlaps(window) {
+                return false;
+            }
+        }
+    }
+    true
+}
+
+/// The balanced requests of each server. Returns `None` if one failed or was retried, which takes a turn too.
+fn counts(observed: &Observed, window: Span) -> Option<[f64; MAX_SERVERS]> {
+    let mut counts = [0.0; MAX_SERVERS];
+    for request in &observed.requests {
+        if request.pinned_to.is_some() || !window.overlaps(request.span) {
+            continue;
+        }
+        if request.span.length() >= 500 {
+            return None;
+        }
+        if request.kind != Kind::Banned || request.server().is_some() {
+            counts[request.server()?] += 1.0;
+        }
+    }
+    Some(counts)
+}
+
+fn admitted(record: &Record) -> Vec<Finding> {
+    let is_admitted =
+        |request: &Request| request.kind == Kind::Banned && request.server().is_some();
+
+    let mut findings = Vec::new();
+    for request in &record.ours.requests {
+        let is_banned = record
+            .steps
+            .iter()
+            .any(|step| matches!(step.action, Action::Ban) && step.is_active(request.span.from));
+        if !is_banned || !is_admitted(request) {
+            continue;
+        }
+
+        let peers = &record.reference.requests;
+        if !peers.iter().any(|peer| is_admitted(peer) && is_near(peer, request)) {
+            findings.push(Finding::of(Symptom::Admitted, request, "the reference kept it out"));
+        }
+    }
+    findings
+}

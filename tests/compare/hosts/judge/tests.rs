@@ -1,0 +1,199 @@
+use super::{Symptom, judge};
+use crate::hosts::plan::Scenario;
+use crate::hosts::record::{Applied, Connection, Kind, Observed, Outcome, Record, Request};
+use crate::time::{Millis, Span};
+
+const END: Millis = 20_000;
+
+/// Both sides serve six clients in turn, each by the same one of three servers, and keep a connection to each server.
+fn record(scenario: &str) -> Record {
+    let scenario: Scenario = scenario.parse().unwrap();
+
+    let mut steps = Vec::new();
+    for step in scenario.steps {
+        let end = step.end.map(Span::at);
+        steps.push(Applied { action: step.action, start: Span::at(step.start), end });
+    }
+
+    let mut observed = Observed::default();
+    for (number, time) in (0..END).step_by(100).enumerate() {
+        observed.requests.push(Request {
+            kind: Kind::Short,
+            client: number % 6,
+            span: Span::new(time, time + 1),
+            pinned_to: None,
+            outcome: served(number % 3),
+        });
+    }
+    for server in 0..3 {
+        let replies = Span::new(0, END);
+        let pinned_to = Some(server);
+        observed.connections.push(Connection { kind: Kind::Busy, pinned_to, replies, lost: None });
+    }
+    Record { section: scenario.section, steps, reference: observed.clone(), ours: observed }
+}
+
+fn served(server: usize) -> Outcome {
+    Outcome::Served { server, load: 0 }
+}
+
+fn request_at(observed: &mut Observed, time: Millis) -> &mut Request {
+    observed.requests.iter_mut().find(|request| request.span.from == time).unwrap()
+}
+
+fn fail(observed: &mut Observed, time: Millis, length: Millis) {
+    let request = request_at(observed, time);
+    request.outcome = Outcome::Failed("closed".into());
+    request.span.to = time + length;
+}
+
+fn lose(observed: &mut Observed, server: usize, time: Millis) {
+    observed.connections[server].replies.to = time - 100;
+    observed.connections[server].lost = Some(time);
+}
+
+/// Gives a server's requests to another one from `time` on.
+fn replace(observed: &mut Observed, server: usize, other: usize, time: Millis) {
+    for request in &mut observed.requests {
+        if request.span.from >= time && request.server() == Some(server) {
+            request.outcome = served(other);
+        }
+    }
+}
+
+fn symptoms(record: &Record) -> Vec<Symptom> {
+    let mut symptoms: Vec<Symptom> = judge(record).iter().map(|finding| finding.symptom).collect();
+    symptoms.sort();
+    symptoms.dedup();
+    symptoms
+}
+
+#[test]
+fn equal_sides_pass() {
+    for scenario in ["", "balance=source", "servers=1,1,b maxconn=16; 5 drain s1; 6 ban"] {
+        assert_eq!(symptoms(&record(scenario)), []);
+    }
+}
+
+#[test]
+fn a_request_may_fail_only_while_the_references_do() {
+    let mut record = record("");
+    fail(&mut record.ours, 10_000, 1);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+
+    fail(&mut record.reference, 7000, 1);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+
+    fail(&mut record.reference, 9000, 1);
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn the_banned_client_excuses_no_other() {
+    let mut record = record("; 5 ban");
+    fail(&mut record.ours, 10_000, 1);
+    fail(&mut record.reference, 10_000, 1);
+    request_at(&mut record.reference, 10_000).kind = Kind::Banned;
+
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+}
+
+#[test]
+fn a_request_may_race_with_a_crash_but_not_with_an_upgrade() {
+    let mut crash = record("; 10.01 crash s1");
+    fail(&mut crash.ours, 10_000, 20);
+    assert_eq!(symptoms(&crash), []);
+
+    let mut upgrade = record("; 10.01 upgrade");
+    fail(&mut upgrade.ours, 10_000, 20);
+    assert_eq!(symptoms(&upgrade), [Symptom::RequestFailed]);
+}
+
+#[test]
+fn a_hang_must_end_about_as_soon_as_the_references() {
+    let mut record = record("");
+    fail(&mut record.reference, 10_000, 4000);
+    fail(&mut record.ours, 10_000, 5000);
+    assert_eq!(symptoms(&record), []);
+
+    fail(&mut record.ours, 10_000, 8000);
+    assert_eq!(symptoms(&record), [Symptom::Hung]);
+}
+
+#[test]
+fn a_connection_may_be_lost_only_with_the_references_to_the_same_server() {
+    let mut record = record("");
+    lose(&mut record.ours, 0, 10_000);
+    lose(&mut record.reference, 1, 10_000);
+    assert_eq!(symptoms(&record), [Symptom::ConnectionLost]);
+
+    lose(&mut record.reference, 0, 15_000);
+    assert_eq!(symptoms(&record), [Symptom::ConnectionLost]);
+
+    lose(&mut record.reference, 0, 11_000);
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn a_loss_is_not_judged_if_the_reference_had_no_such_connection() {
+    let mut record = record("");
+    lose(&mut record.ours, 0, 10_000);
+    record.reference.connections.remove(0);
+
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn a_sticky_client_may_move_only_with_the_references() {
+    for scenario in ["balance=source", "balance=stick"] {
+        let mut record = record(scenario);
+        replace(&mut record.ours, 0, 1, 10_000);
+        assert_eq!(symptoms(&record), [Symptom::StickyMoved]);
+
+        replace(&mut record.reference, 0, 2, 11_000);
+        assert_eq!(symptoms(&record), []);
+    }
+}
+
+#[test]
+fn round_robin_must_give_the_references_shares() {
+    for (scenario, expected) in [("", &[Symptom::Uneven][..]), ("balance=leastconn", &[])] {
+        let mut record = record(scenario);
+        replace(&mut record.ours, 0, 1, 10_000);
+        assert_eq!(symptoms(&record), expected);
+    }
+}
+
+#[test]
+fn a_withdrawn_server_must_get_no_requests_once_the_references_gets_none() {
+    for step in ["drain s1", "disable s1", "fail-check s1", "set servers=-,1,1"] {
+        let mut record = record(&format!("balance=leastconn; 10 {step}"));
+        replace(&mut record.reference, 0, 1, 10_000);
+        assert_eq!(symptoms(&record), [Symptom::WrongServer]);
+
+        replace(&mut record.ours, 0, 2, 11_000);
+        assert_eq!(symptoms(&record), []);
+    }
+}
+
+#[test]
+fn a_server_may_exceed_maxconn_only_as_far_as_the_references() {
+    let mut record = record("maxconn=16");
+    request_at(&mut record.ours, 9000).outcome = Outcome::Served { server: 0, load: 17 };
+    assert_eq!(symptoms(&record), [Symptom::Overloaded]);
+
+    request_at(&mut record.reference, 9000).outcome = Outcome::Served { server: 0, load: 20 };
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn a_banned_client_must_not_be_served() {
+    let mut record = record("; 5 ban");
+    request_at(&mut record.ours, 10_000).kind = Kind::Banned;
+    request_at(&mut record.reference, 10_000).kind = Kind::Banned;
+    fail(&mut record.reference, 10_000, 1);
+    assert_eq!(symptoms(&record), [Symptom::Admitted]);
+
+    fail(&mut record.ours, 10_000, 1);
+    assert_eq!(symptoms(&record), []);
+}
