@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Balancer, Client, Cluster, Connection, Host, Lab, Process, Server,
-    TIMEOUT, Topology, Transport, VIPS, eventually,
+    BACKEND_PORT, Balancer, Cluster, Connection, Host, Lab, Process, Server, TIMEOUT, Topology,
+    Transport, VIPS, eventually,
 };
 
 use crate::live;
@@ -77,27 +77,6 @@ fn tcp(plan: &Plan) -> Result<Vec<Row>> {
         }));
     }
     Ok(rows)
-}
-
-/// Both proxies run on one host, in front of one server.
-pub(crate) fn proxies(quick: bool) -> Result<Vec<Row>> {
-    let lab = Lab::new(&Topology::bridge(1, 1)?.with(PROXY)?.with(SERVER)?.untouched())?;
-    let _server = Server::on_port(lab.host(SERVER), BACKEND_PORT)?;
-    let (theirs, _haproxy) = haproxy(&lab)?;
-    let config = format!(
-        "{{interface: eth0, singleNode: true, loadBalancers: [{{port: 81, forwardingMethod: proxy, \
-         listen: {}, backends: [{{address: {}, port: {BACKEND_PORT}}}]}}]}}",
-        theirs.ip(),
-        lab.host(SERVER).v4()
-    );
-    let mut agent = Agent::start_with(lab.host(PROXY), &config)?;
-    agent.wait_ready()?;
-    // Like HAProxy. With the lab's priority, a proxy preempts the client and the server at each message.
-    agent.process().reset_priority();
-    let mut lines = [Line::new("kube-vip", (theirs.ip(), 81).into()), Line::new("HAProxy", theirs)];
-    compare(&mut lines, &Client::start(lab.host("c1"))?, lab.host("c1"), &Plan::new(quick))?;
-    let ratios = lines[0].ratios_as(&lines[1], "kube-vip ÷ HAProxy").map(|row| row.at_least(0.9));
-    Ok(lines.iter().flat_map(Line::rows).chain(ratios).collect())
 }
 
 /// Sets up both modes without conntrack, which is the best case for IPVS.

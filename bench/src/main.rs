@@ -25,6 +25,7 @@ mod outage;
 mod overflow;
 mod plan;
 mod profile;
+mod proxy;
 mod refusals;
 mod report;
 mod routers;
@@ -250,8 +251,8 @@ fn measure(arguments: &Arguments) {
         }),
         ("proxy", &|| Section {
             key: "proxy",
-            title: "The TCP proxy beside HAProxy".to_owned(),
-            rows: reason(alternatives::proxies(quick)),
+            title: "The proxy beside HAProxy, with equal threads and access logs".to_owned(),
+            rows: reason(proxy::measure(quick)),
         }),
         ("katran", &|| Section {
             key: "katran",
