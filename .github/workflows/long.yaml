@@ -53,6 +53,7 @@ jobs:
           - ""
           - "--mode tc --nodes 6 --services 60 --faults 3"
           - "--mode ipvs --services 4 --faults 1"
+          - "--mode hosts --rounds 30"
           - "--sabotage second-chance"
           - "--sabotage stray-reports"
           - "--sabotage fence"

@@ -86,7 +86,8 @@ fn edits(random: &mut SeededRng, section: &Section, host_steps: &[Line]) -> Vec<
 
         let has_short_queue = section.maxconn > 0 && section.queue_timeout == 0;
         let edit = match random.below(12) {
-            0 => "remove".to_owned(),
+            // An early removal would leave little to compare.
+            0 | 8 if *start > 19.0 => "remove".to_owned(),
             1 | 2 => format!("set servers={}", random.pick(&SERVERS)),
             3 => "set servers=-,1,1".to_owned(),
             4 if !has_short_queue => format!("set balance={}", random.pick(&BALANCES)),

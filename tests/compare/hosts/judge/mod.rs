@@ -257,20 +257,34 @@ fn moved(record: &Record, reference: &[&Request], ours: &[&Request]) -> Vec<Find
             continue;
         }
 
+        // Where the reference forgets its clients, those of one server may return to it by chance.
         let period = revisit.span.widen(MARGIN, MARGIN);
-        let mut peers: Vec<&Revisit<'_>> = reference.iter().collect();
-        peers.retain(|peer| {
-            peer.previous_server == revisit.previous_server && peer.span.overlaps(period)
-        });
+        let may_forget = has_host_step(record, period);
 
-        let is_outlasted = peers.iter().any(|peer| peer.span.overlaps(revisit.span));
-        if is_outlasted && !peers.iter().any(|peer| peer.is_move()) {
+        let mut is_kept = false;
+        let mut is_excused = false;
+        for peer in &reference {
+            let has_same_server = peer.previous_server == revisit.previous_server;
+            is_kept |= has_same_server && peer.span.overlaps(revisit.span);
+            is_excused |=
+                peer.is_move() && peer.span.overlaps(period) && (has_same_server || may_forget);
+        }
+
+        if is_kept && !is_excused {
             let server = revisit.previous_server + 1;
             let reference = format!("it was on s{server}, whose clients the reference kept");
             findings.push(Finding::of(Symptom::StickyMoved, revisit.request, &reference));
         }
     }
     findings
+}
+
+fn has_host_step(record: &Record, period: Span) -> bool {
+    record.steps.iter().any(|step| {
+        // A master that starts again takes over after some advertisements.
+        let has_returned = step.end.is_some_and(|end| end.widen(0, MARGIN).overlaps(period));
+        matches!(step.action, Action::Host(_)) && (step.start.overlaps(period) || has_returned)
+    })
 }
 
 fn uneven(record: &Record) -> Vec<Finding> {

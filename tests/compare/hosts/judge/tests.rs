@@ -156,6 +156,16 @@ fn a_sticky_client_may_move_only_with_the_references() {
 }
 
 #[test]
+fn a_move_from_another_server_excuses_only_at_a_reload() {
+    for (step, expected) in [("crash s2", &[Symptom::StickyMoved][..]), ("reload", &[])] {
+        let mut record = record(&format!("balance=stick; 10 {step}"));
+        replace(&mut record.reference, 1, 2, 10_000);
+        replace(&mut record.ours, 0, 2, 10_000);
+        assert_eq!(symptoms(&record), expected);
+    }
+}
+
+#[test]
 fn round_robin_must_give_the_references_shares() {
     for (scenario, expected) in [("", &[Symptom::Uneven][..]), ("balance=leastconn", &[])] {
         let mut record = record(scenario);
