@@ -65,7 +65,7 @@ pub(super) async fn run(index: usize, scenario: Scenario, round: Span) -> Observ
         sleep(duration(offset + time - clients.now())).await;
         let clients = clients.clone();
         tasks.spawn(async move {
-            clients.request(kind, client, None, &mut None).await;
+            clients.record(clients.request(kind, client, None, &mut None).await);
         });
     }
     tasks.join_all().await;
@@ -115,55 +115,67 @@ impl Clients {
         while next_turn() < self.round.length() {
             sleep(duration(next_turn() - self.now())).await;
             let mut stream = None;
-            let Some(reply) = self.request(kind, client, None, &mut stream).await else { continue };
+            let request = self.request(kind, client, None, &mut stream).await;
+            let server = request.server();
+            self.record(request);
+            if server.is_none() {
+                continue;
+            }
 
-            let pinned_to = if self.is_http { None } else { Some(reply.server) };
-            let mut connection =
-                Connection { kind, pinned_to, replies: Span::at(self.now()), lost: None };
+            let pinned_to = if self.is_http { None } else { server };
+            let mut replies = Span::at(self.now());
+            let mut has_error_reply = false;
 
             while let Some(open) = &mut stream
                 && next_turn() < self.round.length()
             {
                 let pause = duration(next_turn() - self.now());
                 if timeout(pause, open.fill_buf()).await.is_ok() {
-                    connection.lost = Some(self.now());
+                    stream = None;
                     break;
                 }
 
-                if self.request(kind, client, pinned_to, &mut stream).await.is_some() {
-                    connection.replies.to = self.now();
-                } else if !self.is_http {
-                    connection.lost = Some(self.now());
+                let request = self.request(kind, client, pinned_to, &mut stream).await;
+                if stream.is_some() {
+                    replies.to = self.now();
                 }
+                if self.is_http && is_retried(&request) {
+                    break;
+                }
+                has_error_reply = self.is_http && request.server().is_none();
+                self.record(request);
             }
+
+            let lost = stream.is_none().then(|| self.now());
+            let connection = Connection { kind, pinned_to, replies, lost, has_error_reply };
             self.observed.lock().unwrap().connections.push(connection);
         }
     }
 
-    /// Records one request. Connects if there is no stream, and leaves none if it cannot be used again.
+    fn record(&self, request: Request) {
+        self.observed.lock().unwrap().requests.push(request);
+    }
+
+    /// Connects if there is no stream, and leaves none if it cannot be used again.
     async fn request(
         &self,
         kind: Kind,
         client: usize,
         pinned_to: Option<usize>,
         stream: &mut Option<Stream>,
-    ) -> Option<Reply> {
+    ) -> Request {
         let start = self.now();
         let result = timeout(duration(REQUEST_TIMEOUT), self.exchange(kind, client, stream)).await;
         let result = result.context("no reply").flatten();
-
-        let outcome = match &result {
-            Ok(reply) => Outcome::Served { server: reply.server, load: reply.load },
-            Err(error) => Outcome::Failed(error.to_string()),
-        };
-        let request =
-            Request { kind, client, span: Span::new(start, self.now()), pinned_to, outcome };
-        self.observed.lock().unwrap().requests.push(request);
-
         if !result.as_ref().is_ok_and(|reply| !reply.closes) {
             *stream = None;
         }
-        result.ok()
+
+        let outcome = match result {
+            Ok(reply) => Outcome::Served { server: reply.server, load: reply.load },
+            Err(error) => Outcome::Failed(error.to_string()),
+        };
+        Request { kind, client, span: Span::new(start, self.now()), pinned_to, outcome }
     }
 
     async fn exchange(
@@ -194,6 +206,12 @@ impl Clients {
         socket.bind(SocketAddr::new(addresses::client(client, is_ipv6), 0))?;
         Ok(BufReader::with_capacity(1024, socket.connect(self.target).await?))
     }
+}
+
+/// HTTP clients repeat a request if a kept connection closes at once. That counts only as its loss.
+fn is_retried(request: &Request) -> bool {
+    let Outcome::Failed(reason) = &request.outcome else { return false };
+    !reason.starts_with("HTTP/") && request.span.length() < 500
 }
 
 async fn read_reply(stream: &mut Stream) -> Result<Reply> {

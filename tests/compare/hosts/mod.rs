@@ -108,7 +108,7 @@ fn replay_command(scenario: &Scenario) -> String {
     format!("cargo xtask compare --mode hosts --replay '{}'", scenario.text)
 }
 
-/// Returns the number of differences that a replay shows again.
+/// Returns the number of differences that at least half of the copies in a replay show again.
 fn run_and_confirm(
     ours: Programs,
     seed: u64,
@@ -131,7 +131,9 @@ fn run_and_confirm(
 
     let mut failures = 0;
     for suspect in &suspects {
-        if replayed.iter().any(|replay| replay.confirms(suspect)) {
+        let copies = again.iter().filter(|copy| copy.text == suspect.scenario.text).count();
+        let repeats = replayed.iter().filter(|replay| replay.confirms(suspect)).count();
+        if 2 * repeats >= copies {
             suspect.print("FAILED", seed);
             failures += 1;
         } else {

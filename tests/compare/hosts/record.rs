@@ -69,6 +69,8 @@ pub(super) struct Connection {
     /// From its first reply to its last.
     pub replies: Span,
     pub lost: Option<Millis>,
+    /// In `mode http`, whether a failed request ended it.
+    pub has_error_reply: bool,
 }
 
 impl fmt::Display for Connection {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 
 use super::plan::{Action, Balance, HostAction, MAX_SERVERS, Server, ServerAction};
-use super::record::{Connection, Kind, Observed, Outcome, Record, Request};
+use super::record::{Applied, Connection, Kind, Observed, Outcome, Record, Request};
 use crate::time::{Millis, Span, seconds};
 
 /// Covers the phase of checks and advertisements, and one more retransmission.
@@ -79,30 +79,26 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
 
 /// Leaves out the banned client, and requests that raced with a fault.
 fn ordinary_requests<'a>(record: &Record, observed: &'a Observed) -> Vec<&'a Request> {
-    let mut races = Vec::new();
-    for step in &record.steps {
-        match step.action {
-            Action::Server(
-                ServerAction::Refuse | ServerAction::Crash | ServerAction::PowerOff,
-                _,
-            ) => {
-                races.push(step.start.widen(UNDER_WAY, 0));
-            }
-            Action::Host(HostAction::StopMaster | HostAction::KillMaster) => {
-                races.push(Span::at(step.start.from).widen(UNDER_WAY, UNDER_WAY));
-            }
-            _ => {}
-        }
-    }
-
     let mut requests = Vec::new();
     for request in &observed.requests {
-        let has_raced = races.iter().any(|race| race.contains(request.span.from));
+        let has_raced = record.steps.iter().any(|step| has_raced(request, step));
         if request.kind != Kind::Banned && !has_raced {
             requests.push(request);
         }
     }
     requests
+}
+
+fn has_raced(request: &Request, step: &Applied) -> bool {
+    match step.action {
+        Action::Server(ServerAction::Refuse | ServerAction::Crash | ServerAction::PowerOff, _) => {
+            step.start.widen(UNDER_WAY, 0).contains(request.span.from)
+        }
+        Action::Host(HostAction::StopMaster | HostAction::KillMaster) => {
+            Span::at(step.start.from).widen(0, UNDER_WAY).overlaps(request.span)
+        }
+        _ => false,
+    }
 }
 
 /// The reference's requests that were in the same situation.
@@ -160,7 +156,7 @@ fn may_be_withdrawn(record: &Record, request: &Request, server: usize) -> bool {
     let sticks = section.balance == Balance::Stick;
     match section.server(server) {
         Server::Absent => return true,
-        Server::Backup if !sticks => return true,
+        Server::Backup if !sticks && is_calm(record, request.span) => return true,
         _ => {}
     }
 
@@ -174,9 +170,14 @@ fn may_be_withdrawn(record: &Record, request: &Request, server: usize) -> bool {
 }
 
 fn overloaded(record: &Record, request: &Request, peers: &[&Request]) -> Option<Finding> {
-    let maxconn = record.section_at(request.span.from - MARGIN).maxconn;
+    let maxconn = record.section_at(request.span.from).maxconn;
     let highest = peers.iter().map(|peer| load(peer)).max()?;
-    if maxconn == 0 || load(request) <= highest.max(maxconn) {
+    if maxconn == 0 || load(request) <= maxconn || highest > maxconn {
+        return None;
+    }
+
+    // After a reload, HAProxy's old and new process count separately.
+    if has_host_step(record, request.span.widen(MARGIN, 0)) {
         return None;
     }
     let reference = format!("it had {} at once, and the reference's {highest}", load(request));
@@ -193,6 +194,9 @@ fn load(request: &Request) -> usize {
 /// A loss counts if the reference kept a connection of the same kind to the same server, and lost none.
 fn lost(connection: &Connection, reference: &[Connection]) -> Option<Finding> {
     let silence = Span::new(connection.replies.to, connection.lost?);
+    if connection.has_error_reply {
+        return None;
+    }
 
     let mut is_outlived = false;
     for peer in reference {

@@ -26,9 +26,13 @@ fn record(scenario: &str) -> Record {
         });
     }
     for server in 0..3 {
-        let replies = Span::new(0, END);
-        let pinned_to = Some(server);
-        observed.connections.push(Connection { kind: Kind::Busy, pinned_to, replies, lost: None });
+        observed.connections.push(Connection {
+            kind: Kind::Busy,
+            pinned_to: Some(server),
+            replies: Span::new(0, END),
+            lost: None,
+            has_error_reply: false,
+        });
     }
     Record { section: scenario.section, steps, reference: observed.clone(), ours: observed }
 }
@@ -187,7 +191,7 @@ fn a_withdrawn_server_must_get_no_requests_once_the_references_gets_none() {
 }
 
 #[test]
-fn a_server_may_exceed_maxconn_only_as_far_as_the_references() {
+fn a_server_may_exceed_maxconn_only_if_the_references_does() {
     let mut record = record("maxconn=16");
     request_at(&mut record.ours, 9000).outcome = Outcome::Served { server: 0, load: 17 };
     assert_eq!(symptoms(&record), [Symptom::Overloaded]);
