@@ -188,6 +188,11 @@ pub(super) fn send<F: Family>(
     node: u16,
     position: u8,
 ) -> Option<Verdict> {
+    // Only this host is known to reach that client, so no peer has its flows.
+    if ctx.is_from_side_device() {
+        return None;
+    }
+
     let (hop, _) = hop::<F>(ip, node)?;
     Some(match hop.way {
         LINK => forward::towards::<F>(ctx, ethernet, ip, hop, position),

@@ -174,7 +174,8 @@ fn expect_served(host: &Host, vip: IpAddr) -> Result<()> {
     let client = Client::start(host)?;
     eventually(TIMEOUT, "a first connection", || Connection::open(host, (vip, 80).into())?.who())?;
 
-    let mut report = client.connect(Burst::new((vip, 80), 40).hold())?;
+    // All clients use the same ports, which NAT must keep apart.
+    let mut report = client.connect(Burst::new((vip, 80), 40).ports(20_000..=20_039).hold())?;
     report.expect_all(40)?;
     report.expect_even(&["n1", "n2", "x1"], 2.0)?;
     for (_, connection) in report.held.iter_mut().take(6) {
