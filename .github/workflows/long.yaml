@@ -18,6 +18,7 @@ jobs:
           - "--full --unit"
           - "cluster::"
           - "surroundings:: -- --ignored"
+          - "haproxy::imported::firewalls:: -- --ignored"
           - "outage::load -- --ignored"
           - "kernels::host -- --ignored"
           - "kernels::stacked -- --ignored"

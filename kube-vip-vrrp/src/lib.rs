@@ -7,4 +7,4 @@ mod router;
 
 pub use advertisement::{Advertisement, DecodeError, PROTOCOL, Password, Version, multicast_group};
 pub use compatibility::Mismatch;
-pub use router::{Lease, Received, Router, Settings, State};
+pub use router::{Lease, Position, Received, Router, Settings, State};

@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::Version;
 
 /// Backups wait for three intervals, so this tolerates one lost advertisement before a freeze.
@@ -60,6 +62,15 @@ pub enum State {
     /// Advertising, but not answering yet.
     Claiming,
     Master(Lease),
+}
+
+/// What another process needs to continue as this router. Agents of different versions exchange it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub enum Position {
+    Backup { master: Option<IpAddr>, master_down_at: Duration, outranks_since: Option<Duration> },
+    Master { since: Duration, advertised_at: Duration, interval: Duration },
 }
 
 /// One member of a virtual router.
@@ -116,6 +127,36 @@ impl Router {
         }
     }
 
+    /// Continues where another process has stopped.
+    pub fn resume(settings: Settings, position: Position) -> Self {
+        let role = match position {
+            Position::Backup { master, master_down_at, outranks_since } => {
+                Role::Backup(Backup { master, master_down_at, outranks_since, is_ready: false })
+            }
+            Position::Master { since, advertised_at, interval } => {
+                Role::Master(Master { since, advertised_at, interval, rivals: None })
+            }
+        };
+        Self { settings, role, is_held: false }
+    }
+
+    pub fn position(&self) -> Position {
+        match self.role {
+            Role::Backup(Backup { master, master_down_at, outranks_since, .. }) => {
+                Position::Backup { master, master_down_at, outranks_since }
+            }
+            Role::Master(Master { since, advertised_at, interval, rivals: None }) => {
+                Position::Master { since, advertised_at, interval }
+            }
+            // The claim is repeated once a rival has had time to advertise.
+            Role::Master(Master { advertised_at, interval, .. }) => Position::Backup {
+                master: None,
+                master_down_at: advertised_at + interval + RESIGN_TIMEOUT,
+                outranks_since: None,
+            },
+        }
+    }
+
     pub fn state(&self) -> State {
         match &self.role {
             Role::Backup(backup) => State::Backup { master: backup.master },
@@ -147,6 +188,17 @@ impl Router {
             _ => {}
         }
         None
+    }
+
+    /// A master becomes a backup, and claims again unless another router does so first.
+    #[must_use]
+    pub fn resign(&mut self, now: Duration) -> Option<u8> {
+        let Role::Master(master) = &self.role else { return None };
+
+        let master_down_at = now + self.settings.max_skew(master.interval) + RESIGN_TIMEOUT;
+        let backup = Backup { master: None, master_down_at, outranks_since: None, is_ready: false };
+        self.role = Role::Backup(backup);
+        Some(0)
     }
 
     /// When to call [`Self::poll`].
@@ -279,12 +331,15 @@ impl Settings {
     /// So many of the master's intervals, plus the skew time (§6.1 of both RFCs). The timer fires slightly early, so
     /// that contention and adding the addresses do not extend the outage.
     fn master_down(&self, intervals: u32, interval: Duration) -> Duration {
-        let max_skew = match self.version {
+        let skew = self.max_skew(interval) * (256 - u32::from(self.priority)) / 256;
+        (intervals * interval + skew).saturating_sub(2 * contention_window(interval))
+    }
+
+    fn max_skew(&self, interval: Duration) -> Duration {
+        match self.version {
             Version::V2 => Duration::from_secs(1),
             Version::V3 => interval,
-        };
-        let skew = max_skew * (256 - u32::from(self.priority)) / 256;
-        (intervals * interval + skew).saturating_sub(2 * contention_window(interval))
+        }
     }
 }
 

@@ -29,7 +29,7 @@ fn static_program() -> Result<()> {
             install kube-vip-*-linux-amd64 /usr/local/bin/kube-vip
             cp kube-vip.service /etc/systemd/system",
         upgrade: "install kube-vip-*-linux-amd64 /usr/local/bin/kube-vip
-            systemctl restart kube-vip",
+            kube-vip upgrade",
         remove: "systemctl disable --now kube-vip
             kube-vip cleanup --all
             rm /usr/local/bin/kube-vip /etc/systemd/system/kube-vip.service",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::vrrp::{Command, Group};
-use super::{Config, HealthCheck, LoadBalancer, Test};
+use super::{Config, HealthCheck, LoadBalancer, ProxyOptions, Test};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,6 +38,7 @@ pub struct BalancerOptions {
     /// The proxies with this name give a client the same server.
     pub affinity_group: Option<String>,
     pub algorithm: Algorithm,
+    pub proxy: ProxyOptions,
     pub proxy_protocol: Option<ProxyProtocol>,
     /// A backend that fails its check loses its connections.
     pub closes_failed: bool,
@@ -59,6 +60,11 @@ pub struct BackendOptions {
     /// `check` replaces the load balancer's.
     pub has_own_check: bool,
     pub check: Option<HealthCheck>,
+    pub max_connections: Option<u32>,
+    /// In a range of ports, it listens on the port that the client has used.
+    pub follows_port: bool,
+    /// Although it has no weight, clients with session affinity still get it.
+    pub keeps_clients: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +85,10 @@ pub enum Algorithm {
     LeastConnections,
     /// One backend gets all connections until it fails.
     Single,
+    /// A hash of the client's address, which is the same on all hosts.
+    Source,
+    /// The first backend that is below its limit.
+    First,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

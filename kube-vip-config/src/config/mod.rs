@@ -16,6 +16,7 @@ mod host_options;
 pub(crate) mod limits;
 mod network;
 mod notices;
+mod proxy;
 mod reach;
 mod routing;
 pub(crate) mod rules;
@@ -56,6 +57,8 @@ pub use network::{
     DhcpBinding, DhcpBindings, DhcpClient, LinkGroups, Macvlan, Network, Upnp, Vlan,
 };
 pub use notices::NoticeKind;
+#[doc(hidden)]
+pub use proxy::{LogFormat, ProxyOptions, Timeouts};
 pub use reach::{Reach, Reaches};
 pub use routing::{
     LabelTerm, Password, Peering, Router, RouterAddress, Routing, RoutingTable, Speaker,

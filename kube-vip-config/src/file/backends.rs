@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::balancers::{BACKEND_KEYS, MAX_WEIGHT, RAW_URL};
-use super::health;
 use super::reader::{Section, address};
+use super::{health, proxy};
 use crate::config::{Backend, BackendOptions, BalancerOptions, NamedBackend, rules};
 
 /// Each is looked up every few seconds.
@@ -20,9 +20,12 @@ pub(super) fn read(
 ) -> Vec<Backend> {
     // Go kube-vip writes 0 for an unset port.
     let is_unset = entry.number_is_zero("backendPort");
-    let fallback = if is_unset { None } else { entry.port("backendPort") }.or(port);
+    let backend_port = if is_unset { None } else { entry.port("backendPort") };
+    let fallback = backend_port.or(port);
+    let may_follow_port = balancer.proxy.last_port.is_some() && backend_port.is_none();
+
     let (mut seen, mut found, mut has_url) = (BTreeSet::new(), Vec::new(), false);
-    let keys = [&BACKEND_KEYS[..], &["backup", "healthCheck"]].concat();
+    let keys = [&BACKEND_KEYS[..], &["backup", "healthCheck", proxy::MAX_CONNECTIONS]].concat();
     for (index, (node, path)) in entry.list("backends").into_iter().enumerate() {
         let Some(section) = Section::new(node, path, &keys, entry.diagnostics) else { continue };
         has_url |= section.text("url").or_else(|| section.text(RAW_URL)).is_some();
@@ -34,7 +37,15 @@ pub(super) fn read(
             backup_rank: (section.boolean("backup") == Some(true)).then_some(index),
             has_own_check: section.has("healthCheck"),
             check: health::read(&section, None),
+            max_connections: proxy::max_connections(&section),
+            follows_port: may_follow_port && !section.has("port"),
+            ..BackendOptions::default()
         };
+        if options.max_connections.is_some() && !balancer.is_proxied {
+            let message = "needs the TCP proxy; set `forwardingMethod: proxy`";
+            section.problem(proxy::MAX_CONNECTIONS, message);
+        }
+
         let Some((host, port)) = host.zip(port) else { continue };
         if !seen.insert((host.clone(), port)) {
             let message = format!(

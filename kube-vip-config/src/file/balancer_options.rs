@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use super::proxy;
 use super::reader::Section;
 use crate::config::{Algorithm, BalancerOptions, LoadBalancer, Protocol, ProxyProtocol};
 use crate::text::quote;
@@ -19,10 +20,12 @@ pub(super) const KEYS: [&str; 9] = [
     "slowStart",
 ];
 
-const ALGORITHMS: [(&str, Algorithm); 3] = [
+const ALGORITHMS: [(&str, Algorithm); 5] = [
     ("roundrobin", Algorithm::RoundRobin),
     ("leastconn", Algorithm::LeastConnections),
     ("single", Algorithm::Single),
+    ("source", Algorithm::Source),
+    ("first", Algorithm::First),
 ];
 
 pub(super) fn read(
@@ -37,6 +40,7 @@ pub(super) fn read(
         is_ipv6_only,
         affinity_group: entry.name("affinityGroup"),
         algorithm: entry.choice("algorithm", &ALGORITHMS).unwrap_or_default(),
+        proxy: proxy::read_tcp(entry),
         proxy_protocol: proxy_protocol(entry),
         closes_failed: entry.boolean("closeFailed").unwrap_or(false),
         closes_backups: entry.boolean("closeBackups").unwrap_or(false),
@@ -57,6 +61,11 @@ pub(super) fn read(
         ("closeBackups", options.closes_backups),
     ] {
         if is_set && !options.is_proxied {
+            entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
+        }
+    }
+    for key in proxy::KEYS.into_iter().chain(proxy::TCP_KEYS) {
+        if entry.has(key) && !options.is_proxied {
             entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
         }
     }
@@ -126,10 +135,11 @@ pub(super) fn reject_loops(
         }
     }
 
+    let ports = balancer.port..=options.proxy.last_port.unwrap_or(balancer.port);
     for (address, port) in backends {
         let is_listener =
             options.listen.contains(&address) || address.is_loopback() && options.covers(address);
-        if is_listener && port == balancer.port {
+        if is_listener && ports.contains(&port) {
             let message = format!(
                 "{address} port {port} is this load balancer's own listener; give the server \
                  another port, or name other addresses in `listen`"

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::reader::Section;
 use super::top_level::table_size;
-use super::{backends, balancer_options, forwarding, health, http, source_ranges};
+use super::{backends, balancer_options, forwarding, health, http, proxy, source_ranges};
 use crate::config::balancer::AFFINITY_TIMEOUT;
 use crate::config::{
     Affinity, AllDown, BalancerOptions, Forwarding, HttpBalancer, LoadBalancer, NoBackend,
@@ -45,6 +45,8 @@ pub(super) const MAX_WEIGHT: u32 = 256;
 /// The highest `rateLimit`: one connection per microsecond.
 const MAX_RATE: u32 = 1_000_000;
 
+const MAX_RANGE_SOCKETS: usize = 65_536;
+
 /// Top-level settings that apply to all load balancers.
 pub(super) struct Defaults<'a> {
     pub(super) vips: &'a [IpAddr],
@@ -75,7 +77,7 @@ impl Balancers {
 pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers {
     let mut seen = Seen::default();
     let mut found = Balancers::default();
-    let keys = [&KEYS[..], &balancer_options::KEYS].concat();
+    let keys = [&KEYS[..], &balancer_options::KEYS, &proxy::KEYS, &proxy::TCP_KEYS].concat();
     for (node, path) in section.list("loadBalancers") {
         let Some(entry) = Section::new(node, path, &keys, section.diagnostics) else { continue };
         let protocol = match kind(&entry) {
@@ -87,6 +89,12 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
                     } else {
                         seen.host_port(&entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
                     }
+
+                    let options =
+                        BalancerOptions { proxy: proxy::read(&entry), ..Default::default() };
+                    if options != BalancerOptions::default() {
+                        found.options.insert(lb.name.as_str().into(), options);
+                    }
                     found.proxied.push(lb);
                 }
                 continue;
@@ -97,12 +105,7 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
         let mut options = balancer_options::read(&entry, protocol, defaults.vips);
         if let Some(lb) = load_balancer(&entry, protocol, defaults, &mut options) {
             seen.name(&entry, &lb.name);
-            if lb.bind_to_vip {
-                seen.vip_port(&entry, lb.protocol, lb.port, lb.vips.as_deref());
-            }
-            if !lb.bind_to_vip || !options.listen.is_empty() {
-                seen.host_port(&entry, lb.protocol, lb.port, &options);
-            }
+            seen.ports(&entry, &lb, &options);
             if options != BalancerOptions::default() {
                 found.options.insert(Arc::clone(&lb.name), options);
             }
@@ -118,6 +121,9 @@ struct Seen {
     names: BTreeMap<String, String>,
     /// The load balancers of each port by VIP; `None` stands for all addresses.
     frontends: BTreeMap<(Place, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
+    conflicts: usize,
+    /// The sockets that all ranges of ports need.
+    range_sockets: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,6 +144,32 @@ impl Seen {
         }
     }
 
+    fn ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
+        let ports = lb.port..=options.proxy.last_port.unwrap_or(lb.port);
+        if options.proxy.last_port.is_some() {
+            let addresses = lb.vips.as_ref().map_or(0, Vec::len).max(options.listen.len()).max(1);
+            self.range_sockets += ports.len() * addresses;
+            if self.range_sockets > MAX_RANGE_SOCKETS {
+                let message =
+                    format!("the ranges need over {MAX_RANGE_SOCKETS} sockets; use fewer ports");
+                return entry.problem("port", message);
+            }
+        }
+
+        let earlier_conflicts = self.conflicts;
+        for port in ports {
+            if lb.bind_to_vip {
+                self.vip_port(entry, lb.protocol, port, lb.vips.as_deref());
+            }
+            if !lb.bind_to_vip || !options.listen.is_empty() {
+                self.host_port(entry, lb.protocol, port, options);
+            }
+            if self.conflicts > earlier_conflicts {
+                break;
+            }
+        }
+    }
+
     fn vip_port(
         &mut self,
         entry: &Section<'_>,
@@ -146,6 +178,7 @@ impl Seen {
         vips: Option<&[IpAddr]>,
     ) {
         if let Some(other) = self.claim(entry, (Place::Vips, protocol, port), vips) {
+            self.conflicts += 1;
             entry.problem("port", port_in_use(protocol, port, "the VIP", &other));
         }
     }
@@ -171,6 +204,7 @@ impl Seen {
         }
 
         if let Some(other) = other {
+            self.conflicts += 1;
             entry.problem("port", port_in_use(protocol, port, "the hosts", &other));
         }
     }
@@ -214,7 +248,7 @@ fn load_balancer(
     for key in ["caFile", "insecureSkipVerify"].into_iter().filter(|key| entry.has(key)) {
         entry.problem(key, "only valid for type http or under healthCheck; remove it");
     }
-    let port = entry.port("port");
+    let port = proxy::ports(entry, &mut options.proxy);
     if !entry.has("port") {
         entry.missing("port", "missing; set the port clients connect to");
     }

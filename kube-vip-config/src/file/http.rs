@@ -8,7 +8,7 @@ use http::uri::{Authority, Scheme};
 
 use super::balancers::{BACKEND_KEYS, Defaults, MAX_WEIGHT, RAW_URL, all_down};
 use super::reader::{Diagnostics, Located, Section, address};
-use super::{balancer_options, health, source_ranges};
+use super::{balancer_options, health, proxy, source_ranges};
 use crate::config::{HttpBackend, HttpBalancer, Protocol, Trust, rules};
 use crate::text::quote;
 
@@ -29,7 +29,7 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
         entry.diagnostics.notice(&entry.path_of(key), "has no effect with type http");
     }
     source_ranges::refuse(entry);
-    for key in balancer_options::KEYS.iter().filter(|key| entry.has(key)) {
+    for key in balancer_options::KEYS.iter().chain(&proxy::TCP_KEYS).filter(|key| entry.has(key)) {
         entry.problem(key, "not available with type http; remove it, or use type tcp");
     }
     if entry.has("vip") {

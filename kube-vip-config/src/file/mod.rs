@@ -15,6 +15,7 @@ mod monitoring;
 mod overrides;
 mod parse;
 mod peers;
+mod proxy;
 mod quorum;
 mod reader;
 mod render;

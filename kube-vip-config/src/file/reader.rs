@@ -184,6 +184,13 @@ impl<'a> Section<'a> {
         matches!(self.get(key), Some(Node { value: Value::Text(text), .. }) if text.trim().eq_ignore_ascii_case(word))
     }
 
+    /// The two parts of a string with this separator, without blanks.
+    pub(super) fn split(&self, key: &str, separator: char) -> Option<(&'a str, &'a str)> {
+        let Value::Text(text) = &self.get(key)?.value else { return None };
+        let (before, after) = text.split_once(separator)?;
+        Some((before.trim(), after.trim()))
+    }
+
     /// Reads one of several words.
     pub(super) fn choice<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Option<T> {
         self.text(key)?;

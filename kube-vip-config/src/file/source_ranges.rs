@@ -11,8 +11,22 @@ const KEY: &str = "sourceRanges";
 
 /// Parses `sourceRanges`; `None` allows all clients.
 pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
+    let ranges = networks(entry, KEY);
+    if ranges.is_empty() {
+        return None;
+    }
+    if entry.is("forwardingMethod", "bypass") {
+        let message = "cannot be enforced with `forwardingMethod: bypass`, which leaves packets \
+                       to the kernel; remove one of them";
+        entry.problem(KEY, message);
+    }
+    Some(ranges)
+}
+
+/// Parses a list of networks and single addresses.
+pub(super) fn networks(entry: &Section<'_>, key: &str) -> Vec<IpNet> {
     let mut ranges = Vec::new();
-    for Located { value, line, path } in entry.string_list(KEY) {
+    for Located { value, line, path } in entry.string_list(key) {
         let single = |_| value.parse::<IpAddr>().map(IpNet::from);
         let refusal = match value.parse::<IpNet>().or_else(single) {
             Err(_) => "is invalid: expected a CIDR, e.g. 192.168.1.0/24".to_owned(),
@@ -26,15 +40,7 @@ pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
         };
         entry.diagnostics.problem(line, &path, format!("{} {refusal}", quote(&value)));
     }
-    if ranges.is_empty() {
-        return None;
-    }
-    if entry.is("forwardingMethod", "bypass") {
-        let message = "cannot be enforced with `forwardingMethod: bypass`, which leaves packets \
-                       to the kernel; remove one of them";
-        entry.problem(KEY, message);
-    }
-    Some(ranges)
+    ranges
 }
 
 /// Rejects `sourceRanges` for HTTP load balancers, which cannot enforce it.

@@ -762,10 +762,11 @@ fn a_vip_without_any_balanced_port_gets_a_notice() {
 
 #[test]
 fn every_key_is_documented() {
-    use super::{balancers, health, keys, limits, peers, quorum, retired};
+    use super::{balancers, health, keys, limits, peers, proxy, quorum, retired};
 
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/hosts.md");
-    let page = std::fs::read_to_string(path).expect("docs/hosts.md");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let read = |name| std::fs::read_to_string(docs.join(name)).expect(name);
+    let page = read("hosts.md") + &read("proxy.md");
     let top_level: Vec<_> = keys::names().collect();
     let sections = [
         &top_level[..],
@@ -774,6 +775,9 @@ fn every_key_is_documented() {
         &quorum::KEYS,
         &balancers::KEYS,
         &balancer_options::KEYS,
+        &proxy::KEYS,
+        &proxy::TCP_KEYS,
+        &proxy::TIMEOUT_KEYS,
         &balancers::BACKEND_KEYS,
         &health::KEYS,
     ];

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 use tracing::error;
 
@@ -13,15 +13,19 @@ use crate::linux::beat;
 
 const TICK: Duration = Duration::from_secs(1);
 
+/// It outlives its task during an upgrade.
+pub(super) type SharedWriter = Arc<Mutex<ClockWriter>>;
+
 /// Advances the clock on the main loop's heartbeats. Notifies `stalled` if the clock had stalled long enough for the
 /// eBPF programs to consider the agent gone.
 pub(super) async fn advance(
-    mut clock_writer: ClockWriter,
+    clock_writer: SharedWriter,
     mut heartbeat: watch::Receiver<Instant>,
     stalled: Arc<Notify>,
 ) {
     while heartbeat.changed().await.is_ok() {
-        match clock_writer.set() {
+        let result = clock_writer.lock().await.set();
+        match result {
             Ok(true) => stalled.notify_one(),
             Ok(false) => {}
             Err(error) => error!(%error, "failed to write the CLOCK map"),

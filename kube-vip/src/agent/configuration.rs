@@ -93,6 +93,7 @@ impl Agent {
     /// Applies a change from the source. Returns `true` if no reconciliation is needed.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
+        state.reloaded.send_replace(());
         match change {
             Ok(Change::Ports(changed)) => return self.apply_endpoint_changes(state, changed),
             Ok(Change::All(config, ports)) => {
@@ -238,7 +239,8 @@ impl Agent {
         }
     }
 
-    /// Adds quorum members that the file does not list to the configured peers, and removes witnesses.
+    /// Adds quorum members that the file does not list to the configured peers, and removes witnesses. Also takes
+    /// out the servers that a command has drained.
     pub(super) fn add_members(&mut self, state: &mut State) {
         let mut config = Arc::clone(&self.configs.active);
         if let Some(member) = self.election.member() {
@@ -249,6 +251,7 @@ impl Agent {
                 Arc::make_mut(&mut config).remote_peers.retain(|peer| !member.is_witness(&peer.id));
             }
         }
+        state.admin.apply(&mut config);
         if state.config == config {
             return;
         }

@@ -5,7 +5,8 @@ use std::pin::pin;
 
 use super::preload::Preload;
 use super::signals::Signals;
-use super::start::{self, Setup};
+use super::start::{self, Lineage, Setup};
+use super::upgrade::{Link, Predecessor};
 use super::{kubernetes, waiting, witness};
 use crate::config::{Config, Limits};
 use crate::instance;
@@ -23,16 +24,36 @@ use crate::status::AgentSocket;
 /// # Errors
 /// Startup failed. The host is left unchanged.
 pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> anyhow::Result<()> {
+    run_on_host(origin, config, keep_on_exit, Lineage::Embedded).await.map(drop)
+}
+
+/// Like [`run_file`], but `kube-vip upgrade` may end it. The caller must then shut the runtime down, and run the result.
+pub(crate) async fn run_upgradable(
+    origin: Origin,
+    config: Config,
+    keep_on_exit: bool,
+    predecessor: Option<Link>,
+) -> anyhow::Result<Option<Predecessor>> {
+    let lineage = predecessor.map_or(Lineage::First, Lineage::Successor);
+    run_on_host(origin, config, keep_on_exit, lineage).await
+}
+
+async fn run_on_host(
+    origin: Origin,
+    config: Config,
+    keep_on_exit: bool,
+    lineage: Lineage,
+) -> anyhow::Result<Option<Predecessor>> {
     let mut signals = Signals::listen()?;
     let source = file::watch(origin, config);
     if let Some(quorum) = source.config.election.witness().cloned() {
-        return witness::run(source, &quorum, &mut signals).await;
+        return witness::run(source, &quorum, &mut signals).await.map(|()| None);
     }
 
     let source = file::resolve_names(source).await;
     let setup =
         Setup { source, keep_on_exit, candidacy: None, discovery: None, cluster: None, api: None };
-    start::run(setup, &mut Preload::default(), &mut signals).await
+    start::run(setup, lineage, &mut Preload::default(), &mut signals).await
 }
 
 /// Like [`run_file`], but in place of kube-keepalived-vip.
@@ -56,7 +77,7 @@ pub async fn run_keepalived_vip(
         cluster: None,
         api: Some(api),
     };
-    start::run(setup, &mut Preload::default(), &mut signals).await
+    start::run(setup, Lineage::Embedded, &mut Preload::default(), &mut signals).await.map(drop)
 }
 
 /// Like [`run_file`], but for a Kubernetes node.
@@ -84,7 +105,9 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     drop(socket);
 
     let result = match setup {
-        Ok(Some(setup)) => start::run(setup, &mut preload, &mut signals).await,
+        Ok(Some(setup)) => {
+            start::run(setup, Lineage::Embedded, &mut preload, &mut signals).await.map(drop)
+        }
         other => other.map(drop),
     };
     preload.discard().await;

@@ -14,6 +14,7 @@ use super::shutdown::ShutdownMode;
 use super::signals::Signals;
 use super::state::Agent;
 use super::tasks::Tasks;
+use super::upgrade::Upgrade;
 use crate::config::ConfigError;
 use crate::election::LoopIteration;
 use crate::linux::{beat, memory};
@@ -39,19 +40,26 @@ pub(super) struct Events {
     pub(super) contested: mpsc::Receiver<Vec<IpAddr>>,
     /// Signalled when the clock stalled long enough for the eBPF programs to consider the agent gone.
     pub(super) clock_stalled: Arc<Notify>,
-    /// Signalled by `kube-vip drain` and `drain --undo`.
+    /// Signalled by `kube-vip drain`, `move` and `server`.
     pub(super) drain_changed: Arc<Notify>,
+    pub(super) upgrades: mpsc::Receiver<Upgrade>,
+}
+
+/// Why the main loop has ended.
+pub(super) enum Exit {
+    Shutdown(ShutdownMode),
+    Upgrade(Upgrade),
 }
 
 impl Agent {
-    /// Runs until a signal ends the agent.
+    /// Runs until a signal or an upgrade ends the agent.
     pub(super) async fn main_loop(
         &mut self,
         events: &mut Events,
         tasks: &mut Tasks,
         signals: &mut Signals,
         keep_on_exit: bool,
-    ) -> ShutdownMode {
+    ) -> Exit {
         let mut tick = beat::interval(TICK);
         let mut resync = interval(RESYNC);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -64,7 +72,8 @@ impl Agent {
 
             let needs_plan = tokio::select! {
                 biased;
-                signal = signals.end() => return self.shutdown_mode(signal, keep_on_exit).await,
+                signal = signals.end() => return Exit::Shutdown(self.shutdown_mode(signal, keep_on_exit).await),
+                Some(upgrade) = events.upgrades.recv() => return Exit::Upgrade(upgrade),
                 _ = tick.tick() => self.tick().await,
                 Some(change) = events.changes.recv() => {
                     let is_applied = self.apply_change(change).await;
@@ -170,6 +179,9 @@ impl Agent {
 
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
+        if state.draining.is_running() {
+            state.draining.set_verdicts(state.drivers.proxies.verdicts());
+        }
 
         let connections = state.connections.for_report();
         let events = self

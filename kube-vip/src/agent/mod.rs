@@ -8,7 +8,9 @@
 //! | `configuration` | applies or rejects a configuration change |
 //! | `reconcile` | observes, elects, plans, applies and reports |
 //! | `shutdown` | hands over VIPs and restores the host |
+//! | `upgrade` | hands everything over to a new process instead |
 
+mod admin;
 mod affinity;
 mod backlog;
 mod claims;
@@ -19,6 +21,7 @@ mod convergence;
 pub(crate) mod diagnose;
 mod drivers;
 mod handover;
+mod host_requests;
 mod inheritance;
 mod kubernetes;
 mod launch;
@@ -39,8 +42,11 @@ mod state;
 mod status;
 mod takeover;
 mod tasks;
+mod upgrade;
 mod waiting;
 mod witness;
 
+pub(crate) use launch::run_upgradable;
 pub use launch::{run_file, run_keepalived_vip, run_manager, run_manager_with};
 pub(crate) use start::check_file;
+pub(crate) use upgrade::Link;

@@ -8,8 +8,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::diagnose;
 use super::status::{self, HostConditions, Reader, Snapshot};
+use super::{diagnose, host_requests};
 use crate::agent::state::State;
 use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Reply, Request, offload};
 
@@ -52,14 +52,22 @@ async fn findings(reader: Reader) -> Answer {
 }
 
 async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
+    let state = &mut *reader.state.lock().await;
+    if state.config.election.vrrp().is_some() {
+        return match host_requests::steer(state, order) {
+            Ok(()) => Answer::Ordered(Ok(())),
+            Err(error) => Answer::Refused(error.to_string()),
+        };
+    }
+
     if let AdminCommand::Drain { host, drained } = order
-        && let Some(answer) = drain(&mut *reader.state.lock().await, host, *drained)
+        && let Some(answer) = drain(state, host, *drained)
     {
         return answer;
     }
 
     let reason =
-        "this command requires a quorum; this agent uses `election: file`, VRRP, a Lease or etcd";
+        "this command requires a quorum; this agent uses `election: file`, a Lease or etcd";
     Answer::Refused(reason.to_owned())
 }
 
@@ -115,7 +123,12 @@ pub(super) async fn serve_queries(reader: &Reader, mut queries: mpsc::Receiver<H
                 state = reader.state.lock() => drop(answer.send(HostConditions::of(&state).health())),
             },
             HttpQuery::Overview(search, answer) if !answer.is_closed() => {
-                drop(answer.send(status::overview(&*reader.read(None).await, &search)));
+                let snapshot = reader.read(None).await;
+                let mut overview = status::overview(&snapshot, &search);
+                if snapshot.manager.is_none() {
+                    overview.servers = status::server_report(reader).await;
+                }
+                drop(answer.send(overview));
             }
             HttpQuery::Status(_) | HttpQuery::Overview(..) => {}
         }

@@ -33,7 +33,7 @@ pub(super) enum ShutdownMode {
 
 impl Agent {
     /// Hands this host's VIPs to peers and removes them from interfaces and maps.
-    async fn hand_over(&mut self) {
+    pub(super) async fn hand_over(&mut self) {
         self.phase = Phase::Leaving;
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_eligibility(&state, &state.view);
@@ -55,18 +55,26 @@ impl Agent {
                 break;
             }
         }
+        self.flush_replication().await;
+    }
 
+    pub(super) async fn flush_replication(&self) {
         let peers = self.state.lock().await.drivers.peers.clone();
         if let Some(peers) = peers {
             peers.flush(FLUSH_TIMEOUT).await;
         }
     }
 
-    pub(super) async fn shut_down(mut self, mode: ShutdownMode) {
-        self.state.lock().await.drivers.dataplane.stop_caching();
-        for announcer in &mut self.state.lock().await.drivers.announcers {
-            announcer.leave(matches!(mode, ShutdownMode::Keep));
+    pub(super) async fn prepare_exit(&self, has_successor: bool) {
+        let drivers = &mut self.state.lock().await.drivers;
+        drivers.dataplane.stop_caching();
+        for announcer in &mut drivers.announcers {
+            announcer.leave(has_successor);
         }
+    }
+
+    pub(super) async fn shut_down(mut self, mode: ShutdownMode) {
+        self.prepare_exit(matches!(mode, ShutdownMode::Keep)).await;
 
         let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),

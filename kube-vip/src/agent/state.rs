@@ -10,6 +10,7 @@ use kube_vip_quorum::node;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
+use super::admin::Admin;
 use super::configuration::Configs;
 use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
@@ -22,6 +23,7 @@ use super::peers::PeerVerdicts;
 use super::reconcile::Planner;
 use super::sources::Sources;
 use super::status::SavedSnapshot;
+use super::upgrade::Draining;
 use crate::config::{Config, is_network};
 use crate::connections::Monitor;
 use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
@@ -119,8 +121,14 @@ pub(super) struct State {
     pub(super) election_notice: Option<String>,
     /// `kube-vip drain` has withdrawn this host's routes.
     pub(super) is_drained: bool,
-    /// Wakes the main loop when `is_drained` changes.
+    pub(super) admin: Admin,
+    /// Wakes the main loop when `is_drained` or `admin` changes.
     pub(super) drain_changed: Arc<Notify>,
+    /// Signalled when the source has sent a configuration, valid or not.
+    pub(super) reloaded: watch::Sender<()>,
+    /// Signalled by each reconciliation, which holds the lock until it has ended.
+    pub(super) planned: watch::Sender<()>,
+    pub(super) draining: Draining,
     /// A complete plan has been applied.
     pub(super) has_started: bool,
     pub(super) has_logged_ready: bool,
@@ -147,6 +155,7 @@ impl State {
         Self {
             config_path: source.into(),
             config: Arc::clone(&view.config),
+            admin: Admin::load(&view.config.instance),
             refused: None,
             view,
             desired: Desired::default(),
@@ -168,6 +177,9 @@ impl State {
             election_notice: None,
             is_drained: false,
             drain_changed: Arc::default(),
+            reloaded: watch::Sender::default(),
+            planned: watch::Sender::default(),
+            draining: Draining::default(),
             has_started: false,
             has_logged_ready: false,
         }

@@ -9,7 +9,8 @@ use tokio::task::JoinSet;
 
 use super::drivers::Drivers;
 use super::state::Agent;
-use super::{affinity, diagnose, nat_next_hops, requests};
+use super::upgrade::Upgrade;
+use super::{affinity, diagnose, host_requests, nat_next_hops, requests};
 use crate::drivers::dataplane::Driver;
 use crate::linux::memory;
 use crate::sources::ebpf_events;
@@ -70,6 +71,7 @@ impl Agent {
         socket: AgentSocket,
         queries: mpsc::Receiver<HttpQuery>,
         dump: Signal,
+        upgrades: Option<mpsc::Sender<Upgrade>>,
     ) -> impl Future<Output = ()> + use<> {
         let reader = self.snapshot.reader(&self.state);
         let heartbeat = self.heartbeat.subscribe();
@@ -81,6 +83,12 @@ impl Agent {
                     |request| requests::reply(&reader, &heartbeat, orders.as_ref(), request),
                     |name| diagnose::steps(reader.clone(), name),
                     |scope| diagnose::conditions(reader.clone(), scope),
+                    |command, responder| host_requests::reply(
+                        reader.clone(),
+                        upgrades.clone(),
+                        command,
+                        responder
+                    ),
                 ),
                 requests::serve_queries(&reader, queries),
                 requests::dump(&reader, dump),

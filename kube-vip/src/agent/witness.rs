@@ -21,6 +21,7 @@ use crate::sources::preflight::check_change;
 use crate::sources::{Change, Source};
 use crate::status::condition::ConditionsResponse;
 use crate::status::diagnosis::diagnose;
+use crate::status::host::ServerReport;
 use crate::status::steps::StepsResponse;
 use crate::status::{
     AgentHealth, AgentSocket, Answer, Condition, ConfigStatus, HttpQuery, HttpServer, InstanceLock,
@@ -56,6 +57,7 @@ pub(super) async fn run(
         |request| ready(reply(request, &current.borrow(), *heartbeat.borrow(), &orders)),
         |_| ready(StepsResponse::Refused("this agent balances nothing".to_owned())),
         |_| ready(ConditionsResponse::Conditions(conditions(&current.borrow()))),
+        |_, responder| responder.refuse("this agent is a witness"),
     );
     tokio::pin!(serve);
 
@@ -116,6 +118,7 @@ fn answer_query(query: HttpQuery, status: &Status) {
         HttpQuery::Overview(_, reply) => {
             let conditions = conditions(status);
             let overview = Overview {
+                servers: ServerReport::default(),
                 status: status.clone(),
                 findings: conditions.clone(),
                 conditions,

@@ -135,11 +135,14 @@ fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
     given.add_variables(|name| std::env::var(name).ok());
     let origin = sources::file::Origin { file: Some(path.to_owned()), given };
     let (config, name) = (origin.load(), origin.name());
-    let notices = config.as_ref().map(file_notices).unwrap_or_default();
+    let mut notices = config.as_ref().map(file_notices).unwrap_or_default();
     let result =
         config.map_err(anyhow::Error::from).and_then(|it| runtime::run(agent::check_file(it)));
     let problems = match result.map_err(anyhow::Error::downcast::<ConfigError>) {
-        Ok(()) => Vec::new(),
+        Ok(warnings) => {
+            notices.extend(warnings);
+            Vec::new()
+        }
         Err(Ok(error)) => error
             .problems()
             .iter()

@@ -8,13 +8,17 @@ use kube_vip_quorum::node::AdminCommand;
 use serde::Serialize;
 
 use super::instance::Instance;
-use super::move_vip::{MOVE_TIMEOUT, eventually};
+use super::move_vip::eventually;
 use super::output::{self, Format};
+use crate::config::vrrp::State;
 use crate::status::{self, Status};
 
 /// Move all VIPs off a host and keep it from owning any
 ///
 /// The host keeps voting and serving its backends' connections. The drain persists across restarts.
+///
+/// Under VRRP, run this on the host itself. It gets the lowest priority until --undo or a reboot, and so holds the VIPs
+/// only if no other host can.
 ///
 /// With BGP or a routing table, the host withdraws its routes until --undo or an agent restart. For a persistent
 /// drain, annotate the Node with kube-vip.io/drain=true.
@@ -85,12 +89,18 @@ pub(super) fn wait_until_drained(dir: &Path, instance: &str, host: &str) -> anyh
             status.host == host
                 && (!it.drained || it.routers.iter().any(|router| router.announced > 0))
         });
-        empty && !routed && status.vips.iter().all(|vip| vip.owner.as_deref() != Some(host))
+        let has_other_masters = status.vrrp.iter().all(|group| {
+            group.state != State::Master.name() && (group.master.is_some() || group.fault.is_some())
+        });
+        empty
+            && has_other_masters
+            && !routed
+            && status.vips.iter().all(|vip| vip.owner.as_deref() != Some(host))
     };
     ensure!(
         eventually(dir, instance, is_empty)?,
-        "timed out after {MOVE_TIMEOUT:?} waiting for another host to take over; {host} stays \
-         drained and releases its VIPs as soon as one can (see `kube-vip peers list`)"
+        "timed out waiting for another host to take over; {host} stays \
+         drained and releases its VIPs as soon as one can (see `kube-vip status`)"
     );
     Ok(())
 }

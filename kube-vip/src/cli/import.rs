@@ -8,14 +8,21 @@ use kube_vip_base::name_service;
 
 use super::output;
 use crate::file::Overrides;
-use crate::file::import::{Environment, convert};
+use crate::file::import::{Environment, Options, convert_with};
 use crate::text::read_file;
 
 /// More than the importer accepts, so that it reports the excess.
 const MAX_MATCHES: usize = 1024;
 
-pub(super) fn run(paths: &[PathBuf], flags: &Overrides) -> anyhow::Result<()> {
-    let result = convert(paths, flags, &ThisHost)?;
+pub(super) fn run(
+    paths: &[PathBuf],
+    flags: &Overrides,
+    prefers_kernel: bool,
+) -> anyhow::Result<()> {
+    let mut options = Options::default();
+    options.prefers_kernel = prefers_kernel;
+
+    let result = convert_with(paths, flags, &ThisHost, options)?;
     output::print(result.yaml)?;
     result.breaking.iter().for_each(|it| output::note(&format!("would break the service: {it}")));
     result.different.iter().for_each(|it| output::note(&format!("behaves differently: {it}")));

@@ -21,9 +21,11 @@ mod move_vip;
 mod output;
 mod peers;
 mod preflight;
+mod reload;
 mod runtime;
 mod sample;
 mod secret;
+mod server;
 mod start;
 mod status;
 mod top;
@@ -77,6 +79,9 @@ enum Command {
     Peers(peers::Peers),
     Move(move_vip::Move),
     Drain(drain::Drain),
+    Server(server::Server),
+    Reload(reload::Reload),
+    Upgrade(reload::Upgrade),
     Cleanup(cleanup::Cleanup),
     Uninstall(uninstall::Uninstall),
     Sample(sample::Sample),
@@ -122,6 +127,9 @@ fn run() -> anyhow::Result<()> {
         Command::Peers(command) => command.run(),
         Command::Move(command) => command.run(),
         Command::Drain(command) => command.run(),
+        Command::Server(command) => command.run(),
+        Command::Reload(command) => command.run(),
+        Command::Upgrade(command) => command.run(),
         Command::Cleanup(command) => command.run(),
         Command::Uninstall(command) => command.run(),
         Command::Sample(command) => command.run(),
@@ -185,6 +193,11 @@ mod tests {
             "peers remove n4",
             "move 10.0.0.1 n2",
             "drain",
+            "server list -o json",
+            "server drain 10.0.0.5:80 --balancer web --instance x",
+            "server wait fd00::5 --timeout 60",
+            "reload --pid 7",
+            "upgrade",
             "drain n2 --undo -o json",
             "sample config",
             "version -o json",
@@ -218,6 +231,7 @@ mod tests {
             "cleanup --all --instance x",
             "completion",
             "peers",
+            "server drain web",
             "move 10.0.0.1",
             "move n2 10.0.0.1",
             "man nothing",

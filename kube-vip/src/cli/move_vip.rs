@@ -13,6 +13,10 @@ use super::output::{self, Format};
 use crate::status::{self, Status, VipStatus};
 
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// keepalived takes over only after three intervals without a better advertisement.
+const VRRP_TIMEOUT: Duration = Duration::from_secs(15);
+
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A pending move is not in the log. It is lost if the leader changes, or the target misses a few heartbeats.
@@ -22,6 +26,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// The current owner releases the VIP first, so it never has two owners and is unreachable for only a few
 /// milliseconds. It stays on the new host until that host fails or is drained, or it is moved again.
+///
+/// Under VRRP, run this on the target host. With two hosts, it works on the master too.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -31,7 +37,7 @@ pub(super) struct Move {
     /// VIP to move
     vip: IpAddr,
 
-    /// ID of the target host (see `kube-vip peers list`)
+    /// ID of the target host (see `kube-vip peers list`); under VRRP, also its address
     #[arg(value_name = "HOST")]
     host: String,
 
@@ -79,26 +85,40 @@ impl Move {
 fn move_and_wait(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow::Result<()> {
     let order = || status::order(dir, instance, AdminCommand::Move { vip, host: host.to_owned() });
     order()?;
-    let deadline = Instant::now() + MOVE_TIMEOUT;
+    let started = Instant::now();
     let mut ordered_at = Instant::now();
 
     loop {
         let status = status::fetch(dir, instance)?;
-        if vip_status(&status, vip).is_some_and(|it| it.owner.as_deref() == Some(host)) {
+        if is_owner(&status, vip, host) {
             return Ok(());
         }
+
+        let timeout = move_timeout(&status);
         ensure!(
-            Instant::now() < deadline,
-            "timed out after {MOVE_TIMEOUT:?} moving {vip} to {host}; run `kube-vip status` on \
+            started.elapsed() < timeout,
+            "timed out after {timeout:?} moving {vip} to {host}; run `kube-vip status` on \
              that host"
         );
 
-        if ordered_at.elapsed() >= REPEAT_INTERVAL {
+        if status.vrrp.is_empty() && ordered_at.elapsed() >= REPEAT_INTERVAL {
             order()?;
             ordered_at = Instant::now();
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+pub(super) fn move_timeout(status: &Status) -> Duration {
+    if status.vrrp.is_empty() { MOVE_TIMEOUT } else { VRRP_TIMEOUT }
+}
+
+fn is_owner(status: &Status, vip: IpAddr, host: &str) -> bool {
+    let group = status.vrrp.iter().find(|group| group.vips.contains(&vip));
+    let master = group.and_then(|group| group.master);
+
+    master.is_some_and(|master| host.parse() == Ok(master))
+        || vip_status(status, vip).is_some_and(|vip| vip.owner.as_deref() == Some(host))
 }
 
 fn vip_status(status: &Status, vip: IpAddr) -> Option<&VipStatus> {
@@ -111,12 +131,13 @@ pub(super) fn eventually(
     instance: &str,
     condition: impl Fn(&Status) -> bool,
 ) -> anyhow::Result<bool> {
-    let deadline = Instant::now() + MOVE_TIMEOUT;
+    let started = Instant::now();
     loop {
-        if condition(&status::fetch(dir, instance)?) {
+        let status = status::fetch(dir, instance)?;
+        if condition(&status) {
             return Ok(true);
         }
-        if Instant::now() > deadline {
+        if started.elapsed() > move_timeout(&status) {
             return Ok(false);
         }
         std::thread::sleep(POLL_INTERVAL);

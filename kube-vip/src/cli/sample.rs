@@ -28,6 +28,10 @@ enum Action {
         #[arg(long, value_name = "FILE")]
         from: Vec<PathBuf>,
 
+        /// Forward HAProxy's ports in the kernel: faster, but without timeouts, queues, logs and the host's firewall
+        #[arg(long, requires = "from")]
+        kernel: bool,
+
         #[command(flatten)]
         flags: Box<Flags>,
     },
@@ -38,10 +42,10 @@ enum Action {
 impl Sample {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match &self.action {
-            Action::Config { from, flags } if !from.is_empty() => {
+            Action::Config { from, kernel, flags } if !from.is_empty() => {
                 let mut given = Overrides::default();
                 flags.add_to(&mut given, false);
-                import::run(from, &given)
+                import::run(from, &given, *kernel)
             }
             Action::Config { flags, .. } if flags.is_empty() => output::print(SAMPLE),
             Action::Config { flags, .. } => {

@@ -6,7 +6,9 @@ use kube_vip_config::file::{Key, Overrides};
 
 use super::flags::{ClusterFlags, Flags, MonitoringFlags};
 use super::runtime;
+use crate::agent::Link;
 use crate::drivers::dataplane::can_pin;
+use crate::drivers::proxy::flush_access_log;
 use crate::linux::command::helper;
 use crate::linux::privileges;
 use crate::sources::file::Origin;
@@ -65,6 +67,17 @@ pub(super) struct Start {
 
 impl Start {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        let predecessor = Link::to_predecessor()?;
+        let result = self.run_after(predecessor.clone());
+        flush_access_log();
+
+        if let (Some(link), Err(error)) = (predecessor, &result) {
+            link.report_failure(error);
+        }
+        result
+    }
+
+    fn run_after(self, predecessor: Option<Link>) -> anyhow::Result<()> {
         if let Some(flags) = self.manager(|name| std::env::var(name).ok()) {
             let settings = settings::load(&flags);
             return super::manager::start(&settings, self.log_format, self.log_level.as_deref());
@@ -90,7 +103,11 @@ impl Start {
             }
             None => privileges::drop_unneeded_except_kill(!can_pin()),
         }
-        runtime::run(agent::run_file(origin, config, self.keep_on_exit))
+
+        match runtime::run(agent::run_upgradable(origin, config, self.keep_on_exit, predecessor))? {
+            Some(replaced) => runtime::run(replaced.run()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the manager's flags if this is a legacy Kubernetes invocation. Go kube-vip's manifests used `start` up

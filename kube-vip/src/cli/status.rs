@@ -8,7 +8,8 @@ use super::instance::Instance;
 use super::output;
 use crate::election::STALL_TIMEOUT;
 use crate::status::condition::Scope;
-use crate::status::{self, Brief, RequestError, Style};
+use crate::status::host::{HostCommand, HostResponse, ServerReport};
+use crate::status::{self, Brief, RequestError, Status, Style};
 
 /// Show the status of the agent on this host
 ///
@@ -53,6 +54,15 @@ enum Format {
     Yaml,
 }
 
+/// [`Status`] cannot gain fields, because released callers construct it.
+#[derive(serde::Serialize)]
+struct WithServers {
+    #[serde(flatten)]
+    status: Status,
+    #[serde(flatten)]
+    report: Option<ServerReport>,
+}
+
 impl StatusCommand {
     pub(super) fn run(self) -> anyhow::Result<()> {
         if self.alive {
@@ -60,7 +70,6 @@ impl StatusCommand {
         }
         let dir = crate::linux::run_dir();
         let service = self.service.as_deref();
-        let one = || status::fetch_service(&dir, &self.instance.name(&dir), service);
         output::print(match self.output {
             Format::Table | Format::Wide => {
                 let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
@@ -69,14 +78,29 @@ impl StatusCommand {
             Format::Json if self.brief => serde_json::to_string(
                 &status::fetch_brief(&dir, &self.instance.name(&dir))?.status,
             )?,
+            Format::Json if self.has_servers(&dir) => {
+                serde_json::to_string_pretty(&self.fetch_with_servers(&dir)?)? + "\n"
+            }
             Format::Json => {
                 return output::stream(|out| {
                     status::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
                     Ok(writeln!(out)?)
                 });
             }
-            Format::Yaml => serde_saphyr::to_string(&one()?)?,
+            Format::Yaml => serde_saphyr::to_string(&self.fetch_with_servers(&dir)?)?,
         })
+    }
+
+    fn has_servers(&self, dir: &Path) -> bool {
+        let response = status::host_command(dir, &self.instance.name(dir), HostCommand::Servers);
+        matches!(response, Ok(HostResponse::Servers(report)) if !report.servers.is_empty())
+    }
+
+    fn fetch_with_servers(&self, dir: &Path) -> Result<WithServers, RequestError> {
+        let instance = self.instance.name(dir);
+        let status = status::fetch_service(dir, &instance, self.service.as_deref())?;
+        let report = status::fetch_servers(dir, &instance, &status);
+        Ok(WithServers { status, report: (!report.servers.is_empty()).then_some(report) })
     }
 
     fn render(&self, dir: &Path, instance: &str, style: Style) -> Result<String, RequestError> {
@@ -90,7 +114,8 @@ impl StatusCommand {
             // An older agent refuses this request.
             conditions = status::fetch_conditions(dir, instance, Scope::Host).unwrap_or_default();
         }
-        Ok(status::render_brief(&brief.status, brief.omitted, &conditions, style))
+        let servers = status::fetch_servers(dir, instance, &brief.status);
+        Ok(status::render_brief(&brief.status, brief.omitted, &conditions, &servers, style))
     }
 
     /// Renders each instance's status, skipping those without the requested Service if another has it.

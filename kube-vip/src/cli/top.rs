@@ -78,7 +78,9 @@ fn sample(instance: &str) -> Result<Sample, RequestError> {
     let conditions =
         status::fetch_conditions(&run_dir(), instance, Scope::Known).unwrap_or_default();
     let status = status::fetch(&run_dir(), instance)?;
-    Ok(Sample::new(&status, &conditions, Instant::now()))
+    let mut sample = Sample::new(&status, &conditions, Instant::now());
+    sample.add_servers(&status::fetch_servers(&run_dir(), instance, &status));
+    Ok(sample)
 }
 
 fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {

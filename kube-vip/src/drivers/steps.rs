@@ -124,12 +124,22 @@ fn record_added(report: Report, outcome: &mut Outcome) {
 }
 
 impl Driver for Proxies {
+    /// Listens before a VIP is assigned, or the kernel would refuse its first clients. The switch reports any error.
+    fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
+        if self.lacks_listener(&transition.to.proxies) {
+            self.configure(transition.config);
+            self.apply(&transition.to.proxies);
+        }
+        done()
+    }
+
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
-        self.configure(&transition.to.proxies, transition.config);
+        self.configure(transition.config);
         outcome.failures.extend(self.apply(&transition.to.proxies));
     }
 
     fn close(&mut self, _: &Fence, _: &mut Outcome) -> Step<'_> {
+        self.close_listeners();
         *self = Self::default();
         done()
     }

@@ -9,6 +9,9 @@ use tokio::net::TcpListener;
 
 const BACKLOG: i32 = 1024;
 
+/// The kernel lowers this to `net.core.somaxconn` (listen(2)).
+const GROUP_BACKLOG: i32 = i32::MAX;
+
 /// Listens on an address. `[::]` is dual-stack, and falls back to `0.0.0.0` if IPv6 is disabled.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = open(address, false, |_| Ok(()))?;
@@ -28,7 +31,7 @@ pub(crate) fn bind_group(
             it.set_freebind_v4(true).and(it.set_reuse_port(index > 0))
         })?;
         socket.set_reuse_port(count > 1)?;
-        socket.listen(BACKLOG).map(|()| socket)
+        socket.listen(GROUP_BACKLOG).map(|()| socket)
     });
     sockets.collect()
 }

@@ -100,6 +100,7 @@ async fn select<T>(
 mod tests {
     use futures_util::stream;
 
+    use super::super::host::ServerReport;
     use super::super::model::tests::example;
     use super::super::table::{render, render_brief};
     use super::super::{Code, HOST, ServiceProblem, Style};
@@ -118,7 +119,13 @@ mod tests {
         let warnings = ["no link", "a rule", "unknown"].map(String::from).into();
         let status = Status { warnings, ..example() };
 
-        let printed = render_brief(&status, Omitted::default(), &conditions, Style::default());
+        let printed = render_brief(
+            &status,
+            Omitted::default(),
+            &conditions,
+            &ServerReport::default(),
+            Style::default(),
+        );
         assert!(
             printed.contains("error: no link\nwarning: a rule\nwarning: unknown\n"),
             "{printed}"
@@ -145,7 +152,8 @@ mod tests {
             LongStatus { vips, services, frontends: parts(&whole.frontends), head: whole.clone() };
         let Brief { status, omitted } = Brief::of(long).await;
         assert!(status.services.len() < 300 && status.frontends.len() < 300);
-        let printed = render_brief(&status, omitted, &[], Style::default());
+        let printed =
+            render_brief(&status, omitted, &[], &ServerReport::default(), Style::default());
         assert!(printed.contains("Rare"), "{printed}");
         assert_eq!(printed, render(&whole, Style::default()));
     }

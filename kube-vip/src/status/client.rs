@@ -6,11 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kube_vip_quorum::node::{AdminCommand, AdminError};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::brief::{Brief, BriefRequest};
 use super::condition::{Condition, ConditionsRequest, ConditionsResponse, Scope};
+use super::host::{HostCommand, HostRequest, HostResponse, ServerReport};
 use super::model::Status;
 use super::request::{Answer, Request};
 use super::socket::{IO_TIMEOUT, path};
@@ -18,6 +21,8 @@ use super::steps::{Step, StepsRequest, StepsResponse};
 
 /// An admin command may have to wait for an election and a membership change.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
+/// An upgrade may have to start two agents.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(240);
 /// `doctor` must end within 10 s.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(9);
 /// Enough for a status with 100,000 backends.
@@ -162,6 +167,37 @@ pub(crate) fn fetch_steps(
     }
 }
 
+pub(crate) fn host_command(
+    dir: &Path,
+    instance: &str,
+    command: HostCommand,
+) -> Result<HostResponse, RequestError> {
+    let timeout = match command {
+        HostCommand::Servers => IO_TIMEOUT,
+        HostCommand::SetMode { .. } | HostCommand::Reload => COMMAND_TIMEOUT,
+        HostCommand::Upgrade => UPGRADE_TIMEOUT,
+    };
+
+    match round_trip(dir, instance, &HostRequest { host: command }, timeout, parse)? {
+        HostResponse::Refused(reason) if reason.contains("unknown variant `host`") => {
+            Ok(HostResponse::Refused("the running agent is too old for this command".to_owned()))
+        }
+        response => Ok(response),
+    }
+}
+
+/// Empty for an agent that reports no servers.
+pub(crate) fn fetch_servers(dir: &Path, instance: &str, status: &Status) -> ServerReport {
+    if status.kubernetes.is_some() {
+        return ServerReport::default();
+    }
+
+    match host_command(dir, instance, HostCommand::Servers) {
+        Ok(HostResponse::Servers(report)) => report,
+        _ => ServerReport::default(),
+    }
+}
+
 fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
     match answer {
         Answer::Refused(why) => RequestError::Refused(why),
@@ -230,6 +266,12 @@ pub fn instances(dir: &Path) -> Vec<String> {
     let mut all = other_instances(dir, "");
     all.retain(|name| std::os::unix::net::UnixStream::connect(path(dir, name)).is_ok());
     all
+}
+
+/// The process that listens on an instance's socket.
+pub(crate) fn process_id(dir: &Path, instance: &str) -> Option<u32> {
+    let stream = std::os::unix::net::UnixStream::connect(path(dir, instance)).ok()?;
+    getsockopt(&stream, PeerCredentials).ok()?.pid().try_into().ok()
 }
 
 fn other_instances(dir: &Path, instance: &str) -> Vec<String> {

@@ -23,6 +23,7 @@ use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::{Connections, IdleSince};
+use super::host::ServerReport;
 use super::{Overview, Status, metrics, ui};
 use crate::config::Config;
 use crate::linux::tcp;
@@ -294,15 +295,18 @@ impl Source {
         let is_large = status.as_ref().is_some_and(|it| it.services.len() > MAX_QUICK_SERVICES);
 
         let mut conditions = Vec::new();
+        let mut servers = ServerReport::default();
         if status.is_some() {
             let query = |answer| HttpQuery::Overview(String::new(), answer);
             let Some(overview) = self.query(query, STATUS_TIMEOUT).await else {
                 return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
             };
             conditions = overview.conditions;
+            servers = overview.servers;
         }
 
-        let render = move || status.map(|status| metrics::render(&status, &conditions, details));
+        let render =
+            move || status.map(|status| metrics::render(&status, &conditions, &servers, details));
         match offload(is_large, render).await.flatten() {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

@@ -16,6 +16,7 @@ mod feature_reports;
 mod finding;
 mod handshakes;
 pub(crate) mod history;
+pub(crate) mod host;
 mod http;
 mod kubernetes;
 pub(crate) mod links;
@@ -41,7 +42,7 @@ pub(crate) use client::fetch_conditions;
 pub use client::{
     RequestError, copy_json, fetch, fetch_findings, fetch_service, instances, order, silence,
 };
-pub(crate) use client::{fetch_brief, fetch_steps};
+pub(crate) use client::{fetch_brief, fetch_servers, fetch_steps, host_command, process_id};
 pub use columns::Style;
 pub(crate) use condition::{Code, Condition, HOST};
 pub use dump::dump;

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 use super::brief::{Brief, BriefRequest};
 use super::condition::{ConditionsRequest, ConditionsResponse, Scope};
+use super::host::{HostCommand, HostRequest, Responder};
 use super::request::{Answer, Reply, Request};
 use super::steps::{StepsRequest, StepsResponse};
 use crate::linux::run_dir;
@@ -89,19 +90,22 @@ impl AgentSocket {
         };
         let no_conditions =
             |_| async { ConditionsResponse::Refused("this agent balances nothing".into()) };
-        self.serve_with_doctor(reply, refuse, no_conditions).await;
+        let no_host = |_, responder: Responder| responder.refuse("this agent balances nothing");
+        self.serve_with_doctor(reply, refuse, no_conditions, no_host).await;
     }
 
     /// Like [`Self::serve`]; `steps` follows the connections of the named Service.
-    pub(crate) async fn serve_with_doctor<F, S, C>(
+    pub(crate) async fn serve_with_doctor<F, S, C, H>(
         &self,
         mut reply: impl FnMut(Request) -> F,
         steps: impl Fn(String) -> S,
         conditions: impl Fn(Scope) -> C,
+        host: impl Fn(HostCommand, Responder) -> H,
     ) where
         F: Future<Output = Reply>,
         S: Future<Output = StepsResponse> + Send + 'static,
         C: Future<Output = ConditionsResponse> + Send + 'static,
+        H: Future<Output = ()> + Send + 'static,
     {
         let (asked, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
         let mut connections = JoinSet::new();
@@ -128,6 +132,11 @@ impl AgentSocket {
                         let conditions = conditions(request.conditions);
                         connections.spawn(async move { send(stream, conditions.await).await });
                     }
+                    Query::Host(request) => {
+                        if let Ok(stream) = stream.into_std() {
+                            connections.spawn(host(request.host, Responder(stream)));
+                        }
+                    }
                     Query::Steps(request) => {
                         let steps = steps(request.steps);
                         connections.spawn(async move { send(stream, steps.await).await });
@@ -144,6 +153,7 @@ enum Query {
     Brief,
     Steps(StepsRequest),
     Conditions(ConditionsRequest),
+    Host(HostRequest),
 }
 
 impl Query {
@@ -151,6 +161,7 @@ impl Query {
         serde_json::from_str(line)
             .map(Self::Steps)
             .or_else(|_| serde_json::from_str(line).map(Self::Conditions))
+            .or_else(|_| serde_json::from_str(line).map(Self::Host))
             .or_else(|_| serde_json::from_str(line).map(|BriefRequest { brief: () }| Self::Brief))
             .or_else(|_| serde_json::from_str(line).map(Self::Request))
     }
@@ -202,7 +213,7 @@ async fn send_brief(mut stream: UnixStream, reply: Reply) {
 }
 
 /// Sends a response, giving up if the client does not read it in time.
-async fn send(mut stream: UnixStream, answer: impl Serialize) {
+pub(super) async fn send(mut stream: UnixStream, answer: impl Serialize) {
     let sent = async {
         stream.write_all(&serde_json::to_vec(&answer)?).await?;
         stream.shutdown().await

@@ -38,8 +38,15 @@ impl Machine {
     }
 
     fn stop(&mut self) -> Result<()> {
-        let mut agent = self.agent.take().context("the agent is not running")?;
-        ensure!(agent.stop()?.success(), "{}", agent.log());
+        let agent = self.agent.take().context("the agent is not running")?;
+
+        // After an upgrade, the agent is no child of the test.
+        let pid = agent.status()?["pid"].to_string();
+        self.host.shell(&format!("kill {pid}"))?;
+        eventually(TIMEOUT, "the agent's exit", || {
+            self.host.shell(&format!("test ! -e /proc/{pid}/exe"))
+        })
+        .with_context(|| agent.log())?;
         Ok(())
     }
 }
@@ -49,7 +56,6 @@ impl Terminal for Machine {
         match command {
             "systemctl enable --now kube-vip" => self.start()?,
             "systemctl disable --now kube-vip" => self.stop()?,
-            "systemctl restart kube-vip" => self.stop().and_then(|()| self.start())?,
             _ => {
                 ensure!(!command.contains("systemctl"), "no stand-in for {command}");
                 return self.reader.types(command);
@@ -87,7 +93,6 @@ fn two_hosts_are_installed_upgraded_and_uninstalled() -> Result<()> {
     machines[0].follow("two-hosts", "## Verify")?;
     for machine in &mut machines {
         machine.follow("upgrade", "## Upgrade a host")?;
-        machine.agent.as_mut().context("no agent")?.wait_ready()?;
     }
     lab.unplug(&eventually(TIMEOUT, "an owner", || lab.owner_of(VIPS[0]))?)?;
     expect_served(&lab)?;

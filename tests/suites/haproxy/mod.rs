@@ -3,8 +3,10 @@
 mod balancing;
 mod checks;
 mod differential;
+mod imported;
 mod pair;
 mod proxies;
+mod upgrade;
 
 use std::fs;
 use std::net::SocketAddr;

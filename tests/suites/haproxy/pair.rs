@@ -65,7 +65,7 @@ impl Pair<'_> {
     }
 }
 
-fn import(host: &Host, keepalived: &str, proxy: Option<&str>) -> Result<String> {
+pub(super) fn import(host: &Host, keepalived: &str, proxy: Option<&str>) -> Result<String> {
     let mut command = format!("{} sample config", program()?.display());
     let proxy = proxy.map(|it| ("haproxy.cfg", [DEFAULTS, it].concat()));
     for (name, text) in [("keepalived.conf", keepalived.to_owned())].into_iter().chain(proxy) {

@@ -38,12 +38,11 @@ fn keepalived_conf(host: &Host) -> String {
 fn an_imported_pair_serves_traffic_at_every_step() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let client = Client::start(lab.host("c1"))?;
-    let expect_traffic = |sees_client: bool| {
+    let expect_traffic = || {
         eventually(TIMEOUT, "both backends", || {
             let report = client.connect(Burst::new((VIPS[0], 80), 100))?;
             report.expect_all(100)?;
-            report.expect_even(&["n1", "n2"], 0.6)?;
-            if sees_client { report.expect_client(lab.host("c1").v4()) } else { Ok(()) }
+            report.expect_even(&["n1", "n2"], 0.6)
         })
     };
     let (mut old, mut agents) = (Vec::new(), Vec::new());
@@ -61,13 +60,10 @@ fn an_imported_pair_serves_traffic_at_every_step() -> Result<()> {
         ));
     }
     expect_owners(&lab, VIPS[0], &["n1"])?;
-    expect_traffic(false)?;
+    expect_traffic()?;
     let block = commands("docs/guides/from-keepalived.md", "# Coming from keepalived and HAProxy")?
         .concat();
     for (host, keepalived, haproxy, _) in &mut old {
-        keepalived.process.terminate(TIMEOUT)?;
-        haproxy.terminate(TIMEOUT)?;
-        expect_traffic(false)?;
         let directory = host.directory().display().to_string();
         let lines: Vec<&str> =
             block.lines().filter(|line| !line.starts_with("systemctl")).collect();
@@ -75,12 +71,17 @@ fn an_imported_pair_serves_traffic_at_every_step() -> Result<()> {
             .iter()
             .fold(lines.join("\n"), |all, it| all.replace(&format!("/etc/{it}"), &directory));
         Reader::new(host)?.types(&lines)?;
+
+        keepalived.process.terminate(TIMEOUT)?;
+        haproxy.terminate(TIMEOUT)?;
+        expect_traffic()?;
+
         let mut agent =
             Agent::start_with(host, &fs::read_to_string(host.directory().join("config.yaml"))?)?;
         agent
-            .wait_until("n1 is the master", |status| status["vips"][0]["owner"] == "10.77.0.11")?;
+            .wait_until("n1 is the master", |status| status["vrrp"][0]["master"] == "10.77.0.11")?;
         expect_owners(&lab, VIPS[0], &["n1"]).with_context(|| agent.log())?;
-        expect_traffic(host.name() == "n2").with_context(|| agent.log())?;
+        expect_traffic().with_context(|| agent.log())?;
         ensure!(!agent.log().contains("VRRP: "), "{}", agent.log());
         agents.push(agent);
     }

@@ -222,7 +222,9 @@ pub(crate) fn firewalls() -> Result<(&'static str, PathBuf)> {
 pub(crate) fn need_firewalls(arguments: &[String]) -> bool {
     let runs_ignored =
         arguments.iter().any(|word| word == "--ignored" || word == "--include-ignored");
-    runs_ignored && are_needed(arguments, "compare", &["surroundings::"])
+    let is_selected = are_needed(arguments, "compare", &["surroundings::"])
+        || are_needed(arguments, "suites", &["haproxy::imported::firewalls::"]);
+    runs_ignored && is_selected
 }
 
 /// The download cache, locked exclusively.

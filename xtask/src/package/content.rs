@@ -16,7 +16,7 @@ pub(super) const UNIT: &str = "manifests/kube-vip.service";
 pub(super) const KUBECTL_PLUGIN: &str = "usr/bin/kubectl-vip";
 
 /// Subcommands with a man page. The empty name is the main page.
-const MAN_PAGES: [&str; 12] = [
+const MAN_PAGES: [&str; 15] = [
     "",
     "start",
     "manager",
@@ -28,6 +28,9 @@ const MAN_PAGES: [&str; 12] = [
     "doctor",
     "top",
     "capture",
+    "server",
+    "reload",
+    "upgrade",
     "uninstall",
 ];
 

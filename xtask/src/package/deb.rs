@@ -10,14 +10,7 @@ use super::content::{Content, KUBECTL_PLUGIN, zipped};
 use super::target::Target;
 use crate::image::archive::{Entry, tar};
 
-/// Restarts the service only if it is running, since a new installation has no configuration.
-const POSTINST: &str = "#!/bin/sh
-set -e
-if [ -d /run/systemd/system ]; then
-    systemctl daemon-reload
-    systemctl try-restart kube-vip.service
-fi
-";
+const POSTINST: &str = include_str!("postinst.sh");
 
 /// Stops the service and cleans up on removal, but not on upgrade.
 const PRERM: &str = "#!/bin/sh

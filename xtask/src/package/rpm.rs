@@ -20,12 +20,7 @@ const DIRECTORIES: [&str; 7] = [
     "/usr/share/zsh/site-functions",
 ];
 
-/// Restarts the service only if it is running.
-const POST_INSTALL: &str = "if [ -d /run/systemd/system ]; then
-    systemctl daemon-reload
-    systemctl try-restart kube-vip.service
-fi
-";
+const POST_INSTALL: &str = include_str!("postinst.sh");
 
 /// `$1` is the number of versions left installed, so 0 means removal rather than upgrade.
 const PRE_UNINSTALL: &str = "if [ \"$1\" = 0 ]; then

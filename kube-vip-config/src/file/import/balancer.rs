@@ -9,6 +9,7 @@ use kube_vip_common::table::DEFAULT_TABLE_SLOTS;
 use super::map::Map;
 use super::statement::Statement;
 use crate::file::balancers::MAX_WEIGHT;
+use crate::file::proxy::MAX_CONNECTION_LIMIT;
 use crate::text::yaml::Node;
 
 #[derive(Clone, Default)]
@@ -28,8 +29,10 @@ pub(super) struct Server<'a> {
     pub(super) statement: &'a Statement,
     /// An address or a DNS name.
     pub(super) host: String,
-    pub(super) port: u16,
+    /// `None` in a range, for the port that the client has used.
+    pub(super) port: Option<u16>,
     pub(super) weight: u32,
+    pub(super) max_connections: Option<u32>,
     pub(super) is_backup: bool,
     pub(super) check: Option<Map>,
 }
@@ -48,6 +51,10 @@ impl Balancer<'_> {
             match self.servers.get_mut(position) {
                 Some(first) if !server.is_backup => {
                     first.weight = first.weight.saturating_add(server.weight);
+                    first.max_connections = first
+                        .max_connections
+                        .zip(server.max_connections)
+                        .map(|(one, other)| (one + other).min(MAX_CONNECTION_LIMIT));
                 }
                 Some(_) => {}
                 None => self.servers.push(server),
@@ -67,9 +74,10 @@ impl Balancer<'_> {
         let backends = self.servers.iter().map(|server| {
             Map::of(server.statement)
                 .text("address", Some(&server.host))
-                .number("port", Some(server.port))
+                .number("port", server.port)
                 .number("weight", Some(server.weight.div_ceil(divisor)).filter(|it| *it != 1))
                 .switch("backup", server.is_backup)
+                .number("maxConnections", server.max_connections.filter(|_| is_proxied))
                 .nested(
                     "healthCheck",
                     Some(check(server)).filter(|it| Some(it.rendered()) != usual),

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 use ipnet::IpNet;
 
-use super::Environment;
 use super::balancer::Balancer;
 use super::map::Map;
 use super::messages::Messages;
 use super::statement::Statement;
+use super::{Environment, Options};
 use crate::config::is_network;
 use crate::file::Overrides;
 use crate::text::yaml::{Node, Value};
@@ -22,6 +22,7 @@ const MAX_ENTRIES: usize = 100_000;
 pub(super) struct Draft<'a> {
     flags: &'a Overrides,
     pub(super) environment: &'a dyn Environment,
+    pub(super) options: Options,
     pub(super) interface: Option<String>,
     pub(super) groups: Vec<Node>,
     pub(super) routes: Vec<Node>,
@@ -35,10 +36,15 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(flags: &'a Overrides, environment: &'a dyn Environment) -> Self {
+    pub(super) fn new(
+        flags: &'a Overrides,
+        environment: &'a dyn Environment,
+        options: Options,
+    ) -> Self {
         Self {
             flags,
             environment,
+            options,
             interface: None,
             groups: Vec::new(),
             routes: Vec::new(),

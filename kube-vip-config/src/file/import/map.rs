@@ -71,6 +71,10 @@ impl Map {
         self.with(key, map.map(|it| Value::Map(it.1)))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.1.is_empty()
+    }
+
     /// The content, for comparing maps from different statements.
     pub(super) fn rendered(&self) -> String {
         let mut text = String::new();

@@ -74,6 +74,14 @@ pub struct Conversion {
     pub keeps_haproxy: Option<String>,
 }
 
+/// Choices that the files leave open.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// HAProxy's ports are forwarded in the kernel where possible, instead of being proxied.
+    pub prefers_kernel: bool,
+}
+
 /// Like [`convert`], with all messages in one list.
 pub fn import(
     paths: &[PathBuf],
@@ -102,6 +110,19 @@ pub fn convert(
     flags: &Overrides,
     environment: &dyn Environment,
 ) -> Result<Conversion> {
+    convert_with(paths, flags, environment, Options::default())
+}
+
+/// Like [`convert`], with other options than the defaults.
+///
+/// # Errors
+/// As for [`convert`].
+pub fn convert_with(
+    paths: &[PathBuf],
+    flags: &Overrides,
+    environment: &dyn Environment,
+    options: Options,
+) -> Result<Conversion> {
     let (mut parser, mut messages) = (Parser::new(environment), Messages::default());
     let (mut of_keepalived, mut of_haproxy) = (Vec::new(), Vec::new());
     for path in paths {
@@ -113,9 +134,12 @@ pub fn convert(
             (Dialect::HaProxy, statements) => of_haproxy.extend(statements),
         }
     }
-    let mut draft = Draft::new(flags, environment);
+    let mut draft = Draft::new(flags, environment, options);
     let instances = keepalived::Instances::read(&of_keepalived, &mut draft)?;
     let fate = haproxy::convert(&of_haproxy, &mut draft)?;
+    if options.prefers_kernel && draft.balancers.iter().any(|balancer| !balancer.is_proxied()) {
+        messages.differs(haproxy::KERNEL_TRADE_OFF);
+    }
     instances.convert(&fate, &mut draft)?;
     of_keepalived.iter().for_each(|it| it.report(keepalived::effect, &mut messages));
     let kept = if let haproxy::Fate::Kept(reason) = fate { Some(reason) } else { None };

@@ -25,9 +25,17 @@ impl Environment for Files<'_> {
 
 /// Imports the files whose names have one letter; the others can be included.
 fn run(files: &[(&str, &str)]) -> Result<Conversion> {
+    run_with(files, Options::default())
+}
+
+fn run_for_kernel(files: &[(&str, &str)]) -> Result<Conversion> {
+    run_with(files, Options { prefers_kernel: true })
+}
+
+fn run_with(files: &[(&str, &str)], options: Options) -> Result<Conversion> {
     let paths: Vec<PathBuf> =
         files.iter().filter(|it| it.0.len() == 1).map(|it| it.0.into()).collect();
-    convert(&paths, &Overrides::default(), &Files(files))
+    convert_with(&paths, &Overrides::default(), &Files(files), options)
 }
 
 #[track_caller]
@@ -83,8 +91,8 @@ listen admin
 ";
 
 #[test]
-fn a_pair_is_converted_and_every_omission_is_named() {
-    let imported = run(&[("h", HAPROXY), ("k", KEEPALIVED)]).unwrap();
+fn a_pair_is_converted_for_the_kernel_and_every_omission_is_named() {
+    let imported = run_for_kernel(&[("h", HAPROXY), ("k", KEEPALIVED)]).unwrap();
     assert_means(
         &imported,
         r#"
@@ -105,8 +113,10 @@ loadBalancers:
   backends: [{address: 10.0.0.1, port: 6443, weight: 3}, {address: cp2, port: 6443}]
 "#,
     );
-    let places =
-        Vec::from_iter(imported.different[1..].iter().filter_map(|it| Some(it.split_once(':')?.0)));
+    assert!(imported.different.iter().any(|note| note.starts_with("with --kernel")));
+
+    let notes = imported.different.iter().filter(|note| note.starts_with("h, "));
+    let places = Vec::from_iter(notes.filter_map(|note| Some(note.split_once(':')?.0)));
     assert_eq!(
         (places, imported.breaking.len()),
         (vec!["h, lines 12, 13", "h, line 13", "h, line 14"], 0),
@@ -114,6 +124,52 @@ loadBalancers:
     );
     assert_eq!(imported.no_effect.as_deref(), Some("mode, vrrp_script, garp_master_delay"));
     assert!(!format!("{imported:?}").contains("hunter2"));
+}
+
+#[test]
+fn haproxys_ports_are_proxied_with_their_timeouts_limits_and_log() {
+    let text = "global
+          log /dev/log local0
+        defaults
+          log global
+          timeout connect 2s
+          timeout client 1m
+          timeout server 30s
+          timeout tunnel 0
+        listen web
+          bind :80
+          mode http
+          option forwardfor except 10.1.0.0/16
+          timeout http-keep-alive 5s
+          balance source
+          option redispatch
+          retries 5
+          server a 10.0.0.1:8080 maxconn 9
+        listen nodeports
+          bind :30000-32767
+          no log
+          server a 10.0.0.1";
+    let expected = "
+interface: eth0
+singleNode: true
+loadBalancers:
+- {name: web, port: 80, listen: 0.0.0.0, forwardingMethod: proxy, mode: http, algorithm: source, allDown: refuse,
+   timeouts: {connect: 2s, client: 1m, server: 30s, keepAlive: 5s}, retries: 5, redispatch: false, accessLog: text,
+   forwardedFor: true, forwardedForExcept: 10.1.0.0/16, healthCheck: {type: none},
+   backends: [{address: 10.0.0.1, port: 8080, maxConnections: 9}]}
+- {name: nodeports, port: 30000-32767, listen: 0.0.0.0, forwardingMethod: proxy, allDown: refuse, retries: 3,
+   timeouts: {connect: 2s, client: 1m, server: 30s}, healthCheck: {type: none}, backends: [{address: 10.0.0.1}]}
+";
+    assert_means(&run(&[("h", text)]).unwrap(), expected);
+}
+
+#[test]
+fn a_script_that_fetches_haproxys_statistics_is_omitted() {
+    let keepalived = KEEPALIVED.replace("pgrep haproxy", "/usr/bin/curl -f localhost/Stats");
+    let haproxy = "listen a\nbind :80\nmode http\nstats uri /Stats\nserver a 10.0.0.1";
+
+    let result = run(&[("k", &keepalived), ("h", haproxy)]).unwrap();
+    assert!(!result.yaml.contains("curl") && result.breaking.is_empty(), "{result:?}");
 }
 
 #[test]
@@ -179,7 +235,8 @@ fn v6only_is_kept_unless_the_port_is_bound_for_ipv4_too() {
 #[test]
 fn directives_are_converted_to_config_keys() {
     for (directives, options, expected) in [
-        ("balance source", "", "sessionAffinity: ClientIP"),
+        ("balance source", "", "algorithm: source"),
+        ("balance first", "maxconn 5", "algorithm: first"),
         ("server c 10.0.0.1", "", "weight: 2"),
         ("balance first", "", "backup: true"),
         (
@@ -306,8 +363,12 @@ fn a_script_that_looks_for_haproxys_socket_is_undecided() {
         ("ss -ltn | grep -q :6443", false),
         ("curl -k https://localhost:8443/", false),
     ] {
-        let result = run(&[("k", &keepalived), ("h", HAPROXY), ("/check.sh", script)]).unwrap();
+        let files = [("k", &*keepalived), ("h", HAPROXY), ("/check.sh", script)];
+        let result = run_for_kernel(&files).unwrap();
         assert_eq!(result.yaml.contains("\nundecided:"), is_undecided, "{script}");
+
+        // The proxy listens on every host, as HAProxy did.
+        assert!(run(&files).unwrap().breaking.is_empty(), "{script}");
     }
 }
 
@@ -323,7 +384,7 @@ fn what_a_client_could_notice_is_a_difference() {
     ] {
         let text =
             format!("defaults\n{directive}\nlisten a\nmode http\nbind :1\nserver a 10.0.0.1");
-        let result = run(&[("h", &text)]).unwrap();
+        let result = run_for_kernel(&[("k", KEEPALIVED), ("h", &text)]).unwrap();
         assert!(result.different.iter().any(|note| note.starts_with("h, line 2:")), "{result:?}");
     }
 }

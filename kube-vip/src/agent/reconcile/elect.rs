@@ -24,7 +24,10 @@ impl Agent {
     pub(super) fn elect(&mut self, state: &mut State) -> Elected {
         let config = &self.configs.active;
         state.quorum = self.election.member().map(|member| member.standing());
-        state.vrrp = self.election.vrrp().map(|groups| groups.status(config)).unwrap_or_default();
+        if let Some(groups) = self.election.vrrp() {
+            state.admin.steer(groups);
+            state.vrrp = groups.status(config);
+        }
 
         self.election.settle(config);
         let mut roles = match self.phase {

@@ -1,6 +1,7 @@
 //! Checks a configuration against the host, and changes nothing.
 
 use anyhow::{Context as _, bail};
+use ipnet::IpNet;
 
 use crate::config::Config;
 use crate::sources::links::{self, Links};
@@ -28,14 +29,36 @@ fn check_secret(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the startup checks of a plain host.
-pub(crate) async fn check_file(mut config: Config) -> anyhow::Result<()> {
+/// Runs the startup checks of a plain host. Returns warnings about what must still happen before the start.
+pub(crate) async fn check_file(mut config: Config) -> anyhow::Result<Vec<String>> {
     if config.election.witness().is_some() {
-        return check_secret(&config);
+        check_secret(&config)?;
+        return Ok(Vec::new());
     }
 
-    let links = links::snapshot().await.context("failed to list network interfaces")?;
+    let mut links = links::snapshot().await.context("failed to list network interfaces")?;
     use_primary_names(&mut config, &links);
     add_backend_links(&mut config, &links);
-    check(&config, &links)
+
+    let warnings = remove_keepaliveds_vips(&config, &mut links);
+    check(&config, &links)?;
+    Ok(warnings)
+}
+
+/// A file is checked before keepalived stops. Unlike the agent, keepalived assigns a VIP with its subnet's prefix.
+fn remove_keepaliveds_vips(config: &Config, links: &mut Links) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for vip in config.election.vrrp_groups().iter().flat_map(|group| &group.vips) {
+        for (name, link) in links.iter_mut() {
+            let is_vip =
+                |net: &IpNet| net.addr() == *vip && net.prefix_len() < net.max_prefix_len();
+            if link.addresses.iter().any(is_vip) {
+                link.addresses.retain(|net| !is_vip(net));
+                warnings.push(format!(
+                    "{vip} is an address of {name}, so the agent cannot start yet; if keepalived holds it, stop that first"
+                ));
+            }
+        }
+    }
+    warnings
 }

@@ -33,12 +33,14 @@ pub(super) struct FencedHost {
 }
 
 impl FencedHost {
+    /// With `needs_programs`, programs that fail to load are an error, since those of the previous agent do work.
     pub(super) async fn open(
         config: &Config,
         links: &Links,
         dir: &Path,
         preload: &mut Preload,
         has_lease: bool,
+        needs_programs: bool,
     ) -> anyhow::Result<Self> {
         let preloaded = preload.programs().await;
         let mut addresses = Addresses::new(&config.instance);
@@ -51,7 +53,11 @@ impl FencedHost {
         } else {
             let balances = !config.load_balancers.is_empty() || !config.services.is_empty();
             let hook = likely_hook(config.xdp_mode, balances, config.interfaces(), links);
-            Driver::open_for(hook, &config.instance, &config.limits, preloaded)
+            match Driver::with_ebpf(hook, &config.instance, &config.limits, preloaded) {
+                Ok(driver) => driver,
+                Err(reason) if needs_programs => anyhow::bail!("eBPF is unavailable: {reason}"),
+                Err(reason) => Driver::without_ebpf(&config.instance, reason),
+            }
         };
         let mut dataplane = Rollback::new(driver, &config.vips, links);
 

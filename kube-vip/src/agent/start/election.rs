@@ -29,6 +29,8 @@ pub(super) struct ElectionSetup<'a> {
     pub(super) sources: &'a mut Sources,
     pub(super) heartbeat: watch::Receiver<Instant>,
     pub(super) contested: mpsc::Sender<Vec<IpAddr>>,
+    /// The previous agent is still in the VRRP groups.
+    pub(super) is_successor: bool,
 }
 
 impl ElectionSetup<'_> {
@@ -80,6 +82,9 @@ impl ElectionSetup<'_> {
             config::Election::File => Box::new(Fixed::start(config, fence, heartbeat)),
             config::Election::Quorum(quorum) => {
                 Box::new(Member::start(config, quorum, fence, on_link_down, heartbeat).await?)
+            }
+            config::Election::Vrrp(_) if self.is_successor => {
+                Box::new(Groups::prepare(config, fence, heartbeat)?)
             }
             config::Election::Vrrp(_) => Box::new(Groups::start(config, fence, heartbeat)?),
             config::Election::Lease { .. } => {

@@ -25,7 +25,7 @@ use super::handover::Handover;
 use super::inheritance::Inheritance;
 use super::kubernetes::{Cluster, saved};
 use super::local_connections::LocalConnections;
-use super::main_loop::Events;
+use super::main_loop::{Events, Exit};
 use super::peers::{self, PeerVerdicts};
 use super::preload::{self, Preload};
 use super::reconcile::Planner;
@@ -35,6 +35,7 @@ use super::sources::Sources;
 use super::state::{Agent, Phase, State};
 use super::status::SavedSnapshot;
 use super::tasks::EVENT_QUEUE_LEN;
+use super::upgrade::{Link, Predecessor};
 use crate::config::Config;
 use crate::connections::Monitor;
 use crate::drivers::conntrack::Conntrack;
@@ -70,12 +71,21 @@ pub(crate) struct Setup {
     pub(crate) api: Option<Access>,
 }
 
-/// Runs an agent until shutdown. A startup error leaves the host unchanged.
+/// How this process takes part in upgrades.
+pub(super) enum Lineage {
+    /// A Pod, or another program's library, cannot be replaced.
+    Embedded,
+    First,
+    Successor(Link),
+}
+
+/// Runs an agent until shutdown or an upgrade. A startup error leaves the host unchanged.
 pub(super) async fn run(
     setup: Setup,
+    lineage: Lineage,
     preload: &mut Preload,
     signals: &mut Signals,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<Predecessor>> {
     let Setup { source, keep_on_exit, candidacy, discovery, mut cluster, api } = setup;
     let Source { name, config, ports, changes } = source;
     let collector = Collector::start(config.clone(), ports.clone(), changes);
@@ -91,6 +101,12 @@ pub(super) async fn run(
     let config = Arc::clone(&configs.active);
     checks::check(&config, &links)?;
 
+    let predecessor = match &lineage {
+        Lineage::Successor(link) => Some(link),
+        Lineage::Embedded | Lineage::First => None,
+    };
+    let needs_programs = predecessor.map_or(Ok(false), Link::await_release)?;
+
     // Claim the instance and its VIPs.
     let _lock = preload.lock(&dir, &config.instance)?;
     configs.locks.change(config.vips.addresses().copied())?;
@@ -101,7 +117,8 @@ pub(super) async fn run(
     }
 
     let has_lease = matches!(candidacy, Some(Candidacy { by: ElectionStore::Lease { .. }, .. }));
-    let mut host = FencedHost::open(&config, &links, &dir, preload, has_lease).await?;
+    let mut host =
+        FencedHost::open(&config, &links, &dir, preload, has_lease, needs_programs).await?;
     let heartbeat = watch::Sender::new(Instant::now());
     host.report_progress_to(heartbeat.clone());
     host.addresses.end_with(signals.received());
@@ -128,6 +145,7 @@ pub(super) async fn run(
         sources: &mut sources,
         heartbeat: heartbeat.subscribe(),
         contested: contested_sender,
+        is_successor: predecessor.is_some(),
     };
     let (election, peers) = election_setup.start().await?;
     let sessions = host.dataplane.sessions().unwrap_or_default();
@@ -188,16 +206,27 @@ pub(super) async fn run(
 
     let (claim_sender, claims) = mpsc::channel(EVENT_QUEUE_LEN);
     let mut tasks = agent.spawn_tasks(claim_sender).await;
-    tasks.set.spawn(agent.serve_requests(socket, queries, dump));
+    let (upgrade_sender, upgrades) = mpsc::channel(1);
+    let upgrade_sender = (!matches!(lineage, Lineage::Embedded)).then_some(upgrade_sender);
+    let requests = agent.serve_requests(socket, queries, dump, upgrade_sender);
     tasks.set.spawn(monitoring);
 
     // The clock outlives the other tasks, because peers forward to this host until it has left.
     let clock_stalled = Arc::new(Notify::new());
+    let clock_writer = Arc::new(Mutex::new(host.clock_writer));
     tokio::spawn(clock::advance(
-        host.clock_writer,
+        Arc::clone(&clock_writer),
         agent.heartbeat.subscribe(),
         Arc::clone(&clock_stalled),
     ));
+
+    // Clients wait meanwhile, so that they never see an agent without the VIPs.
+    if let Some(link) = predecessor {
+        agent.take_over(link).await;
+        agent.reconcile().await;
+        agent.state.lock().await.draining.follow(link.clone());
+    }
+    tasks.set.spawn(requests);
 
     for update in backlog.into_updates() {
         agent.apply_change(update).await;
@@ -206,13 +235,18 @@ pub(super) async fn run(
         agent.prebuild_tables().await;
     }
 
-    let mut events = Events { changes, claims, contested, clock_stalled, drain_changed };
-    let mode = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
-
+    let mut events = Events { changes, claims, contested, clock_stalled, drain_changed, upgrades };
+    let exit = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
     tasks.set.shutdown().await;
-    agent.shut_down(mode).await;
-    saved::close(&saved_state, &instance, mode).await;
-    Ok(())
+
+    match exit {
+        Exit::Shutdown(mode) => {
+            agent.shut_down(mode).await;
+            saved::close(&saved_state, &instance, mode).await;
+            Ok(None)
+        }
+        Exit::Upgrade(upgrade) => Ok(Some(agent.retire(upgrade, clock_writer).await)),
+    }
 }
 
 async fn start_sources(

@@ -9,6 +9,7 @@ mod parts;
 mod peers;
 mod quorum;
 mod routing;
+mod servers;
 mod services;
 mod snapshot;
 mod vips;
@@ -24,6 +25,7 @@ pub(super) use self::overview::overview;
 pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
 pub(super) use self::quorum::of_witness;
+pub(super) use self::servers::server_report;
 pub(super) use self::snapshot::{
     MAX_QUICK_CHANGES, Reader, SavedSnapshot, Snapshot, is_large_change,
 };

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{Snapshot, add_conditions, frontends, vips};
+use crate::status::host::ServerReport;
 use crate::status::{Condition, Overview, Status};
 
 const MAX_ROWS: usize = 50;
@@ -33,6 +34,7 @@ pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview 
         },
         findings: Condition::rank(conditions.clone()),
         conditions,
+        servers: ServerReport::default(),
         total_vips: snapshot.config.vips.len(),
         total_frontends: planned.frontends.len(),
     }

@@ -48,6 +48,11 @@ impl Backstop {
         self.rules.flush();
     }
 
+    /// Leaves the rules to the next agent.
+    pub(super) fn release(&self) {
+        self.rules.release();
+    }
+
     pub(super) fn close(&self) {
         if let Err(error) = self.rules.close() {
             warn!(%error, "failed to remove the nftables rules; run `kube-vip cleanup`");

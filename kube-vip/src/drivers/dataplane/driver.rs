@@ -17,6 +17,7 @@ use super::ebpf::cgroup::Sockets;
 use super::ebpf::clock::ClockWriter;
 use super::ebpf::closed_port::ClosedPort;
 use super::ebpf::counters::TrafficReader;
+use super::ebpf::flow_tables::ConnectionCounter;
 use super::ebpf::interfaces::{AttachContext, Interfaces};
 use super::ebpf::ipv6::{Loaded, Loading};
 use super::ebpf::kernel::{Kernel, clear, publish_xdp_program};
@@ -121,6 +122,17 @@ impl Driver {
         limits: &Limits,
         preloaded: Option<PreloadedPrograms>,
     ) -> Self {
+        Self::with_ebpf(hook, instance, limits, preloaded)
+            .unwrap_or_else(|reason| Self::without_ebpf(instance, reason))
+    }
+
+    /// The error says why eBPF is unavailable.
+    pub(crate) fn with_ebpf(
+        hook: Hook,
+        instance: &str,
+        limits: &Limits,
+        preloaded: Option<PreloadedPrograms>,
+    ) -> Result<Self, String> {
         let opened = Kernel::open(instance, limits, hook, preloaded).and_then(|kernel| {
             let fence = kernel.object.maps.fence()?;
             Ok((kernel, fence))
@@ -132,11 +144,11 @@ impl Driver {
                 }
                 let (leftover, own_clients) =
                     (Some(instance.to_owned()), LocalClientRules::of(instance));
-                Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
+                Ok(Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() })
             }
             Err(error) => {
                 debug!("{}", chain(&error));
-                Self::without_ebpf(instance, remedy::explain(&error))
+                Err(remedy::explain(&error))
             }
         }
     }
@@ -530,6 +542,11 @@ impl Driver {
         })
     }
 
+    /// `None` without eBPF.
+    pub(crate) fn connection_counter(&self) -> Option<ConnectionCounter> {
+        Some(ConnectionCounter::new(&self.kernel.as_ref()?.object.maps.flow_tables))
+    }
+
     pub(crate) fn capacity_warning(&self) -> Option<String> {
         self.kernel.as_ref()?.map_sync.capacity_warning()
     }
@@ -571,6 +588,19 @@ impl Driver {
             .as_ref()
             .map(|kernel| counters::reasons(&kernel.object.maps))
             .unwrap_or_default()
+    }
+
+    /// Leaves the kernel as this process's exit would.
+    pub(crate) fn release(mut self) {
+        self.interfaces.renew();
+        self.interfaces.bridge_ports.keep_attached();
+
+        if let Some(nft) = &self.nft {
+            nft.release();
+        }
+        if let Some(backstop) = &self.backstop {
+            backstop.release();
+        }
     }
 
     /// Removes all kernel state. Returns the interfaces to which this instance added a clsact qdisc.

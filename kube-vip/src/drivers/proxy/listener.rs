@@ -1,36 +1,34 @@
-//! Accepts and serves connections on one address.
+//! Accepts connections on one address, and starts a task for each.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::{SockRef, Socket};
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use super::budget::{self, Permit};
-use super::exchange::Exchange;
-use super::interim::{Connection, Interim};
-use super::tcp::Selector;
-use super::upstream::Pool;
+use super::http::Pool;
+use super::selector::Selector;
+use super::settings::{Mode, Settings};
+use super::socket::{Client, enable_keepalive};
+use super::{http, lock, tcp};
 use crate::linux::poll::poll;
+use crate::linux::runtime_thread::RuntimeThread;
+use crate::linux::tcp::bind_group;
 
-use crate::linux::tcp;
-use crate::plan::Proxy;
+const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// A connection is closed if the next request's headers do not arrive within this time.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Enough for every browser's cookies.
-const MAX_HEADER_BYTES: usize = 64 << 10;
+/// Listening sockets, by the address that they were opened for.
+pub(super) type Sockets = BTreeMap<SocketAddr, Vec<Socket>>;
 
 /// A listener's traffic counters.
 #[derive(Debug, Default)]
@@ -43,92 +41,197 @@ pub struct Traffic {
     pub failed: AtomicU64,
 }
 
-/// A running listener. Dropping it closes the socket and all its connections.
+/// A running listener. Dropping it stops accepting, but not its connections.
 pub(super) struct Listener {
-    proxy: watch::Sender<Arc<Proxy>>,
-    /// Set in TCP mode.
-    selector: Option<Arc<Selector>>,
-    traffic: Arc<Traffic>,
-    is_ipv6_only: bool,
+    shared: Arc<Shared>,
+    shape: Shape,
     acceptors: Vec<Acceptor>,
+}
+
+/// The settings that a listener's sockets depend on.
+#[derive(PartialEq, Eq)]
+struct Shape {
+    is_ipv6_only: bool,
+    last_port: Option<u16>,
+}
+
+/// What a listener shares with its tasks.
+struct Shared {
+    selector: Mutex<Arc<Selector>>,
+    traffic: Arc<Traffic>,
+    is_stopped: AtomicBool,
 }
 
 /// One socket of a listener, and its task.
 struct Acceptor {
+    address: SocketAddr,
     task: AbortHandle,
     socket: Arc<AsyncFd<Socket>>,
     _permit: Option<Permit>,
 }
 
+/// An accepted connection. It counts as open until this is dropped.
+pub(super) struct Session {
+    pub(super) client: Client,
+    pub(super) selector: Arc<Selector>,
+    listener: Arc<Shared>,
+    _permit: Permit,
+}
+
 impl Listener {
-    /// Binds `address` before returning, with a socket for each runtime.
-    pub(super) fn start<'a>(
+    /// Binds `address` before returning, unless its sockets are among the `inherited` ones.
+    pub(super) fn start(
         address: SocketAddr,
-        proxy: &Proxy,
-        selector: Option<Arc<Selector>>,
-        runtimes: impl ExactSizeIterator<Item = &'a Handle>,
+        selector: &Arc<Selector>,
+        threads: &[RuntimeThread],
+        inherited: &mut Sockets,
     ) -> io::Result<Self> {
-        let proxy = watch::Sender::new(Arc::new(proxy.clone()));
-        let is_ipv6_only = selector.as_ref().is_some_and(|selector| selector.is_ipv6_only());
-        let mut listener =
-            Self { proxy, selector, traffic: Arc::default(), is_ipv6_only, acceptors: Vec::new() };
+        let shape = Shape::of(&selector.settings());
+        let has_range = shape.last_port.is_some();
+        let sockets_per_port = if has_range || budget::is_scarce() { 1 } else { threads.len() };
 
-        let count = if budget::is_scarce() { 1 } else { runtimes.len() };
-        for (socket, runtime) in
-            tcp::bind_group(address, count, is_ipv6_only)?.into_iter().zip(runtimes)
-        {
-            // Accepted sockets inherit them.
-            set_options(&SockRef::from(&socket));
+        let mut sockets = Vec::new();
+        for port in address.port()..=shape.last_port.unwrap_or(address.port()) {
+            let address = SocketAddr::new(address.ip(), port);
+            let group = match inherited.remove(&address) {
+                Some(group) => group,
+                None => bind_group(address, sockets_per_port, shape.is_ipv6_only)?,
+            };
+            sockets.extend(group.into_iter().map(|socket| (address, socket)));
+        }
 
-            let _in_runtime = runtime.enter();
-            let socket = Arc::new(poll(socket)?);
-            let task = serve(
-                Arc::clone(&socket),
-                listener.proxy.subscribe(),
-                listener.selector.clone(),
-                listener.traffic(),
-            );
-            let task = runtime.spawn(task).abort_handle();
-            listener.acceptors.push(Acceptor { task, socket, _permit: budget::for_listener() });
+        let shared = Arc::new(Shared {
+            selector: Mutex::new(Arc::clone(selector)),
+            traffic: Arc::default(),
+            is_stopped: AtomicBool::new(false),
+        });
+        let mut listener = Self { shared, shape, acceptors: Vec::new() };
+        for ((address, socket), thread) in sockets.into_iter().zip(threads.iter().cycle()) {
+            listener.accept_on(address, socket, thread.handle())?;
         }
         Ok(listener)
     }
 
-    /// Whether it was started for this selector, with its present socket options.
-    pub(super) fn uses(&self, selector: Option<&Arc<Selector>>) -> bool {
-        self.selector.as_ref().map(Arc::as_ptr) == selector.map(Arc::as_ptr)
-            && selector.is_none_or(|selector| selector.is_ipv6_only() == self.is_ipv6_only)
+    fn accept_on(
+        &mut self,
+        address: SocketAddr,
+        socket: Socket,
+        thread: &Handle,
+    ) -> io::Result<()> {
+        // Accepted sockets inherit these.
+        socket.set_tcp_nodelay(true)?;
+        enable_keepalive(&SockRef::from(&socket));
+
+        let _in_runtime = thread.enter();
+        let socket = Arc::new(poll(socket)?);
+        let task = thread.spawn(serve(Arc::clone(&socket), address, Arc::clone(&self.shared)));
+
+        let task = task.abort_handle();
+        self.acceptors.push(Acceptor { address, task, socket, _permit: budget::for_listener() });
+        Ok(())
+    }
+
+    /// Gives new connections to this selector. Returns `false` if it needs other sockets.
+    pub(super) fn switch_to(&self, selector: &Arc<Selector>) -> bool {
+        if Shape::of(&selector.settings()) != self.shape {
+            return false;
+        }
+
+        *lock(&self.shared.selector) = Arc::clone(selector);
+        true
+    }
+
+    /// Frees the port at once, although the tasks end later. Not for sockets that another process has too.
+    pub(super) fn close(&self) {
+        for acceptor in &self.acceptors {
+            acceptor.task.abort();
+            let _ = acceptor.socket.get_ref().shutdown(Shutdown::Both);
+        }
+    }
+
+    pub(super) fn sockets(&self) -> impl Iterator<Item = (SocketAddr, BorrowedFd<'_>)> {
+        self.acceptors.iter().map(|acceptor| (acceptor.address, acceptor.socket.as_fd()))
     }
 
     pub(super) fn name(&self) -> String {
-        self.proxy.borrow().name.clone()
+        self.settings().name.clone()
     }
 
     pub(super) fn mode(&self) -> &'static str {
-        if self.selector.is_some() { "TCP" } else { "HTTP" }
-    }
-
-    /// Applies a new configuration to subsequent requests.
-    pub(super) fn update(&self, proxy: &Proxy) {
-        self.proxy.send_if_modified(|current| {
-            let changed = **current != *proxy;
-            if changed {
-                *current = Arc::new(proxy.clone());
-            }
-            changed
-        });
+        if self.settings().mode == Mode::Tcp { "TCP" } else { "HTTP" }
     }
 
     pub(super) fn traffic(&self) -> Arc<Traffic> {
-        Arc::clone(&self.traffic)
+        Arc::clone(&self.shared.traffic)
+    }
+
+    fn settings(&self) -> Arc<Settings> {
+        lock(&self.shared.selector).settings()
     }
 }
 
-impl Drop for Acceptor {
+impl Drop for Listener {
     fn drop(&mut self) {
-        self.task.abort();
-        // The task ends later, and the port must be free at once for a successor.
-        let _ = self.socket.get_ref().shutdown(std::net::Shutdown::Both);
+        self.shared.is_stopped.store(true, Ordering::Relaxed);
+        for acceptor in &self.acceptors {
+            acceptor.task.abort();
+        }
+    }
+}
+
+impl Shape {
+    fn of(settings: &Settings) -> Self {
+        let options = &settings.options;
+        Self { is_ipv6_only: options.is_ipv6_only, last_port: options.proxy.last_port }
+    }
+}
+
+impl Session {
+    pub(super) fn traffic(&self) -> &Traffic {
+        &self.listener.traffic
+    }
+
+    /// Whether the client should open a new connection for its next request.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.listener.is_stopped.load(Ordering::Relaxed)
+            || !Arc::ptr_eq(&lock(&self.listener.selector), &self.selector)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.traffic().connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The accept loop of one socket.
+async fn serve(socket: Arc<AsyncFd<Socket>>, address: SocketAddr, listener: Arc<Shared>) {
+    let pool = Arc::new(Pool::default());
+    loop {
+        let (stream, client, permit) = match accept(&socket).await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::debug!(%error, "failed to accept a connection");
+                sleep(ACCEPT_RETRY).await;
+                continue;
+            }
+        };
+
+        let selector = Arc::clone(&lock(&listener.selector));
+        let settings = selector.settings();
+        let mut client = Client { address: client, destination: address };
+        if settings.options.proxy_protocol.is_some() {
+            client.destination = stream.local_addr().unwrap_or(address);
+        }
+
+        listener.traffic.connections.fetch_add(1, Ordering::Relaxed);
+        let session =
+            Session { client, selector, listener: Arc::clone(&listener), _permit: permit };
+        if settings.mode == Mode::Tcp {
+            tokio::spawn(tcp::serve(stream, session, settings));
+        } else {
+            tokio::spawn(http::serve(stream, session, settings, Arc::clone(&pool)));
+        }
     }
 }
 
@@ -146,94 +249,5 @@ async fn accept(listener: &AsyncFd<Socket>) -> io::Result<(TcpStream, SocketAddr
         let (socket, client) = accepted?;
         let client = client.as_socket().ok_or(io::ErrorKind::InvalidData)?;
         return Ok((TcpStream::from_std(socket.into())?, client, permit));
-    }
-}
-
-/// The accept loop. Aborting it also closes its connections.
-async fn serve(
-    socket: Arc<AsyncFd<Socket>>,
-    proxy: watch::Receiver<Arc<Proxy>>,
-    selector: Option<Arc<Selector>>,
-    traffic: Arc<Traffic>,
-) {
-    let pool = Arc::new(Pool::default());
-    let mut connections = JoinSet::new();
-    loop {
-        let accepted = accept(&socket).await;
-        while connections.try_join_next().is_some() {}
-        let Ok((stream, client, permit)) =
-            accepted.inspect_err(|error| tracing::debug!(%error, "failed to accept a connection"))
-        else {
-            sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        if let Some(selector) = selector.clone() {
-            let traffic = Arc::clone(&traffic);
-            connections.spawn(async move {
-                let _permit = permit;
-                super::tcp::serve(stream, client, selector, traffic).await;
-            });
-            continue;
-        }
-        let exchange = Exchange {
-            client: client.ip(),
-            proxy: proxy.clone(),
-            pool: Arc::clone(&pool),
-            traffic: Arc::clone(&traffic),
-            interim: Interim::default(),
-        };
-        connections.spawn(async move {
-            let _permit = permit;
-            connection(stream, exchange).await;
-        });
-    }
-}
-
-async fn connection(stream: TcpStream, exchange: Exchange) {
-    let traffic = Arc::clone(&exchange.traffic);
-    let _open = Open::new(&traffic);
-    let exchange = Arc::new(exchange);
-    let tunnels = Arc::new(tokio::sync::Mutex::new(JoinSet::new()));
-    let stream = Connection::new(TokioIo::new(stream), exchange.interim.clone());
-    let handle = service_fn(|request| {
-        let (exchange, tunnels) = (Arc::clone(&exchange), Arc::clone(&tunnels));
-        async move { exchange.proxy_request(request, &tunnels).await }
-    });
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .half_close(true)
-        .max_buf_size(MAX_HEADER_BYTES)
-        .serve_connection(stream, handle)
-        .with_upgrades()
-        .await;
-    if let Err(error) = served {
-        tracing::debug!(client = %exchange.client, %error, "client connection failed");
-    }
-    // Wait for upgraded connections to finish.
-    while tunnels.lock().await.join_next().await.is_some() {}
-}
-
-/// Sends without delay, and detects dead peers.
-pub(super) fn set_options(socket: &SockRef<'_>) {
-    let _ = socket.set_tcp_nodelay(true);
-    let often = socket2::TcpKeepalive::new().with_time(Duration::from_secs(60));
-    let often = often.with_interval(Duration::from_secs(15)).with_retries(4);
-    let _ = socket.set_tcp_keepalive(&often);
-}
-
-/// Decrements the count of open connections when dropped.
-pub(super) struct Open<'a>(&'a Traffic);
-
-impl<'a> Open<'a> {
-    pub(super) fn new(traffic: &'a Traffic) -> Self {
-        traffic.connections.fetch_add(1, Ordering::Relaxed);
-        Self(traffic)
-    }
-}
-
-impl Drop for Open<'_> {
-    fn drop(&mut self) {
-        self.0.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -1,39 +1,52 @@
 //! The reverse proxy, for HTTP and TCP.
 //!
-//! It has its own runtime, so that a high request rate cannot delay the agent's lease renewals (every 40 ms).
+//! It has its own threads, so that a high request rate cannot delay the agent's lease renewals (every 40 ms).
 
+mod access_log;
+mod attempts;
 mod budget;
-mod exchange;
-#[cfg(feature = "testing")]
-pub(crate) mod fuzzing;
-mod headers;
-mod idle_timeout;
-mod interim;
+mod http;
 mod listener;
-mod request;
+mod selector;
+mod settings;
+mod socket;
+mod succession;
 mod tcp;
 mod threads;
-mod upstream;
+mod timer;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tracing::info;
+
+pub(crate) use self::access_log::{dropped_lines, flush_access_log};
+#[cfg(feature = "testing")]
+pub(crate) use self::http::fuzzing;
 use self::listener::Listener;
 pub use self::listener::Traffic;
-use self::tcp::{Groups, Selector};
+use self::selector::{Groups, Selector};
+use self::settings::Settings;
+use self::succession::Inherited;
+pub(crate) use self::succession::{Handover, Load, Loads, Verdicts};
 use self::threads::Threads;
 use crate::config::Config;
 use crate::plan::Proxy;
 
-/// All listeners and their runtime.
+/// All listeners and their threads.
 #[derive(Default)]
 pub struct Proxies {
     listeners: BTreeMap<SocketAddr, Listener>,
-    /// By name, the load balancers in TCP mode.
+    /// By the load balancer's name, as are the selectors.
+    settings: BTreeMap<String, Arc<Settings>>,
+    /// That of a removed load balancer stays until its connections have ended.
     selectors: BTreeMap<String, Arc<Selector>>,
     groups: Groups,
+    /// What the previous agent has handed over, until the next [`Self::apply`].
+    inherited: Inherited,
     threads: Threads,
 }
 
@@ -42,67 +55,33 @@ impl UnwindSafe for Proxies {}
 impl RefUnwindSafe for Proxies {}
 
 impl Proxies {
-    /// Updates the load balancers in TCP mode. Call this before [`Self::apply`].
-    pub(crate) fn configure(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>, config: &Config) {
-        let mut old = std::mem::take(&mut self.selectors);
-        let by_name =
-            BTreeMap::from_iter(wanted.values().map(|proxy| (proxy.name.as_str(), proxy)));
-        // A renamed load balancer keeps its connections.
-        for (address, listener) in
-            self.listeners.iter().filter(|(_, it)| !by_name.contains_key(&*it.name()))
-        {
-            if let Some((proxy, selector)) = wanted.get(address).zip(old.remove(&listener.name())) {
-                old.entry(proxy.name.clone()).or_insert(selector);
-            }
-        }
-        for balancer in &config.load_balancers {
-            if let Some(proxy) = by_name.get(&*balancer.name) {
-                let selector = old.remove(&proxy.name).unwrap_or_default();
-                selector.update(proxy, balancer, config, &mut self.groups);
-                self.selectors.insert(proxy.name.clone(), selector);
-            }
-        }
-        self.groups.remove_unused();
+    /// Reads the options that the plan does not carry. Call this before [`Self::apply`].
+    pub(crate) fn configure(&mut self, config: &Config) {
+        self.settings = Settings::of_all(config);
     }
 
-    /// Starts, updates and stops listeners to match `wanted`, and returns the errors. Stopping a listener closes its
-    /// connections, since their address now belongs to another host.
+    /// Starts, updates and stops listeners to match `wanted`, and returns the errors. A stopped listener's connections
+    /// stay open.
     pub fn apply(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
-        let mut failures = Vec::new();
-        self.listeners.retain(|address, listener| {
-            let stays = wanted.get(address).is_some_and(|proxy| proxy.here && listener.uses(self.selectors.get(&proxy.name)));
-            if !stays {
-                let mode = listener.mode();
-                tracing::info!(proxy = %listener.name(), %address, "{mode} proxy stopped listening");
-            }
-            stays
-        });
+        self.update_selectors(wanted);
+        self.restore_sessions();
+        self.update_listeners(wanted);
 
-        for (address, proxy) in wanted.iter().filter(|(_, proxy)| proxy.here) {
-            if let Some(listener) = self.listeners.get(address) {
-                listener.update(proxy);
-                continue;
-            }
-            match self.listen(*address, proxy) {
-                Ok(listener) => {
-                    tracing::info!(proxy = %proxy.name, %address, "{} proxy listening", listener.mode());
-                    self.listeners.insert(*address, listener);
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                    failures.push(format!(
-                        "{}: failed to listen on {address}: {error}; grant the capability \
-                         NET_BIND_SERVICE",
-                        proxy.name
-                    ));
-                }
-                Err(error) => failures.push(format!(
-                    "{}: failed to listen on {address}: {error}; check that no other program \
-                     uses the port",
-                    proxy.name
-                )),
+        let mut failures = Vec::new();
+        for (address, proxy) in wanted {
+            if proxy.here
+                && !self.listeners.contains_key(address)
+                && let Err(error) = self.listen(*address, &proxy.name)
+            {
+                failures.push(describe_listen_error(&proxy.name, *address, &error));
             }
         }
+        self.inherited.sockets.clear();
         failures
+    }
+
+    pub(crate) fn lacks_listener(&self, wanted: &BTreeMap<SocketAddr, Proxy>) -> bool {
+        wanted.iter().any(|(address, proxy)| proxy.here && !self.listeners.contains_key(address))
     }
 
     /// The counters of the listener on `address`, if there is one.
@@ -110,15 +89,74 @@ impl Proxies {
         self.listeners.get(address).map(Listener::traffic)
     }
 
-    fn listen(&mut self, address: SocketAddr, proxy: &Proxy) -> std::io::Result<Listener> {
-        let selector = self.selectors.get(&proxy.name).cloned();
-        let runtimes =
-            if selector.is_some() { self.threads.for_tcp()? } else { self.threads.for_http()? };
-        Listener::start(
-            address,
-            proxy,
-            selector,
-            runtimes.iter().map(tokio::runtime::Runtime::handle),
-        )
+    fn update_selectors(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
+        let by_name: BTreeMap<_, _> = wanted.values().map(|proxy| (&proxy.name, proxy)).collect();
+
+        // A renamed load balancer keeps its counts and its clients' servers.
+        for (address, listener) in &self.listeners {
+            let old_name = listener.name();
+            if !by_name.contains_key(&old_name)
+                && let Some(proxy) = wanted.get(address)
+                && !self.selectors.contains_key(&proxy.name)
+                && let Some(selector) = self.selectors.remove(&old_name)
+            {
+                self.selectors.insert(proxy.name.clone(), selector);
+            }
+        }
+
+        self.selectors.retain(|name, selector| {
+            if by_name.contains_key(name) {
+                return true;
+            }
+            selector.drain();
+            Arc::strong_count(selector) > 1
+        });
+
+        for (name, proxy) in by_name {
+            let configured = self.settings.get(name).cloned();
+            let settings = configured.unwrap_or_else(|| Arc::new(Settings::gateway(name)));
+            let selector = self.selectors.entry(name.clone()).or_default();
+            selector.update(proxy, settings, &mut self.groups);
+        }
+        self.groups.remove_unused();
     }
+
+    fn update_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
+        self.listeners.retain(|address, listener| {
+            let proxy = wanted.get(address).filter(|proxy| proxy.here);
+            let selector = proxy.and_then(|proxy| self.selectors.get(&proxy.name));
+            if let Some(selector) = selector
+                && listener.switch_to(selector)
+            {
+                return true;
+            }
+
+            info!(proxy = %listener.name(), %address, "{} proxy stopped listening", listener.mode());
+            listener.close();
+            false
+        });
+    }
+
+    fn listen(&mut self, address: SocketAddr, name: &str) -> io::Result<()> {
+        let Some(selector) = self.selectors.get(name) else { return Ok(()) };
+        let threads = self.threads.start()?;
+        let listener = Listener::start(address, selector, threads, &mut self.inherited.sockets)?;
+
+        info!(proxy = %name, %address, "{} proxy listening", listener.mode());
+        self.listeners.insert(address, listener);
+        Ok(())
+    }
+}
+
+fn describe_listen_error(name: &str, address: SocketAddr, error: &io::Error) -> String {
+    let remedy = match error.kind() {
+        io::ErrorKind::PermissionDenied => "grant the capability NET_BIND_SERVICE",
+        _ if error.raw_os_error() == Some(libc::EMFILE) => "raise LimitNOFILE",
+        _ => "check that no other program uses the port",
+    };
+    format!("{name}: failed to listen on {address}: {error}; {remedy}")
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::socket::Endpoint;
+use super::steering::Order;
 use crate::config::vrrp::{Group, Tracked};
 use crate::config::{Config, GroupOptions, is_link_local};
 use crate::election::Eligibility;
@@ -27,6 +28,11 @@ pub(super) struct Inputs {
     pub(super) leaving: bool,
     /// Preempting now would lose NAT flows.
     pub(super) catching_up: bool,
+    pub(super) is_drained: bool,
+    /// The latest order, with a number that tells it from the previous one.
+    pub(super) order: Option<(u64, Order)>,
+    /// Another process speaks for this host.
+    pub(super) is_suspended: bool,
 }
 
 impl Inputs {
@@ -40,6 +46,9 @@ impl Inputs {
             holds_vips: false,
             leaving: false,
             catching_up: false,
+            is_drained: false,
+            order: None,
+            is_suspended: false,
         }
     }
 

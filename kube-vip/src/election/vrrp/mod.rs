@@ -1,16 +1,20 @@
-//! The VRRP election backend. Each group has a task, so advertisements never wait for the main loop.
+//! The VRRP election backend. Each group has a task on a separate thread, so advertisements neither wait for the main
+//! loop nor end with it.
 
 mod address_list;
 mod inputs;
 mod notify;
 mod replication;
+mod resumption;
 mod runner;
 mod socket;
+mod steering;
 mod sync_group;
 mod trackers;
 
 use std::net::IpAddr;
 
+use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use kube_vip_base::Symbol;
 use tokio::sync::watch;
@@ -19,12 +23,15 @@ use tokio::time::Instant;
 
 use self::inputs::Inputs;
 use self::replication::Replication;
+pub(crate) use self::resumption::Resumption;
 use self::runner::Report;
+pub(crate) use self::steering::Order;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::vrrp::{Group, State};
-use crate::config::{Config, GroupOptions, Peer, is_link_local};
+use crate::config::{Config, Peer, is_link_local};
 use crate::drivers::dataplane::{Fence, ReplicationMaps};
 use crate::drivers::peers::Peers;
+use crate::linux::runtime_thread::RuntimeThread;
 use crate::plan;
 use crate::status::{TrackerStatus, VrrpStatus};
 use crate::view::{VipRole, VipRoles};
@@ -38,6 +45,7 @@ pub struct Groups {
     seed: Option<u64>,
     board: sync_group::Board,
     replication: Option<Replication>,
+    thread: RuntimeThread,
 }
 
 /// Dropping this makes the task leave its group.
@@ -58,9 +66,20 @@ impl Groups {
     ) -> anyhow::Result<Self> {
         fence.end_left()?;
 
+        let mut groups = Self::prepare(config, fence, heartbeat)?;
+        groups.configure(config, config);
+        Ok(groups)
+    }
+
+    /// Joins no group until [`Self::resume`].
+    pub(crate) fn prepare(
+        config: &Config,
+        fence: Fence,
+        heartbeat: watch::Receiver<Instant>,
+    ) -> anyhow::Result<Self> {
         let (wake, changed) = watch::channel(());
         let is_discovered = config.election.vrrp().is_some_and(|vrrp| vrrp.discovered);
-        let mut groups = Self {
+        Ok(Self {
             handles: Vec::new(),
             tasks: JoinSet::new(),
             context: runner::Context { fence, heartbeat, wake },
@@ -68,9 +87,63 @@ impl Groups {
             seed: is_discovered.then(|| plan::seed(b"vrrp")),
             replication: None,
             board: sync_group::Board::default(),
-        };
-        groups.configure(config, config);
-        Ok(groups)
+            thread: RuntimeThread::spawn("vrrp").context("failed to start the thread for VRRP")?,
+        })
+    }
+
+    /// Continues where the previous agent was [suspended](Self::suspend).
+    pub(crate) fn resume(&mut self, config: &Config, previous: &[Resumption]) {
+        if previous.is_empty()
+            && let Err(error) = self.context.fence.end_left()
+        {
+            tracing::error!(%error, "failed to end the previous agent's VIP ownership");
+        }
+        self.update_groups(config, previous);
+    }
+
+    /// Stops speaking for this host, without resigning. After [`Election::stop`], that is final.
+    pub(crate) async fn suspend(&mut self) -> Vec<Resumption> {
+        for handle in &self.handles {
+            handle.update(|inputs| inputs.is_suspended = true);
+        }
+
+        let mut all = Vec::new();
+        for handle in &mut self.handles {
+            if let Ok(report) = handle.report.wait_for(|report| report.resumption.is_some()).await {
+                all.extend(report.resumption.as_deref().cloned());
+            }
+        }
+        all
+    }
+
+    /// Speaks for this host again, because the successor has failed.
+    pub(crate) fn end_suspension(&self) {
+        for handle in &self.handles {
+            handle.update(|inputs| inputs.is_suspended = false);
+        }
+    }
+
+    /// A drained host has the lowest priority.
+    pub(crate) fn set_drained(&self, is_drained: bool) {
+        for handle in &self.handles {
+            handle.update(|inputs| inputs.is_drained = is_drained);
+        }
+    }
+
+    /// Gives an order to the group of this VIP, and to the others of its sync group.
+    pub(crate) fn order(&self, vip: IpAddr, order: Order) {
+        let has_vip = |handle: &Handle| handle.inputs.borrow().group.vips.contains(&vip);
+        let sync_group_of = |handle: &Handle| handle.inputs.borrow().options.sync_group.clone();
+        let sync_group = self.handles.iter().find(|handle| has_vip(handle)).and_then(sync_group_of);
+
+        for handle in &self.handles {
+            if has_vip(handle) || sync_group.is_some() && sync_group_of(handle) == sync_group {
+                handle.update(|inputs| {
+                    let number = inputs.order.map_or(0, |(number, _)| number + 1);
+                    inputs.order = Some((number, order));
+                });
+            }
+        }
     }
 
     /// Starts flow replication to the configured peers, if there is a secret.
@@ -91,20 +164,66 @@ impl Groups {
         self.handles.iter().map(|handle| handle.status(config)).collect()
     }
 
-    fn spawn_group(&mut self, group: &Group, options: &GroupOptions) -> Handle {
-        let inputs = watch::Sender::new(Inputs::new(group.clone(), options.clone()));
-        let member = sync_group::Member::join(&self.board, options.sync_group.clone());
-        let (sender, report) = watch::channel(Report::default());
+    fn update_groups(&mut self, config: &Config, resumptions: &[Resumption]) {
+        let mut previous = std::mem::take(&mut self.handles);
+        let mut new_tasks = Vec::new();
 
-        self.tasks.spawn(runner::run(self.context.clone(), inputs.subscribe(), sender, member));
-        Handle { inputs, report }
+        for (index, group) in config.election.vrrp_groups().iter().enumerate() {
+            if group.vips.is_empty() {
+                continue;
+            }
+
+            let options = config.features.host.groups.get(index).cloned().unwrap_or_default();
+            if let Some(position) = previous.iter().position(|handle| handle.continues_as(group)) {
+                let handle = previous.remove(position);
+                handle.update(|inputs| {
+                    inputs.group = group.clone();
+                    inputs.options = options;
+                });
+                self.handles.push(handle);
+            } else {
+                let resumption = resumptions.iter().find(|earlier| earlier.continues_as(group));
+                let inputs = Inputs::new(group.clone(), options);
+                new_tasks.push(self.add_group(inputs, resumption.cloned().unwrap_or_default()));
+            }
+        }
+
+        // A resumed group acts at once, so the others of its sync group must have joined first.
+        for task in new_tasks {
+            self.tasks.spawn_on(task, self.thread.handle());
+        }
+        while self.tasks.try_join_next().is_some() {}
+    }
+
+    /// Returns the group's task.
+    fn add_group(
+        &mut self,
+        mut inputs: Inputs,
+        resumption: Resumption,
+    ) -> impl Future<Output = ()> + use<> {
+        let sync_group = inputs.options.sync_group.clone();
+        let member = sync_group::Member::join(&self.board, sync_group.clone());
+        if let Some(readiness) = resumption.readiness.clone() {
+            member.publish(sync_group, readiness);
+        }
+
+        resumption.restore(&mut inputs);
+        let (inputs, receiver) = watch::channel(inputs);
+        let first =
+            Report { state: resumption.state(), epoch: resumption.epoch, ..Report::default() };
+        let (sender, report) = watch::channel(first);
+
+        self.handles.push(Handle { inputs, report });
+        runner::run(self.context.clone(), receiver, sender, member, resumption)
     }
 }
 
 impl Handle {
     fn status(&self, config: &Config) -> VrrpStatus {
         let report = self.report.borrow().clone();
-        let group = &self.inputs.borrow().group;
+        let Inputs { group, is_drained, .. } = &*self.inputs.borrow();
+        let drained =
+            is_drained.then(|| "this host is drained; run `kube-vip drain --undo`".to_owned());
 
         let mut track = Vec::new();
         for (tracker, result) in group.track.iter().zip(report.results) {
@@ -127,7 +246,7 @@ impl Handle {
             vips: group.vips.clone(),
             track,
             fault: report.fault,
-            warning: report.warning,
+            warning: report.warning.or(drained),
         }
     }
 
@@ -164,25 +283,7 @@ impl Handle {
 
 impl Election for Groups {
     fn configure(&mut self, before: &Config, config: &Config) {
-        let mut previous = std::mem::take(&mut self.handles);
-        for (index, group) in config.election.vrrp_groups().iter().enumerate() {
-            if group.vips.is_empty() {
-                continue;
-            }
-
-            let options = config.features.host.groups.get(index).cloned().unwrap_or_default();
-            let handle = match previous.iter().position(|handle| handle.continues_as(group)) {
-                Some(position) => previous.remove(position),
-                None => self.spawn_group(group, &options),
-            };
-            handle.update(|inputs| {
-                inputs.group = group.clone();
-                inputs.options = options;
-            });
-            self.handles.push(handle);
-        }
-
-        while self.tasks.try_join_next().is_some() {}
+        self.update_groups(config, &[]);
         if let Some(replication) = &mut self.replication {
             replication.configure(before, config);
         }

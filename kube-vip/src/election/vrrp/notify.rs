@@ -24,10 +24,15 @@ pub(super) struct Notifier {
 }
 
 impl Notifier {
-    pub(super) fn start() -> Self {
+    /// The commands for `state` have already run.
+    pub(super) fn start(state: State) -> Self {
         let (pending, receiver) = watch::channel(Vec::new());
         let task = tokio::spawn(run_pending(receiver));
-        Self { state: State::Init, pending, task }
+        Self { state, pending, task }
+    }
+
+    pub(super) fn state(&self) -> State {
+        self.state
     }
 
     pub(super) fn update(&mut self, group: &Group, state: State, priority: u8) {

@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use kube_vip_vrrp::{self as vrrp, Advertisement, Lease, Mismatch, Received, Router, Settings};
+use kube_vip_vrrp::{
+    self as vrrp, Advertisement, Lease, Mismatch, Position, Received, Router, Settings,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
@@ -12,7 +14,9 @@ use tracing::{error, info, warn};
 use super::address_list::PeerList;
 use super::inputs::Inputs;
 use super::notify::Notifier;
+use super::resumption::Resumption;
 use super::socket::{Endpoint, Packet, Sockets};
+use super::steering::{Role, Steering};
 use super::sync_group::{Member, Readiness};
 use super::trackers::{TrackResult, Trackers};
 use crate::config::vrrp::State;
@@ -47,6 +51,8 @@ pub(super) struct Report {
     pub(super) results: Vec<TrackResult>,
     pub(super) fault: Option<String>,
     pub(super) warning: Option<String>,
+    /// Set while the task is suspended.
+    pub(super) resumption: Option<Box<Resumption>>,
 }
 
 /// Why this host does not participate in a group.
@@ -67,6 +73,15 @@ struct Runner {
     warned_at: Instant,
     member: Member,
     peer_list: PeerList,
+    steering: Steering,
+    /// In the master's last advertisement.
+    master_priority: Option<u8>,
+    /// Where the previous agent has stopped, until the first step.
+    resumed: Option<(Position, Endpoint)>,
+    /// The end of the last lease that was offered.
+    offered_until: Duration,
+    /// The end of the previous agent's lease, which the fence knows only from the first plan on.
+    inherited_until: Option<Duration>,
 }
 
 /// Runs until `inputs` is closed.
@@ -75,13 +90,29 @@ pub(super) async fn run(
     mut inputs: watch::Receiver<Inputs>,
     reports: watch::Sender<Report>,
     member: Member,
+    resumption: Resumption,
 ) {
     let first = inputs.borrow_and_update().clone();
+    let mut trackers = Trackers::new(resumption.results.clone());
+    let mut notifier = Notifier::start(resumption.notified_state());
     let mut runner = Runner::new(context, first, member);
-    let mut trackers = Trackers::default();
-    let mut notifier = Notifier::start();
+    runner.report = reports.borrow().clone();
+    runner.resume(resumption);
 
     loop {
+        if runner.inputs.is_suspended {
+            let resumption = Box::new(runner.resumption(notifier.state()));
+            reports.send_modify(|report| report.resumption = Some(resumption));
+
+            let continued =
+                inputs.wait_for(|inputs| !inputs.is_suspended).await.map(|new| new.clone());
+            match continued {
+                Ok(new) => runner.set_inputs(new),
+                // The successor is a member of the group now.
+                Err(_) => return notifier.finish().await,
+            }
+        }
+
         runner.report.results = trackers.update(&runner.inputs);
         let pause = runner.step();
         runner.publish(&reports);
@@ -131,10 +162,51 @@ impl Runner {
             warned_at: Instant::now(),
             member,
             peer_list: PeerList::default(),
+            steering: Steering::default(),
+            master_priority: None,
+            resumed: None,
+            offered_until: Duration::ZERO,
+            inherited_until: None,
+        }
+    }
+
+    fn resume(&mut self, resumption: Resumption) {
+        self.steering = resumption.steering;
+        self.steering.set_drained(self.inputs.is_drained, now());
+        self.inherited_until = Some(resumption.offered_until);
+        self.resumed = resumption.position.zip(resumption.endpoint.and_then(Result::ok));
+    }
+
+    fn resumption(&self, notified: State) -> Resumption {
+        let group = &self.inputs.group;
+        let names = group.track.iter().map(|tracker| tracker.name.clone());
+
+        Resumption {
+            id: group.id,
+            interface: group.interface.clone(),
+            vips: group.vips.clone(),
+            endpoint: self.inputs.endpoint.clone(),
+            is_cut_off: self.inputs.is_cut_off,
+            down: self.inputs.down.clone(),
+            holds_vips: self.inputs.holds_vips,
+            position: self.session.as_ref().map(|(router, _)| router.position()),
+            epoch: self.report.epoch,
+            offered_until: self.offered_until,
+            readiness: self.member.readiness(),
+            steering: self.steering.clone(),
+            results: names.zip(self.report.results.iter().cloned()).collect(),
+            notified: notified.name().to_owned(),
         }
     }
 
     fn set_inputs(&mut self, inputs: Inputs) {
+        self.steering.set_drained(inputs.is_drained, now());
+        if let Some((_, order)) = inputs.order
+            && inputs.order != self.inputs.order
+        {
+            self.steering.begin(order, now());
+        }
+
         let before = std::mem::replace(&mut self.inputs, inputs).group.vips;
         if let Some(lease) = self.lease
             && before != self.inputs.group.vips
@@ -147,7 +219,8 @@ impl Runner {
     /// Handles packets and timers, and returns how long to wait.
     fn step(&mut self) -> Duration {
         let passing = self.report.results.iter().map(|result| !matches!(result, Some(Err(_))));
-        self.report.priority = self.inputs.group.effective_priority(passing);
+        let base_priority = self.inputs.group.effective_priority(passing);
+        self.report.priority = self.steering.priority(base_priority);
         if self.warned_at.elapsed() > WARNING_TTL.max(3 * self.inputs.group.interval) {
             self.report.warning = None;
         }
@@ -161,7 +234,10 @@ impl Runner {
             }
         };
 
-        let resignation = router.hold(others != Readiness::Ready, now());
+        let mut resignation = router.hold(others != Readiness::Ready, now());
+        if self.steering.take_resignation(&self.inputs.group, now()) {
+            resignation = resignation.or(router.resign(now()));
+        }
         if resignation.is_some() {
             self.apply(&mut router, &sockets, resignation);
         }
@@ -173,6 +249,13 @@ impl Runner {
         self.apply(&mut router, &sockets, due);
 
         self.report_state(&router, sockets.endpoint.source, others);
+        let role = match router.state() {
+            vrrp::State::Master(_) => Role::Master,
+            vrrp::State::Backup { master: Some(_) } => Role::Backup(self.master_priority),
+            vrrp::State::Backup { master: None } | vrrp::State::Claiming => Role::Backup(None),
+        };
+        self.steering.observe(role, base_priority, &self.inputs.group, now());
+
         let pause = router.deadline().saturating_sub(now()).min(TICK);
         self.session = Some((router, sockets));
         if is_drained { pause } else { Duration::ZERO }
@@ -186,6 +269,9 @@ impl Runner {
                 && let Some(received) = self.validate(&packet)
             {
                 let reply = router.receive(received, now());
+                if router.state() == (vrrp::State::Backup { master: Some(packet.source) }) {
+                    self.master_priority = Some(received.priority);
+                }
                 self.apply(router, sockets, reply);
             }
         }
@@ -268,14 +354,16 @@ impl Runner {
 
     /// Takes the current session, or opens one if there is none for the endpoint.
     fn take_session(&mut self) -> Result<(Router, Sockets), Inactive> {
+        let resumed = self.resumed.take();
         let endpoint = self.check_eligibility()?;
         let group = &self.inputs.group;
+        let preempt_delay = self.steering.preempt_delay(group);
         let settings = Settings {
             version: group.advertisement().version,
             address: endpoint.source,
             priority: self.report.priority,
             interval: group.interval,
-            preempt_delay: if self.inputs.catching_up { None } else { group.preempt_delay },
+            preempt_delay: if self.inputs.catching_up { None } else { preempt_delay },
         };
 
         let current = self.session.take_if(|(_, sockets)| sockets.endpoint == endpoint);
@@ -284,11 +372,22 @@ impl Runner {
             return Ok((router, sockets));
         }
 
-        self.leave();
+        let resumed = resumed.filter(|(_, previous)| *previous == endpoint);
+        if resumed.is_none() {
+            self.leave();
+        }
         let sockets = Sockets::open(endpoint).map_err(|error| {
             Inactive::Fault(format!("failed to open a VRRP socket on {}: {error}", endpoint.source))
         })?;
-        Ok((Router::new(settings, now()), sockets))
+
+        let Some((position, _)) = resumed else {
+            return Ok((Router::new(settings, now()), sockets));
+        };
+        let router = Router::resume(settings, position);
+        if let vrrp::State::Master(lease) = router.state() {
+            self.offer(lease);
+        }
+        Ok((router, sockets))
     }
 
     fn validate(&mut self, packet: &Packet) -> Option<Received> {
@@ -375,7 +474,6 @@ impl Runner {
             if self.lease.is_none() {
                 self.report.epoch += 1;
             }
-            self.lease = Some(lease);
             self.offer(lease);
         }
     }
@@ -402,7 +500,10 @@ impl Runner {
         Ok(())
     }
 
-    fn offer(&self, lease: Lease) {
+    fn offer(&mut self, lease: Lease) {
+        self.lease = Some(lease);
+        self.offered_until = lease.until;
+
         let term = Term { epoch: self.report.epoch, until: lease.until.as_nanos() as u64 };
         for vip in &self.inputs.group.vips {
             if let Err(error) = self.context.fence.offer(vip, term) {
@@ -413,6 +514,13 @@ impl Runner {
 
     /// Returns false if the kernel may answer until the deadline, so that this host must not send priority 0.
     fn end_lease(&mut self) -> bool {
+        if self.inherited_until.take().is_some_and(|until| now() < until)
+            && let Err(error) = self.context.fence.end_left()
+        {
+            error!(%error, "failed to end the previous agent's VIP ownership");
+            return false;
+        }
+
         if self.lease.take().is_none() {
             return true;
         }

@@ -9,6 +9,7 @@ use kube_vip_vrrp::{Advertisement, PROTOCOL};
 use nix::sys::socket::{
     ControlMessageOwned, MsgFlags, SockaddrIn6, recv, recvmsg, setsockopt, sockopt,
 };
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, InterfaceIndexOrAddress, SockAddr, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
@@ -28,7 +29,7 @@ const TTL_OFFSET: usize = 8;
 const SOURCE_OFFSET: usize = 12;
 const DESTINATION_OFFSET: usize = 16;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Endpoint {
     pub(super) interface: u32,
     pub(super) source: IpAddr,

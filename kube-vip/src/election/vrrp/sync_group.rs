@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// From worst to best.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Readiness {
     /// With the group's name.
     Fault(String),
@@ -44,6 +45,10 @@ impl Member {
             let concerns_others = old.sync_group.is_some() || new.sync_group.is_some();
             old != new && concerns_others
         });
+    }
+
+    pub(super) fn readiness(&self) -> Option<Readiness> {
+        self.board.borrow().get(&self.key).map(|entry| entry.readiness.clone())
     }
 
     /// The worst condition of the other members.

@@ -1,5 +1,6 @@
 //! Runs a group's tracked checks, each in its own task.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use futures_util::future::select_all;
@@ -16,13 +17,18 @@ use crate::view::Check;
 /// `None` until the first check has finished.
 pub(super) type TrackResult = Option<Result<(), String>>;
 
-#[derive(Default)]
 pub(super) struct Trackers {
+    /// The previous agent's results, by name.
+    inherited: BTreeMap<String, TrackResult>,
     /// A task ends when its receiver is dropped.
     running: Vec<(Tracked, watch::Receiver<TrackResult>)>,
 }
 
 impl Trackers {
+    pub(super) fn new(inherited: BTreeMap<String, TrackResult>) -> Self {
+        Self { inherited, running: Vec::new() }
+    }
+
     /// Starts and stops checks to match the group, and returns each tracker's result.
     pub(super) fn update(&mut self, inputs: &Inputs) -> Vec<TrackResult> {
         let wanted = &inputs.group.track;
@@ -51,9 +57,10 @@ impl Trackers {
             }
         };
 
-        let receiver = spawn_check(tracker.name.clone(), check);
+        let first = self.inherited.remove(&tracker.name).flatten();
+        let receiver = spawn_check(tracker.name.clone(), check, first.clone());
         self.running.push((target.clone(), receiver));
-        None
+        first
     }
 
     /// Cancel safe.
@@ -68,8 +75,8 @@ impl Trackers {
 }
 
 /// Repeats a check until the returned receiver is dropped.
-fn spawn_check(name: String, check: Check) -> watch::Receiver<TrackResult> {
-    let (sender, receiver) = watch::channel(None);
+fn spawn_check(name: String, check: Check, first: TrackResult) -> watch::Receiver<TrackResult> {
+    let (sender, receiver) = watch::channel(first);
     tokio::spawn(async move {
         tokio::select! {
             () = sender.closed() => {}
@@ -86,7 +93,8 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut threshold: Option<Threshold> = None;
+    let first = results.borrow().clone();
+    let mut threshold = first.map(|result| Threshold::new(result.is_ok(), fall, rise));
     let mut could_run = true;
     loop {
         ticks.tick().await;

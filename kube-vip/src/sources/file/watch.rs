@@ -74,7 +74,9 @@ fn watch_every(
                 () = tokio::time::sleep(interval) => {}
                 _ = hung_up => {
                     tracing::info!(path = %watcher.path.display(), "SIGHUP: rereading the configuration");
+                    // `kube-vip reload` waits for the result, even if nothing has changed.
                     watcher.stamp = None;
+                    watcher.seen = None;
                 }
                 () = sender.closed() => return,
             }

@@ -120,7 +120,7 @@ metrics! {
     ReplicationLag = Gauge "kube_vip_replication_lag_seconds" ["host"],
     /// Whether a peer acknowledged the last replication message.
     ReplicationReached = Gauge "kube_vip_replication_reached" ["host"],
-    /// Open client connections to an HTTP proxy.
+    /// Open client connections to a proxy.
     ProxyConnections = Gauge "kube_vip_proxy_connections" ["proxy", "address"],
     /// Requests to an HTTP proxy since it started listening.
     ProxyRequests = Counter "kube_vip_proxy_requests_total" ["proxy", "address"],
@@ -187,6 +187,30 @@ pub(super) const FLOWS_EVICTED: Definition = Definition::new(
     &[],
     "Established connections and UDP sessions that a full flow table has evicted.",
 );
+pub(super) const SERVER_STATE: Definition = Definition::new(
+    Kind::Gauge,
+    "kube_vip_server_state",
+    &["balancer", "server", "protocol", "state"],
+    "1 for each server of a plain host: `up`, `down`, `standby`, `draining`, `disabled` or `removed`.",
+);
+pub(super) const SERVER_CONNECTIONS: Definition = Definition::new(
+    Kind::Gauge,
+    "kube_vip_server_connections",
+    &["balancer", "server", "protocol"],
+    "A server's open connections, or requests in HTTP mode; absent if another host counts them.",
+);
+pub(super) const PROXY_QUEUED: Definition = Definition::new(
+    Kind::Gauge,
+    "kube_vip_proxy_queued",
+    &["proxy"],
+    "Connections or requests that wait for a server below its `maxConnections`.",
+);
+pub(super) const LOST_LOG_LINES: Definition = Definition::new(
+    Kind::Counter,
+    "kube_vip_access_log_lost_lines_total",
+    &[],
+    "Lines of the access log that standard output did not take in time.",
+);
 pub(super) const FEATURE_PROBLEMS: Definition = Definition::new(
     Kind::Gauge,
     "kube_vip_feature_problems",
@@ -230,6 +254,10 @@ impl Definition {
             CONDITION,
             BACKENDS_FAILING,
             FLOWS_EVICTED,
+            SERVER_STATE,
+            SERVER_CONNECTIONS,
+            PROXY_QUEUED,
+            LOST_LOG_LINES,
             FEATURE_PROBLEMS,
         ]);
         all.extend(features::ALL.iter().flat_map(|feature| (feature.gauges)()).map(Self::of_gauge));

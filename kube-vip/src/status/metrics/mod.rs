@@ -15,6 +15,7 @@ use self::definitions::{
     REFUSALS_WITHHELD,
 };
 pub use self::definitions::{Definition, Kind, Metric};
+use super::host::ServerReport;
 use super::{
     BackendState, Condition, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole,
     SessionState, Status, XdpMode,
@@ -30,12 +31,13 @@ pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 ///
 /// The metric definitions in this file are inconsistent.
 pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
-    render(status, &[], details)
+    render(status, &[], &ServerReport::default(), details)
 }
 
 pub(super) fn render(
     status: &Status,
     conditions: &[Condition],
+    server_report: &ServerReport,
     details: bool,
 ) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
@@ -101,6 +103,7 @@ pub(super) fn render(
     }
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
+    servers(&page, server_report)?;
     api(&page, status)?;
     process(&page, status)?;
     TextEncoder::new().encode_to_string(&page.registry.gather())
@@ -327,6 +330,29 @@ fn proxies(page: &Page, proxies: &[ProxyStatus]) -> prometheus::Result<()> {
     page.put(Metric::ProxyConnections, each(|it| it.connections))?;
     page.put(Metric::ProxyRequests, each(|it| it.requests))?;
     page.put(Metric::ProxyFailed, each(|it| it.failed))
+}
+
+fn servers(page: &Page, report: &ServerReport) -> prometheus::Result<()> {
+    let mut states = Vec::new();
+    let mut connections = Vec::new();
+    for server in &report.servers {
+        let address = server.address.to_string();
+        let labels =
+            [&*server.balancer, &address, &server.protocol, server.state.name()].map(str::to_owned);
+        if let Some(count) = server.connections {
+            connections
+                .push(([server.balancer.clone(), address, server.protocol.clone()], count as f64));
+        }
+        states.push((labels, 1.0));
+    }
+    page.put(definitions::SERVER_STATE, states)?;
+    page.put(definitions::SERVER_CONNECTIONS, connections)?;
+
+    let queued = report.queued.iter().map(|(name, count)| ([name], *count as f64));
+    page.put(definitions::PROXY_QUEUED, queued)?;
+
+    let lost = (!report.queued.is_empty()).then_some(([], report.lost_log_lines as f64));
+    page.put::<0, &str>(definitions::LOST_LOG_LINES, lost)
 }
 
 fn api(page: &Page, status: &Status) -> prometheus::Result<()> {

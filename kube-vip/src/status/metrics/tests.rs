@@ -78,6 +78,8 @@ fn the_page_has_exactly_the_defined_metrics() {
         Some(crate::status::Code::HandshakesFail.about("", "").error_if(true).into());
     let egress = r#"[{"service": "a/b", "address": "10.0.0.1", "pods": [], "ports": 0, "error": "no ports"}]"#;
     status.egress = serde_json::from_str(egress).unwrap();
+    let servers = r#"{"queued": {"web": 0}, "servers": [
+        {"balancer": "web", "address": "10.0.0.5:80", "protocol": "tcp", "state": "up", "connections": 1}]}"#;
     let page = render(
         &Status {
             routing,
@@ -86,6 +88,7 @@ fn the_page_has_exactly_the_defined_metrics() {
             ..status
         },
         &[crate::status::Code::NoOwner.about("", "")],
+        &serde_json::from_str(servers).unwrap(),
         true,
     )
     .unwrap();

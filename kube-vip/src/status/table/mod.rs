@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use super::brief::Omitted;
 use super::columns::{Cell, RowCount, Style, Table, not_ready, ready};
+use super::host::{ServerReport, ServerState, ServerStatus};
 use super::model::{
     BackendPath, BackendState, BackendStatus, ConflictStatus, DataPlaneKind, HealthStatus,
     PeerPath, Status,
@@ -20,7 +21,7 @@ use crate::text::words::{abridge, printable};
 
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {
-    render_brief(status, Omitted::default(), &[], style)
+    render_brief(status, Omitted::default(), &[], &ServerReport::default(), style)
 }
 
 /// The host's `conditions` tell which of the status's warnings are errors.
@@ -28,6 +29,7 @@ pub(crate) fn render_brief(
     status: &Status,
     omitted: Omitted,
     conditions: &[Condition],
+    servers: &ServerReport,
     style: Style,
 ) -> String {
     let mut out = String::new();
@@ -38,9 +40,9 @@ pub(crate) fn render_brief(
     peers(&mut out, status, style);
     services(&mut out, status, omitted.services, style);
     features::ALL.iter().for_each(|feature| (feature.render)(&mut out, status, style));
-    frontends(&mut out, status, omitted.frontends, style);
+    frontends(&mut out, status, omitted.frontends, servers, style);
     super::handshakes::render(&mut out, &status.frontends, style);
-    proxies(&mut out, status, style);
+    proxies(&mut out, status, servers, style);
     warnings(&mut out, status, conditions, style);
 
     let mut notices = Vec::from_iter(&status.notices);
@@ -202,12 +204,21 @@ fn services(out: &mut String, status: &Status, omitted: RowCount, style: Style) 
     table.print(out, style);
 }
 
-fn frontends(out: &mut String, status: &Status, omitted: RowCount, style: Style) {
+fn frontends(
+    out: &mut String,
+    status: &Status,
+    omitted: RowCount,
+    servers: &ServerReport,
+    style: Style,
+) {
     let count = counter(status);
     let mut columns =
         vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
     if style.wide {
         columns.extend(["BYTES", "REPLIES", "REPLY BYTES", "WEIGHT"]);
+    }
+    if !servers.servers.is_empty() {
+        columns.push("OPEN");
     }
     columns.push("");
     let mut table = Table::new(&columns);
@@ -230,7 +241,9 @@ fn frontends(out: &mut String, status: &Status, omitted: RowCount, style: Style)
         }
         table.row(row);
         for backend in &frontend.backends {
-            table.row(backend_row(backend, style, count));
+            let server =
+                servers.find(&frontend.name, SocketAddr::new(backend.address, backend.port));
+            table.row(backend_row(backend, server, style, count));
         }
         if frontend.backends.is_empty() {
             table.row([blank(), Cell::plain("  no backends")]);
@@ -247,7 +260,21 @@ fn counter(status: &Status) -> fn(u64) -> Cell {
     }
 }
 
-fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) -> Vec<Cell> {
+/// That a server takes no new connections on purpose says more than its readiness.
+fn state_cell(state: BackendState, server: Option<&ServerStatus>) -> Cell {
+    match (server.map(|server| server.state), state) {
+        (Some(state @ (ServerState::Draining | ServerState::Disabled)), _) => state.cell(),
+        (_, BackendState::Ready) => ready("ready"),
+        (_, BackendState::NotReady) => not_ready("not ready"),
+    }
+}
+
+fn backend_row(
+    backend: &BackendStatus,
+    server: Option<&ServerStatus>,
+    style: Style,
+    count: fn(u64) -> Cell,
+) -> Vec<Cell> {
     let way = match backend.way {
         BackendPath::Here => "here",
         BackendPath::Peer => "peer",
@@ -255,16 +282,12 @@ fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) ->
         BackendPath::Nat => "nat",
         BackendPath::None => "-",
     };
-    let state = match backend.state {
-        BackendState::Ready => ready("ready"),
-        BackendState::NotReady => not_ready("not ready"),
-    };
     let mut row = vec![
         Cell::plain(""),
         Cell::plain(format!("  {}", SocketAddr::new(backend.address, backend.port))),
         Cell::plain(backend.node.as_deref().unwrap_or("-")),
         Cell::plain(way),
-        state,
+        state_cell(backend.state, server),
         shared_health_cell(backend),
         Cell::right(&format!("{:.1}%", backend.share * 100.0)),
         count(backend.packets),
@@ -277,6 +300,7 @@ fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) ->
             Cell::right(&backend.weight),
         ]);
     }
+    row.extend(server.map(ServerStatus::connections_cell));
     let problem = backend.connections.problem.as_ref().map(|finding| &*finding.evidence);
     let failed_check = backend.health.as_ref().filter(|health| !health.up);
     let error = failed_check.and_then(|health| health.error.as_deref());
@@ -285,13 +309,14 @@ fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) ->
     row
 }
 
-fn proxies(out: &mut String, status: &Status, style: Style) {
+fn proxies(out: &mut String, status: &Status, servers: &ServerReport, style: Style) {
     let columns =
         ["PROXY", "ADDRESS", "STATE", "HEALTH", "SHARE", "OPEN", "REQUESTS", "FAILED", ""];
     let mut table = Table::new(&columns);
     let blank = || Cell::plain("");
     for proxy in &status.proxies {
         let address = SocketAddr::new(proxy.address, proxy.port);
+        let queued = servers.queued.get(&proxy.name).filter(|count| **count > 0);
         let is_http = proxy.backends.iter().any(|it| it.url.starts_with("http"));
         let state = if proxy.listening {
             ready("listening")
@@ -309,19 +334,17 @@ fn proxies(out: &mut String, status: &Status, style: Style) {
             Cell::right(&proxy.connections),
             Cell::right(&proxy.requests),
             Cell::right(&proxy.failed),
+            Cell::plain(queued.map(|count| format!("{count} queued")).unwrap_or_default()),
         ]);
         for backend in &proxy.backends {
-            let state = match backend.state {
-                BackendState::Ready => ready("ready"),
-                BackendState::NotReady => not_ready("not ready"),
-            };
+            let server = servers.find(&proxy.name, backend.address);
             table.row([
                 blank(),
                 Cell::plain(format!("  {}", backend.url)),
-                state,
+                state_cell(backend.state, server),
                 health(backend.health.as_ref()),
                 Cell::right(&format!("{:.1}%", backend.share * 100.0)),
-                blank(),
+                server.map_or_else(blank, ServerStatus::connections_cell),
                 blank(),
                 blank(),
                 Cell::plain(backend.reason.as_deref().unwrap_or("")),

@@ -9,6 +9,7 @@ use hyper::header::{
 use hyper::http::uri::Authority;
 use serde::Serialize;
 
+use super::host::ServerReport;
 use super::{Condition, Status};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
@@ -24,6 +25,8 @@ pub struct Overview {
     /// Unranked, for the metrics.
     #[serde(skip)]
     pub(crate) conditions: Vec<Condition>,
+    #[serde(flatten)]
+    pub(crate) servers: ServerReport,
     pub(crate) total_vips: usize,
     pub(crate) total_frontends: usize,
 }

@@ -11,13 +11,17 @@
  * @typedef {{severity: string, code: string, evidence: string, fix: string}} Finding
  * @typedef {{host: string, instance: string, version: string, vips: Vip[], frontends: Frontend[],
  *            failovers?: Failover[], data_plane?: {kind: string}}} Status
- * @typedef {{status: Status, findings: Finding[], total_vips: number, total_frontends: number}} Overview
+ * @typedef {{balancer: string, address: string, protocol: string, state: string, connections: ?number,
+ *            counted_on: ?string}} Server
+ * @typedef {{status: Status, findings: Finding[], servers: Server[], total_vips: number,
+ *            total_frontends: number}} Overview
  * @typedef {Node | string} Child
  */
 
 const POLL_MS = 1000;
 const TIMEOUT_MS = 4000;
 const MAX_BACKENDS = 24;
+const MAX_SERVERS = 50;
 const ROW_HEIGHT = 52;
 
 /** @type {Map<string, {packets: number, time: number, rate: number}>} */
@@ -143,8 +147,16 @@ function diagram(frontend, status) {
   return nodes;
 }
 
+/** @param {Server} server */
+function serverRow({ balancer, address, protocol, state, connections, counted_on }) {
+  const style = state === "down" ? "error" : state === "up" || state === "standby" ? "ok" : "warning";
+  const uncounted = counted_on ? `see ${counted_on}` : "needs eBPF";
+  const open = connections === null ? uncounted : compact(connections);
+  return [balancer, `${address}/${protocol}`, html("span", { class: style }, state), open];
+}
+
 /** @param {Overview} overview */
-function render({ status, findings, total_vips, total_frontends }) {
+function render({ status, findings, servers, total_vips, total_frontends }) {
   /** @param {number} shown @param {number} total */
   const count = (shown, total) => (shown < total ? `${shown} of ${total}` : `${shown}`);
   document.title = `kube-vip on ${status.host}`;
@@ -168,6 +180,13 @@ function render({ status, findings, total_vips, total_frontends }) {
     const packets = countsPackets(status) ? compact(rate(it)) : "needs eBPF";
     return [name, address(it), html("span", { class: style }, `${ready}/${it.backends.length}`), packets];
   }));
+
+  const wanted = search.value.trim().toLowerCase();
+  const matching = servers.filter((it) => `${it.balancer} ${it.address}`.toLowerCase().includes(wanted));
+  const shown = matching.slice(0, MAX_SERVERS);
+  byId("server-section").hidden = servers.length === 0;
+  byId("server-count").textContent = count(shown.length, servers.length);
+  table("servers", ["Balancer", "Server", "State", "Open"], shown.map(serverRow));
 
   const total = current ? current.backends.length : 0;
   byId("selected").textContent = current

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
+use crate::status::host::{ServerReport, ServerState};
 use crate::status::{
     BackendState, BackendStatus, Condition, DataPlaneKind, HandshakeStatus, Status,
 };
@@ -26,6 +27,14 @@ struct Counters {
     packets: u64,
     bytes: u64,
     handshakes: Option<HandshakeStatus>,
+    server: Option<Server>,
+}
+
+/// What a plain host knows of a backend.
+#[derive(Clone, Copy, Serialize)]
+struct Server {
+    state: ServerState,
+    connections: Option<u64>,
 }
 
 /// The counters at one moment.
@@ -46,6 +55,8 @@ pub(crate) struct Rate {
     /// By outcome, for the backends that this host delivers to. Rounded up, so that a rare failure shows.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     handshakes_per_second: BTreeMap<&'static str, u64>,
+    #[serde(flatten)]
+    server: Option<Server>,
 }
 
 impl Sample {
@@ -78,7 +89,7 @@ impl Sample {
                     detail: format!("{ready}/{}", servers.count()),
                     packets,
                     bytes,
-                    handshakes: None,
+                    ..Counters::default()
                 },
             );
             // Frontends that share a backend report the same counters.
@@ -92,6 +103,7 @@ impl Sample {
                         packets: it.packets,
                         bytes: it.bytes,
                         handshakes: it.connections.handshakes,
+                        server: None,
                     },
                 );
             }
@@ -112,6 +124,23 @@ impl Sample {
         Self { time, tables, problem }
     }
 
+    /// A server in several load balancers has the sum of their connections.
+    pub(crate) fn add_servers(&mut self, report: &ServerReport) {
+        let [_, _, backends] = &mut self.tables;
+        for status in &report.servers {
+            let row =
+                backends.entry(format!("{}/{}", status.address, status.protocol)).or_default();
+            let server =
+                row.server.get_or_insert(Server { state: status.state, connections: Some(0) });
+
+            server.connections =
+                server.connections.zip(status.connections).map(|(sum, open)| sum + open);
+            if status.state != ServerState::Up {
+                server.state = status.state;
+            }
+        }
+    }
+
     /// The rates since `earlier`, highest first. New and restarted counters give 0.
     pub(crate) fn rates(&self, earlier: &Self) -> [Vec<Rate>; 3] {
         let millis = (self.time.duration_since(earlier.time).as_millis() as u64).max(1);
@@ -125,6 +154,7 @@ impl Sample {
                     handshakes_per_second: outcomes
                         .map(|((name, now), (_, old))| (name, per_second(now.saturating_sub(old))))
                         .collect(),
+                    server: now.server,
                     name: printable(name).into_owned(),
                     detail: printable(&now.detail).into_owned(),
                     packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
@@ -145,9 +175,16 @@ impl Rate {
         outcomes.sort_by_key(|(_, rate)| std::cmp::Reverse(**rate));
         let outcomes: Vec<_> =
             outcomes.iter().map(|(name, rate)| format!("{} {name}", scaled(**rate))).collect();
+
+        let mut detail = self.detail.clone();
+        if let Some(Server { state, connections }) = self.server {
+            let open = connections.map(|count| format!(", {count} open")).unwrap_or_default();
+            detail = format!("{detail} {}{open}", state.name()).trim_start().to_owned();
+        }
+
         [
             self.name.clone(),
-            self.detail.clone(),
+            detail,
             scaled(self.packets_per_second),
             scaled(self.bits_per_second),
             outcomes.join(", "),

@@ -57,10 +57,9 @@ fn a_host_header_or_a_short_body_changes_no_verdict() -> Result<()> {
             );
 
             let status = agent.status()?;
-            let mut frontends = status["frontends"].as_array().into_iter().flatten();
-            let frontend =
-                frontends.find(|frontend| frontend["port"] == port).context("no frontend")?;
-            let health = &frontend["backends"][0]["health"];
+            let mut proxies = status["proxies"].as_array().into_iter().flatten();
+            let proxy = proxies.find(|proxy| proxy["port"] == port).context("no proxy")?;
+            let health = &proxy["backends"][0]["health"];
             ensure!(health["up"] == is_up, "{health}");
             Ok(())
         })?;

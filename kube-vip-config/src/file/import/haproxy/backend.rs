@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::effects::CHECKS;
+use super::effects::{self, CHECKS};
+use super::frontend::PortRange;
+use super::proxy::Sections;
 use super::server::{self, Options};
 use super::{Proxy, Time, out_of_scope};
 use crate::file::import::balancer::{Balancer, Server, check_server_count};
@@ -15,45 +17,52 @@ use crate::file::import::statement::Statement;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// `has_other_ports`: the frontend has further load balancers.
 pub(super) fn complete<'a>(
     mut balancer: Balancer<'a>,
-    backend: &Proxy<'a>,
-    port: u16,
+    sections: Sections<'a, '_>,
+    ports: PortRange,
+    has_other_ports: bool,
     draft: &mut Draft<'_>,
 ) -> Result<Balancer<'a>> {
+    let backend = sections.backend;
     let lines = Options::of_servers(backend)?;
-    let mut servers = servers(&lines, backend, port, draft)?;
-    let choice = Choice::read(backend, &lines, &mut servers)?;
+    let mut servers = servers(&lines, backend, ports, draft)?;
+    let mut choice = Choice::read(backend, &lines, &mut servers)?;
+
     let proxy_protocol = lines.first().and_then(Options::proxy_protocol);
-    if let Some(other) = lines.iter().find(|it| it.proxy_protocol() != proxy_protocol) {
+    if let Some(other) = lines.iter().find(|line| line.proxy_protocol() != proxy_protocol) {
         return Err(out_of_scope(other.line, "`send-proxy` on only some servers"));
     }
-    let closes_failed = lines.iter().any(|it| it.has("on-marked-down"));
-    let closes_backups = lines.iter().any(|it| it.has("on-marked-up"));
-    let slow_start = lines.iter().find_map(|it| it.time("slowstart").transpose()).transpose()?;
-    let addresses = || servers.iter().filter_map(|it| it.host.parse::<IpAddr>().ok());
+    let closes_failed = lines.iter().any(|line| line.has("on-marked-down"));
+    let closes_backups = lines.iter().any(|line| line.has("on-marked-up"));
+    let slow_start =
+        lines.iter().find_map(|line| line.time("slowstart").transpose()).transpose()?;
+
     let reasons = [
         (choice.algorithm == Some("leastconn"), "leastconn"),
         (choice.algorithm == Some("single"), "sticking to one server"),
+        (choice.algorithm == Some("first"), "`balance first`"),
         (proxy_protocol.is_some(), "send-proxy"),
         (closes_failed || closes_backups, "closing connections"),
-        (
-            addresses().any(|it| it.is_loopback())
-                || servers.iter().any(|it| it.host == "localhost"),
-            "a server on loopback",
-        ),
-        (
-            addresses().any(|it| balancer.vips.iter().any(|vip| vip.is_ipv4() != it.is_ipv4())),
-            "changing the IP version",
-        ),
+        (servers.iter().any(is_on_loopback), "a server on loopback"),
+        (changes_ip_version(&balancer, &servers), "changing the IP version"),
         (balancer.needs_proxy, "v6only"),
         (balancer.is_proxied(), "an address that no vrrp_instance holds"),
+        (sections.forwards_client_address(), "forwardfor"),
+        (!ports.is_single(), "a large range of ports"),
+        (choice.is_sticky() && has_other_ports, "giving a client one server on all its ports"),
     ];
-    if let Some((_, reason)) = reasons.iter().find(|it| it.0) {
+    if !draft.options.prefers_kernel {
+        balancer.needs_proxy = true;
+    } else if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
         backend.section.differs(format!("uses the TCP proxy, for {reason}"));
         balancer.needs_proxy = true;
+    } else {
+        choice.adapt_to_kernel(sections, &lines);
     }
-    let map = balancer
+
+    let mut map = balancer
         .map
         .text("algorithm", choice.algorithm)
         .text("sessionAffinity", choice.has_affinity.then_some("ClientIP"))
@@ -62,16 +71,28 @@ pub(super) fn complete<'a>(
         .switch("closeFailed", closes_failed)
         .switch("closeBackups", closes_backups)
         .switch("allBackups", choice.uses_all_backups)
-        .duration("slowStart", slow_start.filter(|it| *it >= SECOND));
+        .duration("slowStart", slow_start.filter(|time| *time >= SECOND));
+    if balancer.needs_proxy {
+        map = sections.add_proxy_keys(map, choice.is_sticky())?;
+    }
 
     let affinity_of = choice.has_affinity.then_some(backend.section);
     Ok(Balancer { map, servers, affinity_of, ..balancer })
 }
 
+fn is_on_loopback(server: &Server<'_>) -> bool {
+    server.host == "localhost" || server.host.parse().is_ok_and(|host: IpAddr| host.is_loopback())
+}
+
+fn changes_ip_version(balancer: &Balancer<'_>, servers: &[Server<'_>]) -> bool {
+    let mut addresses = servers.iter().filter_map(|server| server.host.parse::<IpAddr>().ok());
+    addresses.any(|address| balancer.vips.iter().any(|vip| vip.is_ipv4() != address.is_ipv4()))
+}
+
 fn servers<'a>(
     lines: &[Options<'a>],
     backend: &Proxy<'a>,
-    port: u16,
+    ports: PortRange,
     draft: &mut Draft<'_>,
 ) -> Result<Vec<Server<'a>>> {
     check_server_count(backend.section, lines.len())?;
@@ -86,7 +107,7 @@ fn servers<'a>(
     let check_size: usize = check.map(Statement::size).sum();
     draft.reserve(backend.section, lines.len() * check_size)?;
 
-    lines.iter().map(|line| server::convert(line, &settings, port, draft)).collect()
+    lines.iter().map(|line| server::convert(line, &settings, ports, draft)).collect()
 }
 
 /// HAProxy's affinity belongs to a backend section, so a client gets one server on all ports that lead there.
@@ -100,8 +121,10 @@ pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
         if let Some(section) = balancer.affinity_of
             && ports[&section.id] > 1
         {
-            section.differs("uses the TCP proxy, to give a client one server on all its ports");
-            balancer.needs_proxy = true;
+            if !balancer.needs_proxy {
+                section.differs("uses the TCP proxy, to give a client one server on all its ports");
+                balancer.needs_proxy = true;
+            }
             balancer.map =
                 std::mem::take(&mut balancer.map).text("affinityGroup", Some(section.peek(1)));
         }
@@ -118,6 +141,30 @@ struct Choice {
 }
 
 impl Choice {
+    fn is_sticky(&self) -> bool {
+        self.has_affinity || self.algorithm == Some("source")
+    }
+
+    /// Replaces or reports what the kernel cannot do.
+    fn adapt_to_kernel(&mut self, sections: Sections<'_, '_>, lines: &[Options<'_>]) {
+        if self.algorithm.take().is_some() {
+            self.has_affinity = true;
+            sections.backend.section.differs(
+                "a client does not return to a server that has recovered, and may get other servers on the ports \
+                 of other sections",
+            );
+        }
+
+        for options in lines.iter().filter(|options| options.has("maxconn")) {
+            options.line.differs("connections beyond `maxconn` are passed on instead of queued");
+        }
+        for line in sections.statements() {
+            if let Some(text) = effects::difference_in_kernel(line) {
+                line.differs(text);
+            }
+        }
+    }
+
     fn read(
         backend: &Proxy<'_>,
         lines: &[Options<'_>],
@@ -138,17 +185,15 @@ impl Choice {
                 ("" | "roundrobin" | "static-rr", _) => {}
                 (random, _) if random.starts_with("random") => {}
                 ("source", _) | ("hash", "src") => {
-                    choice.has_affinity = true;
-                    balance.differs(
-                        "a client does not return to a server that has recovered, and may get other servers on the \
-                         ports of other sections; to prevent the latter, give them one `affinityGroup`",
-                    );
+                    choice.algorithm = Some("source");
+                    balance.differs("clients are hashed to other servers than by HAProxy");
                 }
                 ("leastconn", _) => choice.algorithm = Some("leastconn"),
                 ("first", _) if !lines.iter().any(|it| it.has("maxconn")) => {
                     servers.iter_mut().skip(1).for_each(|it| it.is_backup = true);
                     choice.uses_all_backups = false;
                 }
+                ("first", _) => choice.algorithm = Some("first"),
                 _ => return Err(out_of_scope(balance, "this algorithm")),
             }
         }

@@ -1,5 +1,6 @@
 //! Which of HAProxy's directives can be omitted, and which need HAProxy.
 
+use super::proxy::Sections;
 use crate::file::import::messages::Level::{Breaking, Different, NoEffect};
 use crate::file::import::statement::{Effect, Statement};
 
@@ -7,7 +8,8 @@ use crate::file::import::statement::{Effect, Statement};
 const HARMLESS: &str = "\
     global|frontend|listen|backend|userlist|mailers|cache|http-errors|ring|crt-store|resolvers|\
     log*|error-log-format|no|capture|declare|description|id|guid|enabled|stats|unique-id-format|\
-    timeout|fullconn|backlog|bind-process|\
+    timeout|clitimeout|srvtimeout|contimeout|retries|redispatch|option redispatch|option forwardfor|\
+    option tcpka|option clitcpka|option srvtcpka|fullconn|backlog|bind-process|\
     clitcpka-*|srvtcpka-*|acl|errorfile*|errorloc*|http-error|http-reuse|max-keep-alive-queue|\
     server-state-file-name|load-server-state-from-file|\
     mode|balance|default_backend|default-server|stick-table|stick store-request|http-check|tcp-check|\
@@ -19,55 +21,65 @@ const HARMLESS: &str = "\
 
 pub(super) const UNLIMITED: &str = "connections are not limited";
 
+pub(super) const LOG_FORMAT: &str =
+    "the access log has kube-vip's format, and goes to standard output (the journal)";
+
+pub(in crate::file::import) const KERNEL_TRADE_OFF: &str = "\
+    with --kernel, no packet passes through the agent, and connections outlast its restart. With `natSource: vip` \
+    and `secretFile` they outlast a failover too. But connections are hashed instead of taking turns, and there are \
+    no timeouts, queues or logs. The host's firewall no longer guards the ports: use `sourceRanges`";
+
 /// What a client could notice, with the difference.
-const NOTICEABLE: [(&str, &str); 10] = [
-    (
-        "timeout client|timeout server|timeout tunnel|timeout client-fin|timeout server-fin|clitimeout|srvtimeout",
-        "idle connections stay open until the client or server ends them",
-    ),
-    (
-        "timeout connect|contimeout|retries|retry-on|redispatch|option redispatch",
-        "a connection goes to another server if one refuses it (in the kernel, after a second) or is silent \
-         (after up to 4 s), and its affinity moves along; a backup or a single server is not retried; this needs \
-         eBPF or the TCP proxy, and `secretFile` for servers on another kube-vip host",
-    ),
+const NOTICEABLE: [(&str, &str); 8] = [
+    ("retry-on", "only failures to connect are retried"),
     ("maxconn", UNLIMITED),
     ("hash-*", "clients are hashed to other servers than before"),
     (
         "peers",
-        "stick tables are not copied; in the kernel, `secretFile` lets hosts share session affinity",
-    ),
-    (
-        "option tcpka|option clitcpka|option srvtcpka",
-        "only the TCP proxy sends keepalives, so firewalls may forget other idle connections",
+        "stick tables are not copied; without `balance leastconn`, all hosts give a new client the same server",
     ),
     ("option nolinger|option abortonclose", "a close or half-close is passed on as it is"),
     ("grace", "a stopping agent gives up its VIPs at once"),
     (
         "load-server-state-from-file global|load-server-state-from-file local",
-        "servers that were disabled at run time get clients; set `drain`",
+        "servers that were disabled at run time get clients; use `kube-vip server disable`",
     ),
     ("email-alert", "no mail is sent; monitor with `prometheusServer`"),
 ];
 
-/// The same, but only in `mode http`.
-const NOTICEABLE_IN_HTTP: [(&str, &str); 3] = [
-    ("stats enable|stats uri|stats auth", "requests for the statistics page go to the servers"),
+/// The same, but only for a port that the kernel forwards.
+const NOTICEABLE_IN_KERNEL: [(&str, &str); 3] = [
     (
-        "timeout http-*|option http-buffer-request",
-        "slow and idle HTTP clients hold a connection to the server",
+        "timeout client|timeout server|timeout tunnel|timeout client-fin|timeout server-fin|clitimeout|srvtimeout",
+        "idle connections stay open until the client or server ends them",
     ),
+    (
+        "timeout connect|contimeout|retries|redispatch|option redispatch",
+        "a connection goes to another server after a second if one refuses it, and its affinity moves along; a \
+         backup or a single server is not retried",
+    ),
+    (
+        "option tcpka|option clitcpka|option srvtcpka",
+        "no keepalives are sent, so firewalls may forget idle connections",
+    ),
+];
+
+/// The same, but only in `mode http`.
+const NOTICEABLE_IN_HTTP: [(&str, &str); 4] = [
+    ("stats enable|stats uri|stats auth", "requests for the statistics page go to the servers"),
+    ("option http-buffer-request", "a slow upload holds a connection to the server"),
     (
         "option httpclose|option forceclose|option http-server-close|option http-pretend-keepalive|\
          option http-tunnel|option http-use-*",
         "the client and server decide about keep-alive",
     ),
+    ("errorfile*|errorloc*|http-error", "errors have kube-vip's own short text"),
 ];
 
 /// These act on HTTP messages, and do nothing in `mode tcp`.
 pub(super) const OF_HTTP: &str = "\
     http-request|http-response|http-after-response|http-send-name-header|req*|rsp*|redirect|block|cookie|appsession|\
-    dynamic-cookie-key|compression|monitor-uri|monitor|unique-id-header|use-fcgi-app|option forwardfor|\
+    dynamic-cookie-key|compression|monitor-uri|monitor|unique-id-header|use-fcgi-app|\
     option forwarded|option originalto|option checkcache|option http_proxy|option h1-*|\
     option http-restrict-req-hdr-names|option http-drop-*";
 
@@ -98,11 +110,25 @@ pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     }
 
     let is_known = [HARMLESS, OF_HTTP, CHECKS].iter().any(|keywords| statement.is(keywords));
-    (is_known || difference_in_http(statement).is_some()).then_some((NoEffect, ""))
+    (is_known || difference(&NOTICEABLE_IN_HTTP, statement).is_some()).then_some((NoEffect, ""))
 }
 
-pub(super) fn difference_in_http(statement: &Statement) -> Option<&'static str> {
-    difference(&NOTICEABLE_IN_HTTP, statement)
+pub(super) fn difference_in_kernel(statement: &Statement) -> Option<&'static str> {
+    difference(&NOTICEABLE_IN_KERNEL, statement)
+}
+
+/// Reports how a port in `mode http` differs.
+pub(super) fn report_http(sections: Sections<'_, '_>, is_proxied: bool) {
+    if !is_proxied {
+        let text = "HTTP is balanced by connection instead of by request, and without error pages";
+        sections.frontend.section.differs(text);
+    }
+
+    for statement in sections.statements() {
+        if let Some(text) = difference(&NOTICEABLE_IN_HTTP, statement) {
+            statement.differs(text);
+        }
+    }
 }
 
 fn difference(table: &[(&str, &'static str)], statement: &Statement) -> Option<&'static str> {

@@ -1,10 +1,12 @@
 //! Converts a `frontend` or `listen` section to a load balancer for each of its ports.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
 
+use super::proxy::Sections;
 use super::{Ports, Proxy, backend, effects, out_of_scope, split_address};
 use crate::file::import::balancer::Balancer;
 use crate::file::import::draft::Draft;
@@ -13,7 +15,31 @@ use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
 use crate::text::{quote, shorten};
 
+/// Up to this size, each port of a range becomes a load balancer.
 const MAX_PORTS: usize = 256;
+
+/// The port of one load balancer, or its large range.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PortRange {
+    pub(super) first: u16,
+    last: u16,
+}
+
+impl PortRange {
+    pub(super) fn is_single(self) -> bool {
+        self.first == self.last
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_single() {
+            write!(f, "{}", self.first)
+        } else {
+            write!(f, "{}-{}", self.first, self.last)
+        }
+    }
+}
 
 /// The `bind` lines of one port.
 #[derive(Default)]
@@ -25,6 +51,7 @@ struct Binding {
 pub(super) fn convert<'a>(
     frontend: &Proxy<'a>,
     backends: &BTreeMap<&str, Proxy<'a>>,
+    has_global_log: bool,
     draft: &mut Draft<'a>,
     known: &mut Ports,
 ) -> Result<()> {
@@ -41,7 +68,8 @@ pub(super) fn convert<'a>(
                 .ok_or_else(|| it.error("there is no backend of this name"))?,
             None => frontend,
         };
-    let both = || frontend.statements.iter().chain(&backend.statements);
+    let sections = Sections { frontend, backend, has_global_log };
+    let both = || sections.statements();
     if binds(section).next().is_none() {
         return Ok(());
     }
@@ -57,50 +85,65 @@ pub(super) fn convert<'a>(
         }
         return Ok(());
     }
-    let (ports, is_http) = (ports(section, draft)?, frontend.is_http() | backend.is_http());
-    if let Some(rule) = both().find(|it| effects::needs_haproxy(it, is_http)) {
+
+    let ports = ports(section, draft)?;
+    let is_http = sections.is_http();
+    if let Some(rule) = both().find(|line| effects::needs_haproxy(line, is_http)) {
         return Err(out_of_scope(
             rule,
             if rule.is("option") { quote(rule.peek(1)) } else { "this rule".into() },
         ));
     }
-    if is_http {
-        section.differs(
-            "HTTP is balanced by connection instead of by request, and without error pages",
-        );
-        for statement in both() {
-            if let Some(text) = effects::difference_in_http(statement) {
-                statement.differs(text);
-            }
-        }
-    }
     section.take_all();
     backend.section.take_all();
-    known.imported.extend(ports.keys());
 
-    for (port, Binding { addresses, has_v6only }) in &ports {
+    for line in both().filter(|line| is_http && line.is("stats uri") && line.peek(2).len() > 1) {
+        known.closed_paths.insert(line.peek(2).to_lowercase());
+    }
+
+    for (range, binding) in &ports {
         draft.reserve(section, backend.statements.len())?;
         let name = section.word(1)?;
-        let name = if ports.len() == 1 { name.to_owned() } else { format!("{name}-{port}") };
-        // HAProxy never held an address, so another program may.
-        let (vips, listen) = addresses.iter().partition(|it| {
-            draft.vips.contains(it) || draft.has_flag("vip") && draft.adopts(section, **it)
-        });
+        let name = if ports.len() == 1 { name.to_owned() } else { format!("{name}-{range}") };
 
-        let is_ipv6_only = *has_v6only && !addresses.contains(&Ipv4Addr::UNSPECIFIED.into());
-        let map = Map::of(section)
-            .text("name", Some(name))
-            .number("port", Some(*port))
-            .switch("ipv6Only", is_ipv6_only);
-        let balancer = backend::complete(
-            Balancer { map, vips, listen, needs_proxy: is_ipv6_only, ..Balancer::default() },
-            backend,
-            *port,
-            draft,
-        )?;
+        let balancer = listener(section, name, *range, binding, draft);
+        let balancer = backend::complete(balancer, sections, *range, ports.len() > 1, draft)?;
+        if !balancer.is_proxied() || balancer.listen.is_empty() {
+            known.without_listener.extend(range.first..=range.last);
+        }
+
+        if is_http {
+            effects::report_http(sections, balancer.is_proxied());
+        }
         draft.balancers.push(balancer);
     }
     Ok(())
+}
+
+/// A load balancer without backends.
+fn listener<'a>(
+    section: &Statement,
+    name: String,
+    range: PortRange,
+    binding: &Binding,
+    draft: &mut Draft<'a>,
+) -> Balancer<'a> {
+    // HAProxy never held an address, so another program may.
+    let (vips, listen) = binding.addresses.iter().partition(|address| {
+        draft.vips.contains(address) || draft.has_flag("vip") && draft.adopts(section, **address)
+    });
+    let is_ipv6_only =
+        binding.has_v6only && !binding.addresses.contains(&Ipv4Addr::UNSPECIFIED.into());
+
+    let map = Map::of(section).text("name", Some(name));
+    let map = if range.is_single() {
+        map.number("port", Some(range.first))
+    } else {
+        map.text("port", Some(range))
+    };
+    let map = map.switch("ipv6Only", is_ipv6_only);
+
+    Balancer { map, vips, listen, needs_proxy: is_ipv6_only, ..Balancer::default() }
 }
 
 /// Each directive with addresses, and the index of that word. Before version 1.6, it could follow the section's name.
@@ -111,8 +154,8 @@ fn binds(section: &Statement) -> impl Iterator<Item = (&Statement, usize)> {
         .chain(section.peek(2).contains(':').then_some((section, 2)))
 }
 
-fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Binding>> {
-    let mut ports: BTreeMap<u16, Binding> = BTreeMap::new();
+fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRange, Binding>> {
+    let mut ports: BTreeMap<PortRange, Binding> = BTreeMap::new();
     for (bind, index) in binds(section) {
         options(bind)?;
         for text in bind.word(index)?.split(',') {
@@ -128,13 +171,16 @@ fn ports(section: &Statement, draft: &Draft<'_>) -> Result<BTreeMap<u16, Binding
             else {
                 return Err(out_of_scope(bind, format!("the address {}", quote(text))));
             };
-            if ports.len() + (first..=last).len() > MAX_PORTS {
-                return Err(out_of_scope(bind, format!("a range of more than {MAX_PORTS} ports")));
+
+            let mut ranges = vec![PortRange { first, last }];
+            if (first..=last).len() <= MAX_PORTS {
+                ranges = (first..=last).map(|port| PortRange { first: port, last: port }).collect();
             }
 
             let is_v6only = bind.option(2, "v6only").is_some() && address == Ipv6Addr::UNSPECIFIED;
-            for port in first..=last {
-                let binding = ports.entry(port).or_default();
+            draft.reserve(bind, ranges.len())?;
+            for range in ranges {
+                let binding = ports.entry(range).or_default();
                 binding.addresses.push(address);
                 binding.has_v6only |= is_v6only;
             }

@@ -4,6 +4,7 @@ mod backend;
 mod check;
 mod effects;
 mod frontend;
+mod proxy;
 mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result};
 
-pub(super) use self::effects::effect;
+pub(super) use self::effects::{KERNEL_TRADE_OFF, effect};
 use super::draft::Draft;
 use super::statement::Statement;
 use crate::text::words;
@@ -30,9 +31,12 @@ pub(super) enum Fate {
 /// What becomes of HAProxy's ports.
 #[derive(Default)]
 pub(super) struct Ports {
-    pub(super) imported: BTreeSet<u16>,
+    /// Those that have no listening socket on a backup host.
+    pub(super) without_listener: BTreeSet<u16>,
     /// Those of its pages for statistics and monitoring.
     pub(super) closed: BTreeSet<u16>,
+    /// The paths of its statistics on imported ports, in lower case.
+    pub(super) closed_paths: BTreeSet<String>,
 }
 
 /// Ends the conversion with [`Fate::Kept`].
@@ -118,9 +122,12 @@ fn replace<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
         }
     }
 
+    let mut globals = file.iter().filter(|section| section.is("global"));
+    let has_global_log = globals.any(|global| global.children.iter().any(|line| line.is("log")));
+
     let mut ports = Ports::default();
     for frontend in &frontends {
-        frontend::convert(frontend, &backends, draft, &mut ports)?;
+        frontend::convert(frontend, &backends, has_global_log, draft, &mut ports)?;
     }
     backend::share_affinity(&mut draft.balancers);
     Ok(Fate::Replaced(ports))

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use super::frontend::PortRange;
 use super::{Proxy, Time, check, out_of_scope, split_address};
 use crate::file::backends::is_dns_name;
 use crate::file::import::balancer::Server;
 use crate::file::import::draft::Draft;
 use crate::file::import::statement::Statement;
+use crate::file::proxy::MAX_CONNECTION_LIMIT;
 use crate::text::quote;
 
 const FLAGS: &str = "\
@@ -105,7 +107,7 @@ impl<'a> Options<'a> {
 pub(super) fn convert<'a>(
     options: &Options<'a>,
     backend: &Proxy<'a>,
-    front_port: u16,
+    ports: PortRange,
     draft: &Draft<'_>,
 ) -> Result<Server<'a>> {
     let statement = options.line;
@@ -113,7 +115,8 @@ pub(super) fn convert<'a>(
         return Err(out_of_scope(statement, format!("`{name}`")));
     }
     for (name, difference) in [
-        ("maxconn", "connections beyond `maxconn` are passed on instead of queued"),
+        ("minconn", "the limit is always `maxconn`"),
+        ("maxqueue", "only `timeout queue` limits the queue"),
         ("non-stick", "clients stay on this server as on any other"),
         ("resolvers", "names are looked up with the host's resolver"),
         ("observe", "failing connections count only by `outlierDetection`"),
@@ -122,8 +125,11 @@ pub(super) fn convert<'a>(
     }
     let text = statement.peek(options.address_index());
     let (host, port) = split_address(text);
+    let front_port = ports.first;
+    let follows_port = port.is_empty() && !ports.is_single();
     let port = match port.chars().next() {
         None => Some(front_port),
+        Some('+' | '-') if !ports.is_single() => None,
         Some('+' | '-') => port
             .parse()
             .ok()
@@ -141,10 +147,14 @@ pub(super) fn convert<'a>(
     if options.value::<String>("addr")?.is_some_and(|it| it != host) {
         return Err(out_of_scope(statement, "checking another address"));
     }
+
+    // Zero means no limit.
+    let max_connections = options.value::<u32>("maxconn")?.filter(|limit| *limit > 0);
     Ok(Server {
         statement,
         host: host.to_owned(),
-        port,
+        port: (!follows_port).then_some(port),
+        max_connections: max_connections.map(|limit| limit.min(MAX_CONNECTION_LIMIT)),
         weight: if options.has("disabled") { 0 } else { options.value("weight")?.unwrap_or(1) },
         is_backup: options.has("backup"),
         check: options.has("check").then(|| check::convert(options, backend, port)).transpose()?,

@@ -56,18 +56,23 @@ impl<'a> Script<'a> {
         self.code.replace("/etc/haproxy/", "").contains("haproxy")
     }
 
-    /// Whether it depends on an HAProxy that will be gone: on its process, or a port that was not imported.
+    /// Whether it depends on an HAProxy that will be gone: on its process, or a port or page that was not imported.
     pub(super) fn needs_haproxy(&self, fate: &Fate) -> bool {
         let Fate::Replaced(ports) = fate else { return false };
-        self.names_haproxy() || self.numbers().any(|number| ports.closed.contains(&number))
+        self.names_haproxy()
+            || self.numbers().any(|number| ports.closed.contains(&number))
+            || ports.closed_paths.iter().any(|path| self.code.contains(path))
     }
 
-    /// Whether it may look for the listening socket of an imported port.
+    /// Whether it may look for a listening socket that a backup host lacks.
     pub(super) fn looks_for_listener(&self, fate: &Fate) -> bool {
         /// Smaller numbers are taken for counts and exit codes.
         const FIRST_PORT: u16 = 20;
 
         let Fate::Replaced(ports) = fate else { return false };
+        if ports.without_listener.is_empty() {
+            return false;
+        }
         if self.code.contains("/proc/net/tcp") {
             return true;
         }
@@ -78,7 +83,8 @@ impl<'a> Script<'a> {
         // A script without a port's number may use its name.
         let is_port_unknown = self.numbers().all(|number| number < FIRST_PORT);
         lists_sockets
-            && (is_port_unknown || self.numbers().any(|number| ports.imported.contains(&number)))
+            && (is_port_unknown
+                || self.numbers().any(|number| ports.without_listener.contains(&number)))
     }
 
     fn numbers(&self) -> impl Iterator<Item = u16> {

@@ -161,7 +161,7 @@ impl Trackers<'_> {
         }
         if script.looks_for_listener(self.context.haproxy) {
             statement.report_breaking(
-                "it seems to look for HAProxy's listening socket, and a port that the kernel balances has none; \
+                "it seems to look for HAProxy's listening socket, which a port on a VIP or in the kernel lacks; \
                  if so, remove it from `track`",
             );
         }

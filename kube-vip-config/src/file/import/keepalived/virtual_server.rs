@@ -49,7 +49,7 @@ pub(super) fn convert<'a>(
         let counts_connections = schedule(block, &scheduler, &mut servers);
         // The proxy cannot listen where a local server does, and the other hosts may have one too.
         let is_local = |it: &Server<'_>| {
-            it.port == port && it.host.parse().ok().is_none_or(|it| draft.is_local(it))
+            it.port == Some(port) && it.host.parse().ok().is_none_or(|it| draft.is_local(it))
         };
         let needs_proxy = counts_connections && protocol == "tcp" && !servers.iter().any(is_local);
         if needs_proxy {
@@ -150,7 +150,8 @@ fn server<'a>(
         } else {
             address.ip().to_string()
         },
-        port,
+        port: Some(port),
+        max_connections: None,
         weight: statement.value("weight")?.unwrap_or(1),
         is_backup: statement.is("sorry_server"),
         check: checks::convert(scopes, address, context, draft)?,

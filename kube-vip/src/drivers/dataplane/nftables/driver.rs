@@ -152,6 +152,13 @@ impl NftDataPlane {
         }
     }
 
+    /// Leaves the rules to the next agent.
+    pub(crate) fn release(&self) {
+        if let Some(nft_fence) = &self.nft_fence {
+            nft_fence.release();
+        }
+    }
+
     /// Removes the rules.
     pub(crate) fn close(&self) {
         if let Some(Err(error)) = self.nft_fence.as_ref().map(NftFence::close) {

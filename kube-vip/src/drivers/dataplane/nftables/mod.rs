@@ -91,6 +91,8 @@ struct State {
     /// Rejected load balancing rules should be retried.
     again: bool,
     closing: bool,
+    /// The writer ends, and leaves the rules in place.
+    releasing: bool,
 }
 
 impl State {
@@ -228,6 +230,13 @@ impl NftFence {
         state.closing = true;
         self.0.finish(state, WRITE_TIMEOUT)
     }
+
+    /// Closes the writer's socket, which owns the tables, so that another process can change them.
+    pub(crate) fn release(&self) {
+        let mut state = self.0.lock();
+        state.releasing = true;
+        let _ = self.0.finish(state, WRITE_TIMEOUT);
+    }
 }
 
 impl Shared {
@@ -285,6 +294,14 @@ fn run(mut writer: Writer, shared: &Shared) {
             std::thread::sleep(COALESCE_WINDOW);
             state = shared.lock();
         }
+        if state.releasing {
+            drop(writer);
+            state.failure =
+                Some(Failure(io::ErrorKind::Other, "another agent has the rules".into()));
+            state.tried = u64::MAX;
+            return shared.done.notify_all();
+        }
+
         state.urgent = false;
         let (spec, terms) = (state.spec.clone(), state.terms.clone());
         let balanced = state.balanced.clone();

@@ -3,35 +3,154 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use socket2::SockRef;
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
+
+use crate::config::Timeouts;
+use crate::drivers::proxy::access_log::End;
+use crate::drivers::proxy::socket;
+use crate::drivers::proxy::timer::poll_deadline;
+
+/// Most connections end before this, and are spared the four system calls that enable keepalives.
+const KEEPALIVE_DELAY: Duration = Duration::from_secs(5);
 
 thread_local! {
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
 }
 
-/// Returns once both sides have closed. A half-close is passed on.
-pub(super) async fn copy_bidirectional(
-    client: &mut TcpStream,
-    server: &mut TcpStream,
-) -> io::Result<()> {
-    let (mut request, mut response) = (Direction::default(), Direction::default());
-    poll_fn(|context| {
-        let sent = request.poll(context, client, server, &response)?;
-        ready!(response.poll(context, server, client, &request))?;
-        sent.map(Ok)
-    })
-    .await
+/// Dropping an unfinished relay resets both sides, since a FIN would pass a truncated stream off as whole.
+pub(super) struct Relay {
+    client: TcpStream,
+    server: TcpStream,
+    request: Direction,
+    response: Direction,
+    /// Which side has closed first.
+    first_close: Option<End>,
+    is_finished: bool,
+}
+
+impl Relay {
+    pub(super) fn new(client: TcpStream, server: TcpStream) -> Self {
+        Self {
+            client,
+            server,
+            request: Direction::default(),
+            response: Direction::default(),
+            first_close: None,
+            is_finished: false,
+        }
+    }
+
+    pub(super) fn bytes_from_client(&self) -> u64 {
+        self.request.bytes
+    }
+
+    pub(super) fn bytes_from_server(&self) -> u64 {
+        self.response.bytes
+    }
+
+    /// Returns once both sides have closed, one has failed, or both were idle for too long. A half-close is passed on.
+    pub(super) async fn run(&mut self, timeouts: &Timeouts) -> End {
+        let mut last_activity = Instant::now();
+        let mut keepalive_at = Some(last_activity + KEEPALIVE_DELAY);
+        let mut timer = pin!(sleep_until(last_activity + KEEPALIVE_DELAY));
+
+        poll_fn(|context| {
+            let before = self.progress();
+            if let Poll::Ready(end) = self.poll_copy(context) {
+                return Poll::Ready(end);
+            }
+            if self.progress() != before {
+                last_activity = Instant::now();
+            }
+
+            let expiry = self.idle_limit(timeouts).map(|limit| last_activity + limit);
+            if let Some(time) =
+                keepalive_at.filter(|time| expiry.is_none_or(|expiry| *time < expiry))
+            {
+                ready!(poll_deadline(timer.as_mut(), context, time));
+                socket::enable_keepalive(&SockRef::from(&self.server));
+                keepalive_at = None;
+            }
+
+            let Some(expiry) = expiry else { return Poll::Pending };
+            ready!(poll_deadline(timer.as_mut(), context, expiry));
+            Poll::Ready(self.time_out())
+        })
+        .await
+    }
+
+    fn poll_copy(&mut self, context: &mut Context<'_>) -> Poll<End> {
+        let Self { client, server, request, response, .. } = self;
+
+        if let Poll::Ready(Err(_)) = request.poll(context, client, server, response) {
+            return Poll::Ready(End::ClientReset);
+        }
+        if request.is_closed {
+            self.first_close.get_or_insert(End::ClientClosed);
+        }
+
+        if let Poll::Ready(Err(_)) = response.poll(context, server, client, request) {
+            return Poll::Ready(End::ServerReset);
+        }
+        if response.is_closed {
+            self.first_close.get_or_insert(End::ServerClosed);
+        }
+
+        self.is_finished = request.is_closed && response.is_closed;
+        self.first_close.filter(|_| self.is_finished).map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Changes whenever a side sends, receives or closes.
+    fn progress(&self) -> [(u64, usize, bool); 2] {
+        [&self.request, &self.response]
+            .map(|direction| (direction.bytes, direction.unsent.len(), direction.is_closed))
+    }
+
+    fn idle_limit(&self, timeouts: &Timeouts) -> Option<Duration> {
+        let half_closed = match self.first_close {
+            Some(End::ServerClosed) => timeouts.client_fin,
+            Some(_) => timeouts.server_fin,
+            None => None,
+        };
+        half_closed.or(timeouts.idle())
+    }
+
+    /// An idle connection is closed in order, unless that would hide a loss.
+    fn time_out(&mut self) -> End {
+        if !self.response.unsent.is_empty() {
+            return End::ClientTimeout;
+        }
+        if !self.request.unsent.is_empty() {
+            return End::ServerTimeout;
+        }
+
+        self.is_finished = true;
+        End::IdleTimeout
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            socket::reset(&self.client);
+            socket::reset(&self.server);
+        }
+    }
 }
 
 #[derive(Default)]
 struct Direction {
     /// What the receiver's socket has not taken yet.
     unsent: Bytes,
+    bytes: u64,
     is_closed: bool,
     /// A write has consumed the receiver's error, so reading from it will show a plain end (`sock_error`).
     error: Option<io::ErrorKind>,
@@ -58,6 +177,7 @@ impl Direction {
                 }
                 let mut read = ReadBuf::new(buffer);
                 ready!(from.as_mut().poll_read(context, &mut read))?;
+                self.bytes += read.filled().len() as u64;
                 self.is_closed = read.filled().is_empty();
                 if !self.is_closed {
                     let count = self.consumed(to.try_write(read.filled()), read.filled().len());
@@ -90,9 +210,6 @@ impl Direction {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use socket2::SockRef;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
@@ -105,14 +222,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_reset_during_a_write_is_reported_as_an_error() -> io::Result<()> {
-        let ((mut client, mut front), (mut back, mut server)) = (pair().await?, pair().await?);
+        let ((mut client, front), (back, mut server)) = (pair().await?, pair().await?);
         server.write_u8(7).await?;
         SockRef::from(&server).set_linger(Some(Duration::ZERO))?;
         drop(server);
         client.write_u8(1).await?;
         front.readable().await?;
-        let result = copy_bidirectional(&mut front, &mut back).await;
-        assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionReset));
+
+        let mut relay = Relay::new(front, back);
+        assert_eq!(relay.run(&Timeouts::default()).await, End::ServerReset);
         assert_eq!(client.read_u8().await?, 7);
         Ok(())
     }

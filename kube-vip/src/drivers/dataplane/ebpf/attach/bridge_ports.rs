@@ -66,6 +66,13 @@ impl BridgePorts {
         }
     }
 
+    /// Leaves the programs to the next agent.
+    pub(crate) fn keep_attached(&mut self) {
+        for link in std::mem::take(&mut self.0).into_values().flatten() {
+            link.keep_attached();
+        }
+    }
+
     pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
         self.0.values().filter_map(|link| link.as_ref().err())
     }

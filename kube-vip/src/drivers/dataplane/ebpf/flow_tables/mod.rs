@@ -3,6 +3,7 @@
 
 pub(crate) mod cache;
 mod census;
+mod connections;
 mod eviction;
 mod idle;
 mod monitor;
@@ -28,6 +29,7 @@ use tracing::{info, warn};
 
 use self::cache::FlowCache;
 use self::census::{Census, Count};
+pub(crate) use self::connections::ConnectionCounter;
 use self::eviction::Roll;
 use self::idle::{Interval, Timeouts};
 pub(crate) use self::monitor::Monitor;

@@ -183,10 +183,9 @@ mod tests {
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream};
-    use tokio::runtime::Handle;
 
-    use super::super::listener::Listener;
     use crate::config::HttpBackend;
+    use crate::drivers::proxy::Proxies;
     use crate::plan::{Proxy, Upstream};
 
     const HINTS: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 102 Processing\r\n\r\n\
@@ -206,7 +205,7 @@ mod tests {
     }
 
     /// Starts a proxy in front of a listener on which the test acts as the backend.
-    async fn start() -> (Listener, SocketAddr, TcpListener) {
+    async fn start() -> (Proxies, SocketAddr, TcpListener) {
         let backend = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let at = backend.local_addr().unwrap();
         let server = HttpBackend {
@@ -225,14 +224,14 @@ mod tests {
             upstreams: vec![upstream],
         };
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
-        let listener =
-            Listener::start(free, &proxy, None, [&Handle::current()].into_iter()).unwrap();
-        (listener, free, backend)
+        let mut proxies = Proxies::default();
+        assert_eq!(proxies.apply(&[(free, proxy)].into()), [""; 0]);
+        (proxies, free, backend)
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn interim_responses_are_relayed_at_once() {
-        let (_listener, at, backend) = start().await;
+        let (_proxies, at, backend) = start().await;
         let mut client = TcpStream::connect(at).await.unwrap();
         let mut server = None;
         for _ in 0..3 {
@@ -255,7 +254,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn http_1_0_clients_get_no_interim_responses() {
-        let (_listener, at, backend) = start().await;
+        let (_proxies, at, backend) = start().await;
         let mut client = TcpStream::connect(at).await.unwrap();
         client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
         let (mut server, _) = backend.accept().await.unwrap();

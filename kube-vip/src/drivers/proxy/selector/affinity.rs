@@ -25,6 +25,16 @@ impl Clients {
         }
     }
 
+    /// Each client, with its server and the time left.
+    pub(super) fn entries(&self) -> Vec<(IpAddr, ServerId, Duration)> {
+        let now = Instant::now();
+        let mut entries = Vec::new();
+        for (client, (server, until)) in &self.0 {
+            entries.push((*client, *server, until.saturating_duration_since(now)));
+        }
+        entries
+    }
+
     pub(super) fn remove_expired(&mut self, now: Instant) {
         self.0.retain(|_, (_, until)| *until > now);
     }

@@ -1,25 +1,27 @@
 //! Validates HTTP requests and handles `Max-Forwards`.
 
 use bytes::Bytes;
-use http_body_util::{Either, Full};
+use http_body_util::Full;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, Version};
 
-use super::exchange::{ProxyError, ProxyResponse};
+use super::exchange::ProxyError;
+use crate::drivers::proxy::settings::Mode;
 
-/// Requires one valid `Host` (RFC 9112 §3.2) and no transfer coding other than chunked (§6.1), and rejects CONNECT.
-/// hyper has already resolved conflicting lengths (§6.3).
-pub(super) fn check<B>(request: &Request<B>) -> Result<(), ProxyError> {
+/// Requires at most one `Host` (RFC 9112 §3.2) and no transfer coding other than chunked (§6.1). A gateway also needs
+/// that header to be valid, and rejects CONNECT. hyper has already resolved conflicting lengths (§6.3).
+pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyError> {
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
     match (hosts.next(), hosts.next()) {
+        (_, None) if mode != Mode::Gateway => {}
         (Some(host), None) if is_valid_host(host) => {}
         (None, _) if request.version() != Version::HTTP_11 => {}
         (Some(_), None) => return Err(ProxyError::Refused("invalid Host header")),
         _ => return Err(ProxyError::Refused("expected exactly one Host header")),
     }
-    if request.method() == Method::CONNECT {
+    if mode == Mode::Gateway && request.method() == Method::CONNECT {
         return Err(ProxyError::Refused("CONNECT is not supported"));
     }
     match has_supported_transfer_coding(headers) {
@@ -43,7 +45,7 @@ fn is_valid_host(host: &HeaderValue) -> bool {
 }
 
 /// Decrements `Max-Forwards` on TRACE and OPTIONS, or returns the proxy's own response at zero (RFC 9110 §7.6.2).
-pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<ProxyResponse> {
+pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<Response<Full<Bytes>>> {
     if !matches!(*request.method(), Method::TRACE | Method::OPTIONS) {
         return None;
     }
@@ -51,7 +53,7 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<ProxyRe
     let Some(left) = left.checked_sub(1) else {
         return Some(match *request.method() {
             Method::TRACE => trace_response(request),
-            _ => Response::new(Either::Right(Full::default())),
+            _ => Response::new(Full::default()),
         });
     };
     request.headers_mut().insert(header::MAX_FORWARDS, left.into());
@@ -59,7 +61,7 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<ProxyRe
 }
 
 /// Echoes a TRACE request without its credentials (RFC 9110 §9.3.8).
-fn trace_response<B>(request: &Request<B>) -> ProxyResponse {
+fn trace_response<B>(request: &Request<B>) -> Response<Full<Bytes>> {
     const SECRET: [header::HeaderName; 3] =
         [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
     let mut text = format!("TRACE {} {:?}\r\n", request.uri(), request.version()).into_bytes();
@@ -67,7 +69,7 @@ fn trace_response<B>(request: &Request<B>) -> ProxyResponse {
         text.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
     text.extend(b"\r\n");
-    let mut response = Response::new(Either::Right(Full::new(Bytes::from(text))));
+    let mut response = Response::new(Full::new(Bytes::from(text)));
     let kind = HeaderValue::from_static("message/http");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
@@ -100,7 +102,7 @@ mod tests {
             (&["user@a"], false),
         ] {
             let headers: Vec<_> = hosts.iter().map(|host| ("host", *host)).collect();
-            assert_eq!(check(&request("GET", &headers)).is_ok(), right, "{hosts:?}");
+            assert_eq!(check(&request("GET", &headers), Mode::Gateway).is_ok(), right, "{hosts:?}");
         }
     }
 
@@ -108,7 +110,7 @@ mod tests {
     fn an_unsupported_transfer_coding_is_refused() {
         for (coding, right) in [("chunked", true), ("Chunked", true), ("gzip, chunked", false)] {
             let request = request("POST", &[("host", "a"), ("transfer-encoding", coding)]);
-            assert_eq!(check(&request).is_ok(), right, "{coding}");
+            assert_eq!(check(&request, Mode::Gateway).is_ok(), right, "{coding}");
         }
     }
 
@@ -124,10 +126,7 @@ mod tests {
         assert!(handle_max_forwards(&mut with("OPTIONS", "0")).is_some());
         let answer = handle_max_forwards(&mut with("TRACE", "0")).unwrap();
         assert_eq!(answer.headers()[header::CONTENT_TYPE], "message/http");
-        let Either::Right(body) = answer.into_body() else {
-            panic!("expected a response from the proxy itself")
-        };
-        let body = body.collect().await.unwrap().to_bytes();
+        let body = answer.into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, "TRACE /x HTTP/1.1\r\nhost: a\r\nmax-forwards: 0\r\n\r\n");
     }
 }

@@ -4,16 +4,20 @@ use std::net::IpAddr;
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Headers that are hop-by-hop even if `Connection` does not list them (RFC 9110 §7.6.1).
-const HOP_BY_HOP: [HeaderName; 8] = [
+/// Headers that concern only one connection, even if `Connection` does not list them (RFC 9110 §7.6.1).
+const OF_CONNECTION: [HeaderName; 4] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
+    header::UPGRADE,
+];
+
+/// Further hop-by-hop headers, which a backend that is itself a proxy needs.
+const OF_HOP: [HeaderName; 4] = [
     header::PROXY_AUTHENTICATE,
     header::PROXY_AUTHORIZATION,
     header::TE,
     header::TRANSFER_ENCODING,
-    header::UPGRADE,
 ];
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -26,12 +30,40 @@ pub(super) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get(header::UPGRADE).filter(|_| asked).cloned()
 }
 
-/// Removes hop-by-hop headers.
+/// Removes all hop-by-hop headers.
 pub(super) fn strip(headers: &mut HeaderMap) {
-    let named = listed(headers).filter_map(|name| HeaderName::from_bytes(name).ok());
-    let named: Vec<HeaderName> = named.collect();
-    for name in named.iter().chain(&HOP_BY_HOP) {
+    strip_connection(headers);
+    for name in OF_HOP {
         headers.remove(name);
+    }
+}
+
+/// Removes the headers that describe the connection.
+pub(super) fn strip_connection(headers: &mut HeaderMap) {
+    let further = listed(headers).filter(|name| !name.eq_ignore_ascii_case(b"keep-alive"));
+    let further: Vec<_> = further.filter_map(|name| HeaderName::from_bytes(name).ok()).collect();
+    for name in further.iter().chain(&OF_CONNECTION) {
+        headers.remove(name);
+    }
+}
+
+/// Whether a request logs its whole connection in (RFC 4559 §6), which other clients must then never get.
+pub(super) fn authenticates_connection(headers: &HeaderMap) -> bool {
+    for name in [header::AUTHORIZATION, header::PROXY_AUTHORIZATION] {
+        for value in headers.get_all(name) {
+            let scheme = value.as_bytes().split(|byte| *byte == b' ').next().unwrap_or_default();
+            if scheme.eq_ignore_ascii_case(b"NTLM") || scheme.eq_ignore_ascii_case(b"Negotiate") {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Adds an `X-Forwarded-For` line after those that the client has sent.
+pub(super) fn add_forwarded_for(headers: &mut HeaderMap, client: IpAddr) {
+    if let Ok(value) = HeaderValue::from_str(&client.to_string()) {
+        headers.append(FORWARDED_FOR, value);
     }
 }
 

@@ -5,20 +5,23 @@ use std::net::{IpAddr, Ipv4Addr};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, Version};
 
-use super::{exchange, headers, request};
+use super::{gateway, headers, request};
+use crate::drivers::proxy::settings::Mode;
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// Processes `bytes` as a request head: method and target, then one header per line.
 pub fn http(bytes: &[u8]) {
     let Some(mut request) = read(bytes) else { return };
-    if request::check(&request).is_err() || request::handle_max_forwards(&mut request).is_some() {
+    if request::check(&request, Mode::Gateway).is_err()
+        || request::handle_max_forwards(&mut request).is_some()
+    {
         return;
     }
     let protocol = headers::upgrade(request.headers());
     let (mut parts, ()) = request.into_parts();
     let asked = parts.headers.clone();
-    exchange::rewrite_headers(&mut parts, CLIENT, protocol.clone());
+    gateway::rewrite_headers(&mut parts, CLIENT, protocol.clone());
 
     let passed = &parts.headers;
     let is_change = |name: &HeaderName| [header::CONNECTION, header::UPGRADE].contains(name);

@@ -1,0 +1,125 @@
+//! Converts what only a proxy can do: timeouts, retries, HTTP and the log.
+
+use anyhow::Result;
+
+use super::{Proxy, Time, effects, out_of_scope};
+use crate::file::import::map::Map;
+use crate::file::import::statement::Statement;
+use crate::file::proxy::{MAX_RETRIES, TIMEOUTS};
+
+/// HAProxy's default.
+const RETRIES: u32 = 3;
+
+/// The sections that handle a port's clients.
+#[derive(Clone, Copy)]
+pub(super) struct Sections<'a, 'p> {
+    pub(super) frontend: &'p Proxy<'a>,
+    pub(super) backend: &'p Proxy<'a>,
+    /// The section `global` names a destination for logs.
+    pub(super) has_global_log: bool,
+}
+
+impl<'a> Sections<'a, '_> {
+    pub(super) fn is_http(self) -> bool {
+        // Both are asked, so that both directives count as imported.
+        self.frontend.is_http() | self.backend.is_http()
+    }
+
+    pub(super) fn statements(self) -> impl Iterator<Item = &'a Statement> {
+        self.frontend.statements.iter().chain(&self.backend.statements).copied()
+    }
+
+    pub(super) fn forwards_client_address(self) -> bool {
+        self.is_http() && self.statements().any(|statement| statement.is("option forwardfor"))
+    }
+
+    /// `is_sticky`: a client belongs to one server.
+    pub(super) fn add_proxy_keys(self, map: Map, is_sticky: bool) -> Result<Map> {
+        let retries = self.backend.get("retries").map(|line| line.parse::<u32>(1)).transpose()?;
+        let redispatch = self.backend.get("option redispatch|redispatch");
+        if let Some(line) = redispatch {
+            line.take_all();
+        }
+        let redispatches =
+            redispatch.is_some_and(|line| line.peek(2) != "0") && !self.repeats_choice();
+
+        let timeouts = self.timeouts()?;
+        let map = map
+            .text("mode", self.is_http().then_some("http"))
+            .nested("timeouts", (!timeouts.is_empty()).then_some(timeouts))
+            .number("retries", Some(retries.unwrap_or(RETRIES).min(MAX_RETRIES)))
+            .flag("redispatch", (is_sticky && !redispatches).then_some(false))
+            .text("accessLog", self.logs().then_some("text"));
+        self.add_forwarded_for(map)
+    }
+
+    /// HAProxy's default hash gives a redispatched client the same server again.
+    fn repeats_choice(self) -> bool {
+        let balance = self.backend.get("balance");
+        let hashes = balance.is_some_and(|line| matches!(line.peek(1), "source" | "hash"));
+        hashes && !self.statements().any(|line| line.is("hash-type consistent"))
+    }
+
+    fn timeouts(self) -> Result<Map> {
+        let Self { frontend, backend, .. } = self;
+        let mut rows = vec![
+            ("connect", backend.get("timeout connect|timeout contimeout|contimeout")),
+            ("queue", backend.get("timeout queue")),
+            ("client", frontend.get("timeout client|timeout clitimeout|clitimeout")),
+            ("server", backend.get("timeout server|timeout srvtimeout|srvtimeout")),
+            ("tunnel", backend.get("timeout tunnel")),
+            ("clientFin", frontend.get("timeout client-fin")),
+            ("serverFin", backend.get("timeout server-fin")),
+        ];
+        if self.is_http() {
+            // A frontend in TCP mode leaves these to its backend.
+            let section = if frontend.is_http() { frontend } else { backend };
+            rows.push(("request", section.get("timeout http-request")));
+            rows.push(("keepAlive", section.get("timeout http-keep-alive")));
+        }
+
+        let mut map = Map::of(frontend.section);
+        for (key, line) in rows {
+            let Some(line) = line else { continue };
+            let Time(time) = line.parse(if line.is("timeout") { 2 } else { 1 })?;
+
+            // Zero means no timeout.
+            if !time.is_zero() {
+                map = map.duration(key, Some(time.min(*TIMEOUTS.end())));
+            }
+        }
+        Ok(map)
+    }
+
+    fn logs(self) -> bool {
+        let mut logs = false;
+        for line in self.frontend.matching("log|no log") {
+            logs = line.is("log") && (logs || self.has_global_log || !line.is("log global"));
+        }
+
+        let format =
+            self.frontend.matching("log|log-format|option tcplog|option httplog").next_back();
+        if logs && let Some(line) = format {
+            line.differs(effects::LOG_FORMAT);
+        }
+        logs
+    }
+
+    fn add_forwarded_for(self, map: Map) -> Result<Map> {
+        if !self.forwards_client_address() {
+            return Ok(map);
+        }
+
+        let mut except = Vec::new();
+        for section in [self.frontend, self.backend] {
+            let Some(line) = section.get("option forwardfor") else { continue };
+            if line.option(2, "header").is_some() || line.option(2, "if-none").is_some() {
+                return Err(out_of_scope(line, "`forwardfor` with `header` or `if-none`"));
+            }
+            except.extend(line.argument::<String>(2, "except")?);
+        }
+        except.dedup();
+
+        Ok(map.switch("forwardedFor", true).texts("forwardedForExcept", except))
+    }
+}

@@ -1,0 +1,114 @@
+//! Parses the keys that both proxies have: timeouts, retries, limits and the access log.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use super::reader::Section;
+use super::source_ranges;
+use crate::config::{LogFormat, ProxyOptions, Timeouts};
+use crate::text::quote;
+
+pub(super) const KEYS: [&str; 4] = ["timeouts", "retries", MAX_CONNECTIONS, "accessLog"];
+
+/// The keys that `type: http` lacks.
+pub(super) const TCP_KEYS: [&str; 4] = ["mode", "redispatch", "forwardedFor", "forwardedForExcept"];
+
+pub(super) const TIMEOUT_KEYS: [&str; 9] = [
+    "connect",
+    "queue",
+    "client",
+    "server",
+    "tunnel",
+    "clientFin",
+    "serverFin",
+    "request",
+    "keepAlive",
+];
+
+pub(super) const MAX_CONNECTIONS: &str = "maxConnections";
+
+pub(super) const TIMEOUTS: RangeInclusive<Duration> =
+    Duration::from_millis(1)..=Duration::from_hours(365 * 24);
+
+pub(super) const MAX_RETRIES: u32 = 100;
+pub(super) const MAX_CONNECTION_LIMIT: u32 = 1_000_000;
+
+/// Reads [`KEYS`].
+pub(super) fn read(entry: &Section<'_>) -> ProxyOptions {
+    let formats =
+        [("text", Some(LogFormat::Text)), ("json", Some(LogFormat::Json)), ("none", None)];
+    ProxyOptions {
+        timeouts: timeouts(entry).unwrap_or_default(),
+        retries: entry.number("retries", 0, MAX_RETRIES).map(|retries| retries as u8),
+        max_connections: max_connections(entry),
+        access_log: entry.choice("accessLog", &formats).flatten(),
+        ..ProxyOptions::default()
+    }
+}
+
+/// Reads [`KEYS`] and [`TCP_KEYS`].
+pub(super) fn read_tcp(entry: &Section<'_>) -> ProxyOptions {
+    let options = ProxyOptions {
+        is_http: entry.choice("mode", &[("tcp", false), ("http", true)]).unwrap_or(false),
+        never_redispatches: entry.boolean("redispatch") == Some(false),
+        adds_forwarded_for: entry.boolean("forwardedFor").unwrap_or(false),
+        forwarded_for_except: source_ranges::networks(entry, "forwardedForExcept"),
+        ..read(entry)
+    };
+
+    if options.adds_forwarded_for && !options.is_http {
+        entry.problem("forwardedFor", "needs `mode: http`");
+    }
+    if !options.forwarded_for_except.is_empty() && !options.adds_forwarded_for {
+        entry.problem("forwardedForExcept", "needs `forwardedFor: true`");
+    }
+    if options.never_redispatches && options.retries.is_none() {
+        entry.problem("redispatch", "needs `retries`");
+    }
+    options
+}
+
+pub(super) fn max_connections(section: &Section<'_>) -> Option<u32> {
+    section.number(MAX_CONNECTIONS, 1, MAX_CONNECTION_LIMIT)
+}
+
+fn timeouts(entry: &Section<'_>) -> Option<Timeouts> {
+    let node = entry.get("timeouts")?;
+    let section = Section::new(node, entry.path_of("timeouts"), &TIMEOUT_KEYS, entry.diagnostics)?;
+
+    Some(Timeouts {
+        connect: section.duration("connect", TIMEOUTS),
+        queue: section.duration("queue", TIMEOUTS),
+        client: section.duration("client", TIMEOUTS),
+        server: section.duration("server", TIMEOUTS),
+        tunnel: section.duration("tunnel", TIMEOUTS),
+        client_fin: section.duration("clientFin", TIMEOUTS),
+        server_fin: section.duration("serverFin", TIMEOUTS),
+        request: section.duration("request", TIMEOUTS),
+        keep_alive: section.duration("keepAlive", TIMEOUTS),
+    })
+}
+
+/// Reads `port`, and returns the first port. A proxy may have a range.
+pub(super) fn ports(entry: &Section<'_>, options: &mut ProxyOptions) -> Option<u16> {
+    let Some((first, last)) = entry.split("port", '-') else { return entry.port("port") };
+
+    let (Ok(first @ 1..), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
+        let shown = quote(&format!("{first}-{last}"));
+        entry.problem(
+            "port",
+            format!("{shown} is invalid: expected a port, or a range like 30000-32767"),
+        );
+        return None;
+    };
+    if last < first {
+        entry.problem("port", format!("{first}-{last} is empty; write {last}-{first}"));
+        return None;
+    }
+    if !entry.is("forwardingMethod", "proxy") {
+        entry.problem("port", "a range needs the TCP proxy; set `forwardingMethod: proxy`");
+    }
+
+    options.last_port = (first < last).then_some(last);
+    Some(first)
+}

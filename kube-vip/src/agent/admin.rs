@@ -1,0 +1,149 @@
+//! What commands have overridden on this host. It is kept across reloads, upgrades and restarts, until a reboot.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use crate::config::{Affinity, Config};
+use crate::election::vrrp::{Groups, Order};
+use crate::linux::{StateFile, run_dir};
+use crate::status::host::ServerMode;
+
+pub(super) struct Admin {
+    file: StateFile,
+    saved: Saved,
+    /// For the VRRP groups of these VIPs.
+    orders: Vec<(IpAddr, Order)>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Saved {
+    /// By load balancer. Enabled servers are not listed.
+    servers: BTreeMap<String, BTreeMap<SocketAddr, ServerMode>>,
+    /// Under VRRP.
+    is_drained: bool,
+}
+
+impl Admin {
+    pub(super) fn load(instance: &str) -> Self {
+        let file = StateFile::new(&run_dir(), instance, "admin", "");
+        let (saved, _) = file.read().unwrap_or_default();
+        Self { file, saved, orders: Vec::new() }
+    }
+
+    pub(super) fn mode(&self, balancer: &str, server: SocketAddr) -> ServerMode {
+        let mode = self.saved.servers.get(balancer).and_then(|servers| servers.get(&server));
+        mode.copied().unwrap_or(ServerMode::Enabled)
+    }
+
+    pub(super) fn set_mode(&mut self, balancer: &str, server: SocketAddr, mode: ServerMode) {
+        let servers = self.saved.servers.entry(balancer.to_owned()).or_default();
+        servers.insert(server, mode);
+        self.retain_servers(|_, _, mode| mode != ServerMode::Enabled);
+        self.save();
+    }
+
+    pub(super) fn set_drained(&mut self, is_drained: bool) {
+        self.saved.is_drained = is_drained;
+        self.save();
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.saved.is_drained
+    }
+
+    pub(super) fn order(&mut self, vip: IpAddr, order: Order) {
+        self.orders.push((vip, order));
+    }
+
+    pub(super) fn steer(&mut self, groups: &Groups) {
+        groups.set_drained(self.saved.is_drained);
+        for (vip, order) in self.orders.drain(..) {
+            groups.order(vip, order);
+        }
+    }
+
+    /// Gives the drained and disabled servers the weight 0. Forgets those that have left the file.
+    pub(super) fn apply(&mut self, config: &mut Arc<Config>) {
+        if self.saved.servers.is_empty() {
+            return;
+        }
+
+        let configured = servers(config);
+        let is_configured = |balancer: &str, server| configured.contains(&(balancer, server));
+        if self.retain_servers(|balancer, server, _| is_configured(balancer, server)) {
+            self.save();
+        }
+
+        let config = Arc::make_mut(config);
+        for (balancer, servers) in &self.saved.servers {
+            for (server, mode) in servers {
+                take_out(config, balancer, *server, *mode);
+            }
+        }
+    }
+
+    /// Returns whether any was removed.
+    fn retain_servers(&mut self, is_kept: impl Fn(&str, SocketAddr, ServerMode) -> bool) -> bool {
+        let mut has_removed = false;
+        self.saved.servers.retain(|balancer, servers| {
+            let count = servers.len();
+            servers.retain(|server, mode| is_kept(balancer, *server, *mode));
+            has_removed |= servers.len() < count;
+            !servers.is_empty()
+        });
+        has_removed
+    }
+
+    fn save(&self) {
+        if let Err(error) = self.file.write(&self.saved) {
+            let path = self.file.path().display();
+            warn!(%error, "failed to write {path}; a restart will undo all drains");
+        }
+    }
+}
+
+/// Each server of the file, with its load balancer's name.
+pub(super) fn servers(config: &Config) -> Vec<(&str, SocketAddr)> {
+    let mut all = Vec::new();
+    for balancer in &config.load_balancers {
+        for backend in balancer.backends.iter() {
+            all.push((&*balancer.name, SocketAddr::new(backend.address, backend.port)));
+        }
+    }
+
+    for balancer in &config.http_balancers {
+        for backend in &balancer.backends {
+            all.push((&*balancer.name, backend.address));
+        }
+    }
+    all
+}
+
+fn take_out(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
+    for balancer in config.http_balancers.iter_mut().filter(|balancer| balancer.name == name) {
+        for backend in balancer.backends.iter_mut().filter(|backend| backend.address == server) {
+            backend.weight = 0;
+        }
+    }
+
+    for balancer in config.load_balancers.iter_mut().filter(|balancer| *balancer.name == *name) {
+        let mut backends = balancer.backends.to_vec();
+        for backend in &mut backends {
+            if SocketAddr::new(backend.address, backend.port) == server {
+                backend.weight = 0;
+            }
+        }
+        balancer.backends = backends.into();
+
+        if balancer.affinity != Affinity::None
+            && let Some(options) = Arc::make_mut(&mut config.features).host.balancers.get_mut(name)
+        {
+            options.backends.entry(server).or_default().keeps_clients = mode == ServerMode::Drained;
+        }
+    }
+}

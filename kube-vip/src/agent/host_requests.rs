@@ -1,0 +1,155 @@
+//! Handles the commands for plain hosts: `server`, `reload`, `upgrade`, and `move` and `drain` under VRRP.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use kube_vip_quorum::node::AdminCommand;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tracing::info;
+
+use super::admin;
+use super::state::State;
+use super::status::{Reader, server_report};
+use super::upgrade::{self, Upgrade};
+use crate::config::vrrp;
+use crate::election::vrrp::Order;
+use crate::status::host::{HostCommand, HostResponse, Responder, ServerFilter, ServerMode};
+use crate::text::quote;
+
+/// A new file may have to wait for DNS.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(super) async fn reply(
+    reader: Reader,
+    upgrades: Option<mpsc::Sender<Upgrade>>,
+    command: HostCommand,
+    responder: Responder,
+) {
+    let result = match command {
+        HostCommand::Upgrade => return upgrade::begin(upgrades, responder).await,
+        HostCommand::Servers => Ok(HostResponse::Servers(server_report(&reader).await)),
+        HostCommand::SetMode { servers, mode } => set_mode(&reader, &servers, mode).await,
+        HostCommand::Reload => reload(&reader).await,
+    };
+
+    let response = result.unwrap_or_else(|error| HostResponse::Failed(format!("{error:#}")));
+    responder.send(&response).await;
+}
+
+async fn set_mode(
+    reader: &Reader,
+    filter: &ServerFilter,
+    mode: ServerMode,
+) -> Result<HostResponse> {
+    let mut guard = reader.state.lock().await;
+    let state = &mut *guard;
+    ensure!(state.cluster.is_none(), "in Kubernetes, a Pod's readiness decides whether it is used");
+
+    let mut servers = admin::servers(&state.config);
+    servers.retain(|(balancer, server)| filter.matches(balancer, *server));
+    ensure!(!servers.is_empty(), filter.describe_no_match());
+
+    for (balancer, server) in servers {
+        info!(balancer, %server, "a command has {} the server", mode.name());
+        state.admin.set_mode(balancer, server, mode);
+    }
+
+    // The answer waits for the plan, so that the server gets no connection after it.
+    let mut planned = state.planned.subscribe();
+    state.drain_changed.notify_one();
+    drop(guard);
+    planned.changed().await?;
+
+    Ok(HostResponse::Servers(server_report(reader).await))
+}
+
+async fn reload(reader: &Reader) -> Result<HostResponse> {
+    let state = reader.state.lock().await;
+    ensure!(
+        state.api.is_none(),
+        "this agent follows the Kubernetes API, and has no file to reload"
+    );
+    ensure!(
+        state.config_path.is_absolute() || state.config_path.exists(),
+        "this agent has no file to reload"
+    );
+    let mut reloaded = state.reloaded.subscribe();
+    drop(state);
+
+    kill(Pid::this(), Signal::SIGHUP)?;
+    timeout(RELOAD_TIMEOUT, reloaded.changed()).await.context("timed out reading the file")??;
+
+    // The main loop takes the lock again for its plan, perhaps after this task.
+    let state = reader.state.lock().await;
+    let mut planned = state.planned.subscribe();
+    state.drain_changed.notify_one();
+    drop(state);
+    planned.changed().await?;
+
+    let state = reader.state.lock().await;
+    if let Some(reason) = &state.refused {
+        bail!("the previous configuration stays active: {reason}");
+    }
+    if let Some(failure) = state.failures.first() {
+        bail!("the file is active, but not all of it works: {failure}");
+    }
+    Ok(HostResponse::Done)
+}
+
+/// Carries out `move` or `drain` on a host with VRRP.
+pub(super) fn steer(state: &mut State, command: &AdminCommand) -> Result<()> {
+    match command {
+        AdminCommand::Drain { host, drained } => {
+            ensure!(is_this_host(state, host), "VRRP carries no commands; run this on {host}");
+            info!(drained, "received drain command");
+            state.admin.set_drained(*drained);
+        }
+        AdminCommand::Move { vip, host } => {
+            if let Some(order) = order_for_move(state, *vip, host)? {
+                info!(%vip, host, "received move command");
+                state.admin.order(*vip, order);
+            }
+        }
+        _ => bail!("this command requires a quorum; this agent uses VRRP"),
+    }
+
+    state.drain_changed.notify_one();
+    Ok(())
+}
+
+/// `None` if the VIP is already there.
+fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<Order>> {
+    let group = state.vrrp.iter().find(|group| group.vips.contains(&vip));
+    let group = group.with_context(|| format!("{vip} is in no VRRP group"))?;
+    let is_master = group.state == vrrp::State::Master.name();
+
+    if is_this_host(state, host) {
+        ensure!(!state.admin.is_drained(), "{host} is drained; run `kube-vip drain --undo` first");
+        if let Some(fault) = &group.fault {
+            bail!("{host} cannot become the master: {fault}");
+        }
+        return Ok((!is_master).then_some(Order::Take));
+    }
+
+    // Without `remotePeers`, other hosts are known only by their addresses.
+    let peers = &state.config.remote_peers;
+    ensure!(
+        host.parse::<IpAddr>().is_ok() || peers.iter().any(|peer| peer.id == host),
+        "unknown host {}: give its address, or run this on that host",
+        quote(host)
+    );
+    ensure!(is_master && peers.len() <= 1, "VRRP carries no commands; run this on {host}");
+    Ok(Some(Order::Yield))
+}
+
+fn is_this_host(state: &State, host: &str) -> bool {
+    let mut own = state.view.links.values().flat_map(|link| &link.addresses);
+    let is_own_address = host.parse::<IpAddr>().is_ok_and(|address| {
+        !state.config.vips.contains(&address) && own.any(|network| network.addr() == address)
+    });
+    is_own_address || host == state.config.local_peer.id
+}

@@ -1,0 +1,139 @@
+//! The state and the open connections of each server of a plain host's file.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use tokio::task::spawn_blocking;
+
+use super::Reader;
+use crate::agent::state::State;
+use crate::config::Protocol;
+use crate::drivers::proxy::dropped_lines;
+use crate::plan::{self, ForwardingPath, Upstream};
+use crate::status::host::{ServerMode, ServerReport, ServerState, ServerStatus};
+
+/// By load balancer, server and protocol.
+type Rows = BTreeMap<(String, SocketAddr, &'static str), ServerStatus>;
+
+pub(in crate::agent) async fn server_report(reader: &Reader) -> ServerReport {
+    let state = reader.state.lock().await;
+    if state.cluster.is_some() {
+        return ServerReport::default();
+    }
+
+    let mut rows = Rows::new();
+    let mut report = ServerReport { lost_log_lines: dropped_lines(), ..ServerReport::default() };
+    add_proxied(&mut rows, &mut report, &state);
+    let ports = add_balanced(&mut rows, &state);
+    let counter = state.drivers.dataplane.connection_counter().filter(|_| !ports.is_empty());
+    drop(state);
+
+    if let Some(counter) = counter {
+        match spawn_blocking(move || counter.count()).await {
+            Ok(Ok(counts)) => add_counts(&mut rows, &ports, counts),
+            _ => rows.values_mut().for_each(|row| row.connections = None),
+        }
+    }
+
+    report.servers = rows.into_values().collect();
+    report
+}
+
+fn add_proxied(rows: &mut Rows, report: &mut ServerReport, state: &State) {
+    for proxy in state.desired.proxies.values() {
+        for Upstream { backend, health, .. } in &proxy.upstreams {
+            let is_down = health.as_ref().is_some_and(|health| !health.up);
+            row(rows, &proxy.name, backend.address, Protocol::Tcp).state =
+                server_state(state, &proxy.name, backend.address, backend.weight, is_down);
+        }
+    }
+
+    for (name, load) in state.draining.loads_with(&state.drivers.proxies) {
+        for (server, open) in load.open.into_iter().filter(|(_, open)| *open > 0) {
+            row(rows, &name, server, Protocol::Tcp).connections = Some(open);
+        }
+        report.queued.insert(name, load.queued);
+    }
+}
+
+/// A load balancer's name and protocol, by its address and the protocol's number.
+type Ports = BTreeMap<(SocketAddr, u8), (String, Protocol)>;
+
+fn add_balanced(rows: &mut Rows, state: &State) -> Ports {
+    let mut ports = Ports::new();
+    for (&(vip, port, protocol), frontend) in state.desired.dataplane.frontends.iter() {
+        let name = frontend.name.to_string();
+
+        for (server, backend) in &frontend.backends {
+            let row = row(rows, &name, *server, protocol);
+            row.state = server_state(state, &name, *server, backend.weight, is_down(backend));
+
+            // Only the server's own host keeps records of directly forwarded connections.
+            if is_forwarded(backend) {
+                row.connections = None;
+                row.counted_on = backend.node.as_deref().map(str::to_owned);
+            } else if !state.has_programs() {
+                row.connections = None;
+            }
+        }
+        ports.insert((SocketAddr::new(vip, port), protocol as u8), (name, protocol));
+    }
+    ports
+}
+
+fn add_counts(rows: &mut Rows, ports: &Ports, counts: BTreeMap<(SocketAddr, u8, SocketAddr), u64>) {
+    for ((port, protocol, server), count) in counts {
+        if let Some((name, protocol)) = ports.get(&(port, protocol))
+            && let Some(connections) = &mut row(rows, name, server, *protocol).connections
+        {
+            *connections += count;
+        }
+    }
+}
+
+/// A server that only its connections tell of has been removed.
+fn row<'a>(
+    rows: &'a mut Rows,
+    balancer: &str,
+    address: SocketAddr,
+    protocol: Protocol,
+) -> &'a mut ServerStatus {
+    rows.entry((balancer.to_owned(), address, protocol.name())).or_insert_with(|| ServerStatus {
+        balancer: balancer.to_owned(),
+        address,
+        protocol: protocol.name().to_owned(),
+        state: ServerState::Removed,
+        connections: Some(0),
+        counted_on: None,
+    })
+}
+
+fn server_state(
+    state: &State,
+    balancer: &str,
+    server: SocketAddr,
+    weight: u16,
+    is_down: bool,
+) -> ServerState {
+    let is_backup = state.config.options_of(balancer).backup_rank(&server).is_some();
+    match state.admin.mode(balancer, server) {
+        ServerMode::Disabled => ServerState::Disabled,
+        ServerMode::Drained => ServerState::Draining,
+        ServerMode::Enabled if is_down => ServerState::Down,
+        ServerMode::Enabled if weight > 0 => ServerState::Up,
+        ServerMode::Enabled if is_backup => ServerState::Standby,
+        ServerMode::Enabled => ServerState::Draining,
+    }
+}
+
+/// A load balancer that fails open excludes nobody, but its servers are down all the same.
+fn is_down(backend: &plan::Backend) -> bool {
+    let is_up_here = backend.health.as_ref().is_none_or(|health| health.up);
+    backend.excluded
+        || !backend.agreed.unwrap_or(is_up_here)
+        || matches!(backend.way, ForwardingPath::None(_))
+}
+
+fn is_forwarded(backend: &plan::Backend) -> bool {
+    matches!(backend.way, ForwardingPath::Peer | ForwardingPath::Tunnel | ForwardingPath::Link(_))
+}

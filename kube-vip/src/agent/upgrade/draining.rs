@@ -1,0 +1,113 @@
+//! The successor's side of an upgrade.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context as _, Result};
+use tracing::{info, warn};
+
+use super::link::{self, Link, Message, STEP_TIMEOUT};
+use crate::agent::state::Agent;
+use crate::drivers::proxy::{Loads, Proxies, Verdicts};
+use crate::status::version;
+
+/// The previous agent, for as long as it has connections.
+#[derive(Clone, Default)]
+pub(in crate::agent) struct Draining(Arc<Mutex<Option<Exchange>>>);
+
+#[derive(Default)]
+struct Exchange {
+    loads: Loads,
+    verdicts: Verdicts,
+}
+
+impl Link {
+    /// Waits until the predecessor has released the locks and the data plane. Returns whether it had eBPF programs.
+    pub(in crate::agent) fn await_release(&self) -> Result<bool> {
+        let ready = Message::Ready { pid: std::process::id(), version: version::FULL.to_owned() };
+        let answer = self.send(&ready).and_then(|()| self.receive(Some(STEP_TIMEOUT)));
+
+        match answer.context("the running agent does not hand over")?.0 {
+            Message::Proceed { has_programs } => Ok(has_programs),
+            _ => Err(link::unexpected()),
+        }
+    }
+}
+
+impl Agent {
+    /// Continues with the predecessor's VRRP state and listeners. Without them, this is an ordinary start.
+    pub(in crate::agent) async fn take_over(&mut self, link: &Link) {
+        let answer = link.send(&Message::TakeOver).and_then(|()| link.receive(Some(STEP_TIMEOUT)));
+
+        let state = &mut *self.state.lock().await;
+        let mut resumptions = Vec::new();
+        match answer {
+            Ok((Message::State { vrrp, proxy, loads }, sockets)) => {
+                resumptions = vrrp;
+                state.drivers.proxies.take_over(proxy, sockets);
+                *state.draining.lock() = Some(Exchange { loads, ..Exchange::default() });
+            }
+            Ok(_) => warn!("the previous agent has handed nothing over: {}", link::unexpected()),
+            Err(error) => warn!("the previous agent has handed nothing over: {error:#}"),
+        }
+
+        if let Some(groups) = self.election.vrrp() {
+            groups.resume(&self.configs.active, &resumptions);
+        }
+    }
+}
+
+impl Draining {
+    /// Tells the predecessor to stop accepting, and answers its reports until it exits.
+    pub(in crate::agent) fn follow(&self, link: Link) {
+        let draining = self.clone();
+        let answer_reports = move || {
+            let _ = link.send(&Message::Serving);
+            while let Ok((Message::Loads(loads), _)) = link.receive(None) {
+                let verdicts = draining.exchange(loads);
+                let _ = link.send(&Message::Verdicts(verdicts));
+            }
+
+            *draining.lock() = None;
+            info!("the previous agent has exited");
+        };
+
+        // A thread, because this agent may be replaced in turn.
+        if let Err(error) = std::thread::Builder::new().name("upgrade".into()).spawn(answer_reports)
+        {
+            warn!(%error, "failed to follow the previous agent, whose connections end now");
+            *self.lock() = None;
+        }
+    }
+
+    pub(in crate::agent) fn is_running(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// The loads of this agent's proxies, with those of all previous agents.
+    pub(in crate::agent) fn loads_with(&self, proxies: &Proxies) -> Loads {
+        let mut total = proxies.loads();
+        if let Some(exchange) = &*self.lock() {
+            for (name, load) in &exchange.loads {
+                total.entry(name.clone()).or_default().add(load);
+            }
+        }
+        total
+    }
+
+    pub(in crate::agent) fn set_verdicts(&self, verdicts: Verdicts) {
+        if let Some(exchange) = &mut *self.lock() {
+            exchange.verdicts = verdicts;
+        }
+    }
+
+    fn exchange(&self, loads: Loads) -> Verdicts {
+        let mut exchange = self.lock();
+        let exchange = exchange.get_or_insert_default();
+        exchange.loads = loads;
+        exchange.verdicts.clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Exchange>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,59 @@
+//! Counts the open connections of each server.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kube_vip_common::nat;
+
+use super::FlowTables;
+use super::census::{Assessment, Subject};
+use super::eviction::Class;
+use super::subjects::{LocalFlows, NatFlows};
+use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
+use crate::drivers::dataplane::ebpf::sys::SysError;
+
+/// By the balanced port, the IP protocol and the server.
+type Counts = BTreeMap<(SocketAddr, u8, SocketAddr), u64>;
+
+pub(crate) struct ConnectionCounter(Arc<FlowTables>);
+
+impl ConnectionCounter {
+    pub(crate) fn new(tables: &Arc<FlowTables>) -> Self {
+        Self(Arc::clone(tables))
+    }
+
+    /// Reads all records of connections to local servers and through NAT, so it blocks.
+    pub(crate) fn count(&self) -> Result<Counts, SysError> {
+        let mut counts = Counts::new();
+        self.add_version::<V4>(&mut counts)?;
+        self.add_version::<V6>(&mut counts)?;
+        Ok(counts)
+    }
+
+    fn add_version<V: Version>(&self, counts: &mut Counts) -> Result<(), SysError> {
+        add(counts, &LocalFlows::<V>::new(&self.0)?, |endpoint| Some(V::server(endpoint).0))?;
+
+        add(counts, &NatFlows::<V>::new(&self.0)?, |record| {
+            let direction = V::direction(record);
+            (direction.flags & nat::REPLY == 0).then_some(direction.destination)
+        })
+    }
+}
+
+fn add<S: Subject>(
+    counts: &mut Counts,
+    subject: &S,
+    server_of: impl Fn(&S::Value) -> Option<SocketAddr>,
+) -> Result<(), SysError> {
+    subject.table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
+        for (key, value) in keys.iter().zip(values) {
+            let Assessment { flow, class, .. } = subject.assess(key, value);
+            if class >= Class::Brief
+                && let Some(server) = server_of(value)
+            {
+                *counts.entry((flow.vip, flow.protocol, server)).or_default() += 1;
+            }
+        }
+    })
+}

@@ -1,0 +1,167 @@
+//! Formats a record as `key=value` pairs or as JSON.
+
+use std::fmt::{Display, Write as _};
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::Record;
+use crate::config::LogFormat;
+
+/// Longer texts are cut, so that a line fits into one atomic write.
+const MAX_TEXT_BYTES: usize = 1024;
+
+struct Line {
+    text: String,
+    is_json: bool,
+}
+
+pub(super) fn line(record: &Record, format: LogFormat, now: Timestamp, total: Duration) -> String {
+    let mut line = Line { text: String::with_capacity(256), is_json: format == LogFormat::Json };
+
+    line.word("time", format_args!("{now:.3}"));
+    line.quoted("proxy", &record.settings.name);
+    line.word("client", record.client);
+    if let Some(server) = record.server {
+        line.word("server", server);
+    }
+
+    if let Some((method, target)) = record.request.as_deref() {
+        line.quoted("method", method.as_str());
+        match target.path_and_query() {
+            Some(path) if target.authority().is_none() => line.quoted("target", path.as_str()),
+            _ => line.quoted("target", &target.to_string()),
+        }
+    }
+    if let Some(status) = record.status {
+        line.number("status", status.as_u16().into());
+    }
+
+    line.times(record, total);
+    line.number("bytes_in", record.bytes_in);
+    line.number("bytes_out", record.bytes_out);
+    line.number("retries", record.attempts.saturating_sub(1).into());
+    line.word("end", record.end.name());
+
+    line.text.push_str(if line.is_json { "}\n" } else { "\n" });
+    line.text
+}
+
+impl Line {
+    /// Each step counts from the end of the previous one.
+    fn times(&mut self, record: &Record, total: Duration) {
+        let steps = [
+            ("queue_ms", record.assigned_after),
+            ("connect_ms", record.connected_after),
+            ("response_ms", record.answered_after),
+        ];
+
+        let mut previous = Duration::ZERO;
+        for (key, elapsed) in steps {
+            let Some(elapsed) = elapsed else { break };
+            self.number(key, elapsed.saturating_sub(previous).as_millis() as u64);
+            previous = elapsed;
+        }
+        self.number("total_ms", total.as_millis() as u64);
+    }
+
+    fn key(&mut self, key: &str) {
+        let (before, after) = match (self.is_json, self.text.is_empty()) {
+            (true, true) => ("{\"", "\":"),
+            (true, false) => (",\"", "\":"),
+            (false, true) => ("", "="),
+            (false, false) => (" ", "="),
+        };
+        self.text.extend([before, key, after]);
+    }
+
+    fn number(&mut self, key: &str, value: u64) {
+        self.key(key);
+        let _ = write!(self.text, "{value}");
+    }
+
+    /// For a value that needs no escaping.
+    fn word(&mut self, key: &str, value: impl Display) {
+        let quote = if self.is_json { "\"" } else { "" };
+        self.key(key);
+        let _ = write!(self.text, "{quote}{value}{quote}");
+    }
+
+    /// Both formats use JSON's escapes, and write only printable ASCII.
+    fn quoted(&mut self, key: &str, value: &str) {
+        self.key(key);
+        self.text.push('"');
+
+        let end = self.text.len() + MAX_TEXT_BYTES;
+        for character in value.chars() {
+            if self.text.len() >= end {
+                self.text.push_str("...");
+                break;
+            }
+
+            match character {
+                '"' | '\\' => self.text.extend(['\\', character]),
+                ' '..='~' => self.text.push(character),
+                _ => {
+                    for unit in character.encode_utf16(&mut [0; 2]) {
+                        let _ = write!(self.text, "\\u{unit:04x}");
+                    }
+                }
+            }
+        }
+        self.text.push('"');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use hyper::{Method, StatusCode, Uri};
+
+    use super::*;
+    use crate::drivers::proxy::access_log::End;
+    use crate::drivers::proxy::settings::Settings;
+
+    fn record(name: &str, target: &str) -> Record {
+        let client = "[::ffff:192.0.2.1]:4000".parse().unwrap();
+        let mut record = Record::new(Arc::new(Settings::gateway(name)), client);
+        record.request = Some(Box::new((Method::GET, target.parse::<Uri>().unwrap())));
+        record
+    }
+
+    #[test]
+    fn a_text_line_has_each_steps_own_time() {
+        let mut record = record("web", "/a?b");
+        record.server = Some("10.0.0.1:80".parse().unwrap());
+        record.attempts = 2;
+        record.assigned_after = Some(Duration::from_millis(1));
+        record.connected_after = Some(Duration::from_millis(3));
+        record.answered_after = Some(Duration::from_millis(7));
+        record.status = Some(StatusCode::OK);
+        record.bytes_out = 5;
+        record.end = End::Done;
+
+        assert_eq!(
+            line(&record, LogFormat::Text, Timestamp::UNIX_EPOCH, Duration::from_millis(9)),
+            "time=1970-01-01T00:00:00.000Z proxy=\"web\" client=192.0.2.1:4000 server=10.0.0.1:80 method=\"GET\" \
+             target=\"/a?b\" status=200 queue_ms=1 connect_ms=2 response_ms=4 total_ms=9 bytes_in=0 bytes_out=5 \
+             retries=1 end=done\n"
+        );
+    }
+
+    #[test]
+    fn foreign_text_stays_text() {
+        let name = "a\" end=done\n\u{1b}[2J\\\u{1f600}";
+        let target = format!("/{}", "é".repeat(9000));
+        let line =
+            line(&record(name, &target), LogFormat::Json, Timestamp::UNIX_EPOCH, Duration::ZERO);
+
+        assert!(line.trim_end().bytes().all(|byte| matches!(byte, b' '..=b'~')), "{line}");
+        assert!(line.len() < 2 * MAX_TEXT_BYTES);
+
+        let fields: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(fields["proxy"], name);
+        assert!(fields["target"].as_str().unwrap().ends_with("é..."));
+    }
+}

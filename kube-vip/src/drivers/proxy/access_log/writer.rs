@@ -1,0 +1,99 @@
+//! Writes the lines on a thread of its own, so that a slow reader stalls no traffic.
+
+use std::io::{self, Write as _};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use tracing::warn;
+
+use crate::drivers::proxy::lock;
+
+/// Lines beyond this are dropped and counted.
+const MAX_PENDING_BYTES: usize = 4 << 20;
+
+/// Lines are collected for this long, which saves system calls.
+const BATCH_TIME: Duration = Duration::from_millis(20);
+
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+static QUEUE: Mutex<Queue> =
+    Mutex::new(Queue { pending: Vec::new(), dropped: 0, has_thread: false, is_writing: false });
+
+/// Signalled when there is something to write, and when all is written.
+static CHANGED: Condvar = Condvar::new();
+
+struct Queue {
+    pending: Vec<u8>,
+    dropped: u64,
+    has_thread: bool,
+    is_writing: bool,
+}
+
+pub(super) fn submit(line: &str) {
+    let mut queue = lock(&QUEUE);
+    if queue.pending.len() + line.len() > MAX_PENDING_BYTES {
+        queue.dropped += 1;
+        return;
+    }
+    queue.pending.extend_from_slice(line.as_bytes());
+
+    if !queue.has_thread {
+        queue.has_thread = thread::Builder::new().name("access log".to_owned()).spawn(run).is_ok();
+    }
+    if !queue.is_writing {
+        queue.is_writing = true;
+        CHANGED.notify_all();
+    }
+}
+
+/// The lines that were lost, because standard output was too slow or failed.
+pub(crate) fn dropped_lines() -> u64 {
+    lock(&QUEUE).dropped
+}
+
+/// Waits briefly until all lines are written. Blocks.
+pub(crate) fn flush_access_log() {
+    drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.is_writing));
+}
+
+fn run() {
+    let mut has_warned = false;
+    loop {
+        let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.is_writing);
+        drop(queue.unwrap_or_else(PoisonError::into_inner));
+        thread::sleep(BATCH_TIME);
+
+        let batch = std::mem::take(&mut lock(&QUEUE).pending);
+        let unwritten = write(&batch);
+
+        let mut queue = lock(&QUEUE);
+        queue.dropped += unwritten.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let has_dropped = queue.dropped > 0;
+        if queue.pending.is_empty() {
+            queue.is_writing = false;
+            CHANGED.notify_all();
+        }
+        drop(queue);
+
+        if has_dropped && !has_warned {
+            has_warned = true;
+            warn!("the access log has lost lines, because standard output is slow or closed");
+        }
+    }
+}
+
+/// Returns what could not be written. A draining agent shares the output, so each write has whole lines, and is small
+/// enough to be atomic (pipe(7)).
+fn write(mut lines: &[u8]) -> &[u8] {
+    while !lines.is_empty() {
+        let window = &lines[..lines.len().min(libc::PIPE_BUF)];
+        let length =
+            window.iter().rposition(|byte| *byte == b'\n').map_or(window.len(), |last| last + 1);
+        if io::stdout().write_all(&lines[..length]).is_err() {
+            break;
+        }
+        lines = &lines[length..];
+    }
+    lines
+}

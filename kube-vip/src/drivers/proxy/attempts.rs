@@ -1,0 +1,108 @@
+//! Decides where, when and how often a failed connection attempt is repeated.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::access_log::{End, Record};
+use super::listener::Session;
+use super::selector::{Assignment, Server};
+use super::settings::{Mode, Settings};
+use crate::config::Algorithm;
+
+/// The servers that are tried without a pause.
+const SERVERS_PER_ROUND: usize = 3;
+
+/// The pause before a server that has refused is tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The attempts of one connection or request.
+pub(super) struct Attempts<'a> {
+    session: &'a Session,
+    settings: &'a Settings,
+    /// The servers that have failed since the last pause.
+    failed: Vec<Arc<Server>>,
+    /// Pauses and timeouts count as retries. A refusal costs no time, so the next server is tried for free.
+    retries: u8,
+}
+
+impl<'a> Attempts<'a> {
+    pub(super) fn new(session: &'a Session, settings: &'a Settings) -> Self {
+        Self { session, settings, failed: Vec::new(), retries: 0 }
+    }
+
+    /// Calls `open` for one server after another, until it succeeds.
+    pub(super) async fn connect<T, F: Future<Output = io::Result<T>>>(
+        &mut self,
+        record: &mut Record,
+        open: impl Fn(Arc<Server>) -> F,
+    ) -> Result<(T, Assignment), End> {
+        let client = self.session.client.address.ip().to_canonical();
+        loop {
+            let assignment = self.session.selector.assign(client, &self.failed).await?;
+            let server = Arc::clone(&assignment.server);
+            let started = Instant::now();
+            record.begin_attempt(server.address_for(self.session.client, self.settings), started);
+
+            let attempt = timeout(self.settings.connect_timeout(), open(Arc::clone(&server)));
+            let end = match attempt.await {
+                Ok(Ok(connection)) => {
+                    record.connected();
+                    return Ok((connection, assignment));
+                }
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, backend = %server.target.address, "failed to connect");
+                    End::ConnectFailed
+                }
+                Err(_) => End::ConnectTimeout,
+            };
+
+            drop(assignment);
+            self.prepare_retry(server, end, started).await?;
+        }
+    }
+
+    /// Waits until the next attempt is due. Fails with `end` if there is none.
+    pub(super) async fn prepare_retry(
+        &mut self,
+        server: Arc<Server>,
+        end: End,
+        started: Instant,
+    ) -> Result<(), End> {
+        self.failed.push(server);
+        let Some(limit) = self.settings.options.proxy.retries else {
+            let tries_all = self.settings.mode == Mode::Gateway;
+            let may_go_on = tries_all || self.failed.len() < SERVERS_PER_ROUND;
+            return if may_go_on && self.can_move() { Ok(()) } else { Err(end) };
+        };
+
+        // A client that belongs to a server leaves it only on the last retry.
+        let is_sticky = self.settings.is_sticky();
+        let may_move = !is_sticky || self.retries + 1 >= limit;
+        let moves = may_move && self.failed.len() < SERVERS_PER_ROUND && self.can_move();
+        if moves && !is_sticky && end != End::ConnectTimeout && limit > 0 {
+            return Ok(());
+        }
+
+        if self.retries == limit {
+            return Err(end);
+        }
+        self.retries += 1;
+
+        if !moves {
+            self.failed.clear();
+            sleep_until(started + RETRY_PAUSE.min(self.settings.connect_timeout())).await;
+        }
+        Ok(())
+    }
+
+    fn can_move(&self) -> bool {
+        // With `single`, a second backend would get writes beside the first, which has not failed its check.
+        let options = &self.settings.options;
+        options.algorithm != Algorithm::Single
+            && !(options.proxy.never_redispatches && self.settings.is_sticky())
+            && self.session.selector.has_other_server(&self.failed)
+    }
+}

@@ -1,0 +1,176 @@
+//! The bodies that the proxy passes on. They count bytes, and the end of a response ends its exchange.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body_util::{Either, Full};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::io::copy_bidirectional;
+
+use super::activity::{Activity, Phase, Upload};
+use super::pool::Connection;
+use crate::drivers::proxy::access_log::{End, Record};
+use crate::drivers::proxy::selector::Assignment;
+
+type Polled<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
+
+pub(super) struct RequestBody {
+    /// `None` if it is empty.
+    source: Option<(Incoming, Activity)>,
+}
+
+impl RequestBody {
+    pub(super) const EMPTY: Self = Self { source: None };
+
+    pub(super) fn new(body: Incoming, activity: &Activity) -> Self {
+        let is_running = !body.is_end_stream();
+        activity.state().upload = Upload { is_running, ..Upload::default() };
+        Self { source: is_running.then(|| (body, activity.clone())) }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled<Self::Error> {
+        let Some((body, activity)) = &mut self.source else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(&mut *body).poll_frame(context));
+
+        let upload = &mut activity.state().upload;
+        match &frame {
+            Some(Ok(frame)) => {
+                upload.bytes += length(frame);
+                upload.is_running = frame.is_data() && !body.is_end_stream();
+            }
+            Some(Err(_)) => upload.is_broken = true,
+            None => upload.is_running = false,
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.source.as_ref().is_none_or(|(body, _)| body.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.source.as_ref().map_or(SizeHint::with_exact(0), |(body, _)| body.size_hint())
+    }
+}
+
+/// A backend's body, or the proxy's own.
+pub(super) type Content = Either<Incoming, Full<Bytes>>;
+
+pub(super) struct ResponseBody {
+    content: Content,
+    activity: Activity,
+    /// `None` if a tunnel has it.
+    record: Option<Record>,
+    upstream: Option<(Connection, Assignment)>,
+    end: Option<End>,
+}
+
+impl ResponseBody {
+    pub(super) fn new(
+        content: Content,
+        activity: &Activity,
+        record: Option<Record>,
+        upstream: Option<(Connection, Assignment)>,
+    ) -> Self {
+        activity.state().enter(Phase::Response);
+        Self { content, activity: activity.clone(), record, upstream, end: None }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = <Content as Body>::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled<Self::Error> {
+        let frame = ready!(Pin::new(&mut self.content).poll_frame(context));
+
+        match &frame {
+            Some(Ok(frame)) if frame.is_data() => {
+                if let Some(record) = &mut self.record {
+                    record.bytes_out += length(frame);
+                }
+            }
+            Some(Ok(_)) | None => self.end = Some(End::Done),
+            Some(Err(_)) => self.end = Some(End::ServerReset),
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.content.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.content.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        let mut state = self.activity.state();
+        state.enter(Phase::BetweenRequests);
+        let upload = state.upload;
+        let unfinished = state.timeout.unwrap_or(End::ClientClosed);
+        drop(state);
+
+        let Some(record) = &mut self.record else { return };
+        record.bytes_in = upload.bytes;
+
+        // The record of the proxy's own answer already has its cause.
+        let Some((connection, assignment)) = self.upstream.take() else { return };
+        let is_empty = self.content.is_end_stream();
+        record.end = self.end.unwrap_or(if is_empty { End::Done } else { unfinished });
+
+        // A queued request should find the connection in the pool.
+        if record.end == End::Done && !upload.is_running {
+            connection.release();
+        }
+        drop(assignment);
+    }
+}
+
+/// A connection that has switched protocols, as to a WebSocket.
+pub(super) struct Tunnel {
+    pub(super) client: OnUpgrade,
+    pub(super) server: OnUpgrade,
+    pub(super) activity: Activity,
+    pub(super) assignment: Assignment,
+    pub(super) record: Record,
+}
+
+impl Tunnel {
+    pub(super) async fn run(mut self) {
+        let (Ok(client), Ok(server)) = ((&mut self.client).await, (&mut self.server).await) else {
+            return;
+        };
+        let mut client = TokioIo::new(client);
+        let mut server = TokioIo::new(server);
+        self.activity.state().enter(Phase::Tunnel);
+
+        // This stays if the timeout drops the tunnel.
+        self.record.end = End::IdleTimeout;
+        tokio::select! {
+            result = copy_bidirectional(&mut client, &mut server) => match result {
+                Ok((bytes_in, bytes_out)) => {
+                    self.record.bytes_in = bytes_in;
+                    self.record.bytes_out = bytes_out;
+                    self.record.end = End::Done;
+                }
+                Err(_) => self.record.end = End::TunnelReset,
+            },
+            () = self.assignment.server.revoked() => self.record.end = End::Revoked,
+        }
+    }
+}
+
+fn length(frame: &Frame<Bytes>) -> u64 {
+    frame.data_ref().map_or(0, |data| data.len() as u64)
+}

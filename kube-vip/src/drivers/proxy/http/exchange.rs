@@ -1,0 +1,407 @@
+//! Forwards one HTTP request to a backend and returns its response.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::Poll;
+
+use bytes::Bytes;
+use http_body_util::{Either, Full};
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{self, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode, Version};
+use tokio::time::{Instant, sleep_until};
+
+use super::activity::{Activity, Phase};
+use super::body::{Content, RequestBody, ResponseBody, Tunnel};
+use super::interim::Interim;
+use super::pool::{Connection, Origin, Pool};
+use super::{gateway, headers, request};
+use crate::drivers::proxy::access_log::{End, Record};
+use crate::drivers::proxy::attempts::Attempts;
+use crate::drivers::proxy::listener::Session;
+use crate::drivers::proxy::lock;
+use crate::drivers::proxy::selector::Assignment;
+use crate::drivers::proxy::settings::{Mode, Settings};
+use crate::drivers::proxy::timer::poll_deadline;
+
+/// The state for forwarding the requests of one client connection.
+pub(super) struct Exchange {
+    pub(super) activity: Activity,
+    pub(super) interim: Interim,
+    session: Session,
+    shared_pool: Arc<Pool>,
+    /// For connections that speak for this client alone.
+    own_pool: OnceLock<Arc<Pool>>,
+    /// The client has logged in to one connection, as with NTLM.
+    is_bound: AtomicBool,
+    has_answered: AtomicBool,
+    tunnel: Mutex<Option<Box<Tunnel>>>,
+}
+
+/// Why a request could not be proxied.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ProxyError {
+    #[error("no backend is available")]
+    NoBackend,
+    #[error("no backend had room in time")]
+    QueueTimeout,
+    #[error("failed to connect to any backend")]
+    Unreachable(End),
+    #[error("the backend closed the connection without a response")]
+    Broken,
+    /// The client gets no answer either, and so knows that it may retry (RFC 9112 §9.3.1).
+    #[error("the backend closed an idle connection")]
+    Stale,
+    #[error("backend timeout: no response")]
+    Timeout,
+    #[error("{0}")]
+    Refused(&'static str),
+    #[error("unsupported transfer coding: expected chunked")]
+    Coding,
+}
+
+/// A backend's response, and what stays in use until its end.
+type Forwarded = (Response<Incoming>, Connection, Assignment);
+
+impl ProxyError {
+    fn status(&self, mode: Mode) -> StatusCode {
+        match self {
+            Self::Unreachable(_) if mode == Mode::Gateway => StatusCode::BAD_GATEWAY,
+            Self::NoBackend | Self::QueueTimeout | Self::Unreachable(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::Broken | Self::Stale => StatusCode::BAD_GATEWAY,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::Refused(_) => StatusCode::BAD_REQUEST,
+            Self::Coding => StatusCode::NOT_IMPLEMENTED,
+        }
+    }
+
+    fn end(&self) -> End {
+        match self {
+            Self::NoBackend => End::NoServer,
+            Self::QueueTimeout => End::QueueTimeout,
+            Self::Unreachable(end) => *end,
+            Self::Broken => End::BadResponse,
+            Self::Stale => End::ServerClosed,
+            Self::Timeout => End::ServerTimeout,
+            Self::Refused(_) | Self::Coding => End::BadRequest,
+        }
+    }
+}
+
+impl From<End> for ProxyError {
+    fn from(end: End) -> Self {
+        match end {
+            End::NoServer => Self::NoBackend,
+            End::QueueTimeout => Self::QueueTimeout,
+            end => Self::Unreachable(end),
+        }
+    }
+}
+
+impl Exchange {
+    pub(super) fn new(session: Session, shared_pool: Arc<Pool>, activity: Activity) -> Self {
+        Self {
+            activity,
+            interim: Interim::default(),
+            session,
+            shared_pool,
+            own_pool: OnceLock::new(),
+            is_bound: AtomicBool::new(false),
+            has_answered: AtomicBool::new(false),
+            tunnel: Mutex::new(None),
+        }
+    }
+
+    /// What the last response has turned the connection into.
+    pub(super) fn take_tunnel(&self) -> Option<Box<Tunnel>> {
+        lock(&self.tunnel).take()
+    }
+
+    /// An error closes the client's connection without an answer.
+    pub(super) async fn proxy_request(
+        &self,
+        request: Request<Incoming>,
+    ) -> Result<Response<ResponseBody>, ProxyError> {
+        self.session.traffic().requests.fetch_add(1, Ordering::Relaxed);
+        self.activity.state().enter(Phase::Forwarding);
+
+        let settings = self.session.selector.settings();
+        let mut record = Record::new(Arc::clone(&settings), self.session.client.address);
+        record.set_request(request.method(), request.uri());
+
+        let mut record = Some(record);
+        let mut response = match self.answer(request, &settings, &mut record).await {
+            Ok(response) => response,
+            Err(error) => self.describe(error, &settings, record)?,
+        };
+
+        self.has_answered.store(true, Ordering::Relaxed);
+        if self.session.is_outdated() && lock(&self.tunnel).is_none() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response)
+    }
+
+    /// The proxy's own answer to a failed request.
+    fn describe(
+        &self,
+        error: ProxyError,
+        settings: &Settings,
+        mut record: Option<Record>,
+    ) -> Result<Response<ResponseBody>, ProxyError> {
+        tracing::debug!(client = %self.session.client.address, proxy = %settings.name, %error, "request failed");
+        if error.end() != End::BadRequest {
+            self.session.traffic().failed.fetch_add(1, Ordering::Relaxed);
+        }
+        if let Some(record) = &mut record {
+            record.end = error.end();
+        }
+        if matches!(error, ProxyError::Stale) {
+            return Err(error);
+        }
+
+        let mut response = Response::new(Full::from(format!("{}: {error}\n", settings.name)));
+        *response.status_mut() = error.status(settings.mode);
+        let plain = HeaderValue::from_static("text/plain; charset=utf-8");
+        response.headers_mut().insert(header::CONTENT_TYPE, plain);
+        Ok(self.own_response(response, record))
+    }
+
+    fn own_response(
+        &self,
+        response: Response<Full<Bytes>>,
+        mut record: Option<Record>,
+    ) -> Response<ResponseBody> {
+        if let Some(record) = &mut record {
+            record.answered(response.status());
+        }
+        response.map(|body| ResponseBody::new(Either::Right(body), &self.activity, record, None))
+    }
+
+    /// A successful response takes the record.
+    async fn answer(
+        &self,
+        mut request: Request<Incoming>,
+        settings: &Settings,
+        record_slot: &mut Option<Record>,
+    ) -> Result<Response<ResponseBody>, ProxyError> {
+        let Some(record) = record_slot else { return Err(ProxyError::NoBackend) };
+        request::check(&request, settings.mode)?;
+        if settings.mode == Mode::Gateway
+            && let Some(response) = request::handle_max_forwards(&mut request)
+        {
+            record.end = End::Done;
+            return Ok(self.own_response(response, record_slot.take()));
+        }
+
+        let _pending = self.interim.forward_for(&mut request);
+        let protocol = headers::upgrade(request.headers());
+        let is_connect = request.method() == Method::CONNECT;
+        let client_side =
+            (protocol.is_some() || is_connect).then(|| hyper::upgrade::on(&mut request));
+
+        let (mut parts, body) = request.into_parts();
+        self.rewrite(&mut parts, protocol, settings);
+        let body = RequestBody::new(body, &self.activity);
+        let (mut response, connection, assignment) =
+            self.forward(parts, body, settings, record).await?;
+
+        let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS
+            || is_connect && response.status().is_success();
+        if is_tunnel && client_side.is_none()
+            || !request::has_supported_transfer_coding(response.headers())
+        {
+            return Err(ProxyError::Broken);
+        }
+        record.answered(response.status());
+        rewrite_response(&mut response, settings.mode);
+
+        let mut upstream = Some((connection, assignment));
+        if is_tunnel
+            && let (Some(client), Some(record), Some((_, assignment))) =
+                (client_side, record_slot.take(), upstream.take())
+        {
+            let server = hyper::upgrade::on(&mut response);
+            let activity = self.activity.clone();
+            *lock(&self.tunnel) =
+                Some(Box::new(Tunnel { client, server, activity, assignment, record }));
+        }
+
+        let record = record_slot.take();
+        Ok(response
+            .map(|body| ResponseBody::new(Content::Left(body), &self.activity, record, upstream)))
+    }
+
+    fn rewrite(&self, parts: &mut Parts, protocol: Option<HeaderValue>, settings: &Settings) {
+        if headers::authenticates_connection(&parts.headers) {
+            self.is_bound.store(true, Ordering::Relaxed);
+        }
+
+        let client = self.session.client.address.ip().to_canonical();
+        if settings.mode == Mode::Gateway {
+            return gateway::rewrite_headers(parts, client, protocol);
+        }
+
+        headers::strip_connection(&mut parts.headers);
+        // The proxy sends `100 Continue` itself.
+        parts.headers.remove(header::EXPECT);
+        if let Some(protocol) = protocol {
+            headers::set_upgrade(&mut parts.headers, protocol);
+        }
+
+        let options = &settings.options.proxy;
+        let is_excepted = options.forwarded_for_except.iter().any(|range| range.contains(&client));
+        if options.adds_forwarded_for && !is_excepted {
+            headers::add_forwarded_for(&mut parts.headers, client);
+        }
+    }
+
+    /// Sends the request until a backend has received it.
+    async fn forward(
+        &self,
+        parts: Parts,
+        body: RequestBody,
+        settings: &Settings,
+        record: &mut Record,
+    ) -> Result<Forwarded, ProxyError> {
+        let repetition = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
+        let wants_tunnel =
+            parts.method == Method::CONNECT || parts.headers.contains_key(header::UPGRADE);
+        let mut request = Request::from_parts(parts, body);
+
+        // An idle connection's server may be gone. A client expects that only of a connection that it has used.
+        let is_gateway = settings.mode == Mode::Gateway;
+        let mut origin = if wants_tunnel {
+            Origin::NewForTunnel
+        } else if is_gateway || self.has_answered.load(Ordering::Relaxed) {
+            Origin::IdleOrNew
+        } else {
+            Origin::New
+        };
+        let mut attempts = Attempts::new(&self.session, settings);
+
+        loop {
+            let (mut connection, assignment) =
+                self.connect(&mut attempts, origin, settings, record).await?;
+            if is_gateway {
+                gateway::address_to(&mut request, &connection.server.target)?;
+            }
+
+            let (error, unsent) = match self.send(&mut connection, request, settings).await {
+                Ok(response) => return Ok((response, connection, assignment)),
+                Err(failure) => failure,
+            };
+            drop(assignment);
+
+            let is_stale = connection.is_reused && matches!(error, ProxyError::Broken);
+            request = match (unsent, &repetition) {
+                (Some(unsent), _) => unsent,
+                (None, Some(parts)) if is_stale => {
+                    Request::from_parts(parts.clone(), RequestBody::EMPTY)
+                }
+                (None, _) if is_stale && !is_gateway => return Err(ProxyError::Stale),
+                (None, _) => return Err(error),
+            };
+
+            if origin == Origin::IdleOrNew {
+                origin = Origin::New;
+            }
+            if !connection.is_reused {
+                Box::pin(attempts.prepare_retry(
+                    connection.server,
+                    End::ConnectFailed,
+                    Instant::now(),
+                ))
+                .await?;
+            }
+        }
+    }
+
+    async fn connect(
+        &self,
+        attempts: &mut Attempts<'_>,
+        origin: Origin,
+        settings: &Settings,
+        record: &mut Record,
+    ) -> Result<(Connection, Assignment), End> {
+        let is_bound = self.is_bound.load(Ordering::Relaxed);
+        let is_private = is_bound || settings.options.proxy_protocol.is_some();
+        let pool =
+            if is_private { self.own_pool.get_or_init(Arc::default) } else { &self.shared_pool };
+
+        if is_bound && let Some(connection) = pool.take(None).await {
+            record.begin_attempt(connection.server.target.address, Instant::now());
+            record.connected();
+            let assignment = self.session.selector.assign_to(&connection.server);
+            return Ok((connection, assignment));
+        }
+
+        let open = |server| async move {
+            if origin == Origin::IdleOrNew
+                && let Some(connection) = pool.take(Some(&server)).await
+            {
+                return Ok(connection);
+            }
+            Box::pin(pool.open(server, self.session.client, origin, settings)).await
+        };
+        attempts.connect(record, open).await
+    }
+
+    /// The error comes with the request if none of it was sent.
+    async fn send(
+        &self,
+        connection: &mut Connection,
+        request: Request<RequestBody>,
+        settings: &Settings,
+    ) -> Result<Response<Incoming>, (ProxyError, Option<Request<RequestBody>>)> {
+        let answer = tokio::select! {
+            biased;
+            answer = connection.sender.try_send_request(request) => answer,
+            () = self.response_timeout(settings) => return Err((ProxyError::Timeout, None)),
+            never = self.interim.wake_on_queued() => match never {},
+        };
+
+        match answer {
+            Ok(response) => Ok(response),
+            Err(_) if self.activity.state().upload.is_broken => {
+                Err((ProxyError::Refused("failed to read the request body"), None))
+            }
+            Err(mut error) => Err((ProxyError::Broken, error.take_message())),
+        }
+    }
+
+    async fn response_timeout(&self, settings: &Settings) {
+        let sent = Instant::now();
+        let Some(limit) = settings.response_timeout() else { return std::future::pending().await };
+        let mut timer = pin!(sleep_until(sent + limit));
+
+        poll_fn(|context| match self.activity.response_deadline(settings, sent) {
+            Some(deadline) => poll_deadline(timer.as_mut(), context, deadline),
+            None => Poll::Pending,
+        })
+        .await;
+    }
+}
+
+fn rewrite_response(response: &mut Response<Incoming>, mode: Mode) {
+    let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    let protocol = if switches { headers::upgrade(response.headers()) } else { None };
+
+    if mode == Mode::Gateway {
+        headers::strip(response.headers_mut());
+    } else {
+        headers::strip_connection(response.headers_mut());
+        // hyper chooses the framing that this client understands.
+        response.headers_mut().remove(header::TRANSFER_ENCODING);
+    }
+
+    if let Some(protocol) = protocol {
+        headers::set_upgrade(response.headers_mut(), protocol);
+    }
+    *response.version_mut() = Version::HTTP_11;
+}

@@ -1,0 +1,59 @@
+//! Rewrites requests for `type: http`, whose backends are URLs.
+
+use std::net::IpAddr;
+
+use hyper::header::{self, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::http::uri::{Authority, PathAndQuery};
+use hyper::{Request, Uri, Version};
+
+use super::exchange::ProxyError;
+use super::headers;
+use crate::config::HttpBackend;
+
+/// The path and query that the client asked for.
+#[derive(Clone)]
+struct Target(String);
+
+/// Rewrites a client's request headers for forwarding, preserving an upgrade to `protocol`.
+pub(super) fn rewrite_headers(parts: &mut Parts, client: IpAddr, protocol: Option<HeaderValue>) {
+    let host = host(parts);
+    headers::strip(&mut parts.headers);
+    // The proxy sends `100 Continue` itself.
+    parts.headers.remove(header::EXPECT);
+
+    headers::set_forwarded(&mut parts.headers, client, host.as_ref());
+    if let Some(protocol) = protocol {
+        headers::set_upgrade(&mut parts.headers, protocol);
+    }
+    parts.version = Version::HTTP_11;
+}
+
+/// The requested host. The request target takes precedence over the `Host` header (RFC 9112 §3.2.2).
+fn host(parts: &Parts) -> Option<HeaderValue> {
+    let target = parts.uri.authority().map(Authority::as_str);
+    let target = target.and_then(|authority| HeaderValue::from_str(authority).ok());
+    target.or_else(|| parts.headers.get(header::HOST).cloned())
+}
+
+/// Gives a request the backend's host and path.
+pub(super) fn address_to<B>(
+    request: &mut Request<B>,
+    backend: &HttpBackend,
+) -> Result<(), ProxyError> {
+    const INVALID: ProxyError = ProxyError::Refused("invalid request target");
+
+    let host = HeaderValue::from_str(&backend.authority).map_err(|_| INVALID)?;
+    request.headers_mut().insert(header::HOST, host);
+
+    // On a retry the URI already has a backend's prefix, so start from the original path.
+    let path = match request.extensions().get::<Target>() {
+        Some(Target(path)) => path.clone(),
+        None => request.uri().path_and_query().map_or("/", PathAndQuery::as_str).to_owned(),
+    };
+    let whole = if path == "*" { path.clone() } else { format!("{}{path}", backend.prefix) };
+
+    *request.uri_mut() = whole.parse::<Uri>().map_err(|_| INVALID)?;
+    request.extensions_mut().insert(Target(path));
+    Ok(())
+}

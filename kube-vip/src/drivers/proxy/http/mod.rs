@@ -1,0 +1,95 @@
+//! The HTTP modes, which choose a backend for each request.
+
+mod activity;
+mod body;
+mod exchange;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzzing;
+mod gateway;
+mod headers;
+mod interim;
+mod pool;
+mod request;
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep_until};
+
+use self::activity::{Activity, WatchedStream};
+use self::exchange::Exchange;
+use self::interim::Connection;
+pub(super) use self::pool::Pool;
+use super::access_log::{End, Record};
+use super::listener::Session;
+use super::settings::{Mode, Settings};
+use super::socket;
+use super::timer::poll_deadline;
+
+/// Enough for every browser's cookies.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+
+/// Serves a client's connection until it ends or times out.
+pub(super) async fn serve(
+    stream: TcpStream,
+    session: Session,
+    settings: Arc<Settings>,
+    pool: Arc<Pool>,
+) {
+    let client = session.client.address;
+    if !settings.admits(client.ip().to_canonical()) {
+        Record::new(settings, client).end = End::Denied;
+        return socket::reset(&stream);
+    }
+
+    let activity = Activity::new();
+    let exchange = Exchange::new(session, pool, activity.clone());
+    let mut served = pin!(serve_requests(stream, &exchange, &settings));
+    let mut timer = pin!(sleep_until(Instant::now() + settings.request_timeout()));
+
+    // The connection's progress happens in this task, so the deadline is current after each poll.
+    let unlogged_end = poll_fn(|context| {
+        if let Poll::Ready(end) = served.as_mut().poll(context) {
+            return Poll::Ready(end);
+        }
+
+        let Some((deadline, end)) = activity.deadline(&settings) else { return Poll::Pending };
+        ready!(poll_deadline(timer.as_mut(), context, deadline));
+        Poll::Ready(activity.time_out(end))
+    });
+
+    if let Some(end) = unlogged_end.await {
+        Record::new(Arc::clone(&settings), client).end = end;
+    }
+}
+
+/// Returns a failure that no request's record has.
+async fn serve_requests(
+    stream: TcpStream,
+    exchange: &Exchange,
+    settings: &Settings,
+) -> Option<End> {
+    let stream = TokioIo::new(WatchedStream::new(stream, exchange.activity.clone()));
+    let stream = Connection::new(stream, exchange.interim.clone());
+
+    let result = http1::Builder::new()
+        .half_close(true)
+        .auto_date_header(settings.mode == Mode::Gateway)
+        .max_buf_size(MAX_HEADER_BYTES)
+        .serve_connection(stream, service_fn(|request| exchange.proxy_request(request)))
+        .with_upgrades()
+        .await;
+    if let Err(error) = result {
+        tracing::debug!(%error, "client connection failed");
+        return error.is_parse().then_some(End::BadRequest);
+    }
+
+    Box::pin(exchange.take_tunnel()?.run()).await;
+    None
+}

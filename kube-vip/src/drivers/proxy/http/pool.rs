@@ -1,0 +1,170 @@
+//! Keep-alive connections to backends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::{Instant, sleep};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use super::body::RequestBody;
+use crate::config::Trust;
+use crate::drivers::proxy::lock;
+use crate::drivers::proxy::selector::Server;
+use crate::drivers::proxy::settings::{Mode, Settings};
+use crate::drivers::proxy::socket::{self, Client};
+use crate::linux::tls;
+
+/// Shorter than servers' keep-alive timeouts, which are usually at least 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// `TCP_USER_TIMEOUT` with `type: http`: how long sent data may remain unacknowledged.
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+const MAX_IDLE: usize = 256;
+
+/// Where a request gets its connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    IdleOrNew,
+    New,
+    NewForTunnel,
+}
+
+/// A connection to a backend.
+pub(super) struct Connection {
+    pub(super) sender: SendRequest<RequestBody>,
+    pub(super) server: Arc<Server>,
+    /// It has been idle, so the backend may already have closed it.
+    pub(super) is_reused: bool,
+    pool: Weak<Pool>,
+}
+
+/// The idle connections of one listening socket, or of one client.
+#[derive(Default)]
+pub(in crate::drivers::proxy) struct Pool {
+    idle: Mutex<Idle>,
+    tls: Mutex<BTreeMap<Trust, tls::Settings>>,
+}
+
+#[derive(Default)]
+struct Idle {
+    /// The oldest first.
+    connections: Vec<(Instant, Connection)>,
+    has_sweeper: bool,
+}
+
+impl Pool {
+    /// The most recently used connection to `server`, or to any.
+    pub(super) async fn take(&self, server: Option<&Arc<Server>>) -> Option<Connection> {
+        loop {
+            let (since, mut connection) = {
+                let idle = &mut lock(&self.idle).connections;
+                let index = idle.iter().rposition(|(_, connection)| {
+                    server.is_none_or(|server| Arc::ptr_eq(server, &connection.server))
+                })?;
+                idle.remove(index)
+            };
+
+            if since.elapsed() < IDLE_TIMEOUT && connection.sender.ready().await.is_ok() {
+                return Some(connection);
+            }
+        }
+    }
+
+    pub(super) async fn open(
+        self: &Arc<Self>,
+        server: Arc<Server>,
+        client: Client,
+        origin: Origin,
+        settings: &Settings,
+    ) -> io::Result<Connection> {
+        let stream = socket::connect(&server, client, settings).await?;
+        let options = SockRef::from(&stream);
+        socket::enable_keepalive(&options);
+        if settings.mode == Mode::Gateway {
+            options.set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
+        } else if origin != Origin::NewForTunnel {
+            // Each client opens one, so TIME-WAIT would use up the ports. Only a tunnel closes with data to send.
+            socket::reset(&stream);
+        }
+
+        let sender = match server.trust.as_ref().filter(|_| server.target.tls) {
+            None => handshake(stream, &server).await?,
+            Some(trust) => {
+                let name = ServerName::try_from(server.target.host().to_owned());
+                let name = name.unwrap_or_else(|_| ServerName::from(server.target.address.ip()));
+                handshake(self.connector(trust)?.connect(name, stream).await?, &server).await?
+            }
+        };
+        Ok(Connection { sender, server, is_reused: false, pool: Arc::downgrade(self) })
+    }
+
+    fn connector(&self, trust: &Trust) -> io::Result<TlsConnector> {
+        let mut tls = lock(&self.tls);
+        let settings =
+            tls.entry(trust.clone()).or_insert_with(|| tls::Settings::new(trust.clone()));
+        settings.get().map(TlsConnector::from).map_err(io::Error::other)
+    }
+}
+
+impl Connection {
+    /// Returns the connection to its pool. Its last exchange must be complete.
+    pub(super) fn release(mut self) {
+        let Some(pool) = self.pool.upgrade() else { return };
+        let mut idle = lock(&pool.idle);
+        if self.sender.is_closed() || idle.connections.len() >= MAX_IDLE {
+            return;
+        }
+
+        self.is_reused = true;
+        idle.connections.push((Instant::now(), self));
+        if !idle.has_sweeper {
+            idle.has_sweeper = true;
+            tokio::spawn(sweep(Arc::downgrade(&pool)));
+        }
+    }
+}
+
+/// Closes expired connections until none is left.
+async fn sweep(pool: Weak<Pool>) {
+    loop {
+        sleep(IDLE_TIMEOUT / 4).await;
+        let Some(pool) = pool.upgrade() else { return };
+
+        let mut idle = lock(&pool.idle);
+        idle.connections.retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+        if idle.connections.is_empty() {
+            idle.has_sweeper = false;
+            return;
+        }
+    }
+}
+
+async fn handshake<S>(stream: S, server: &Server) -> io::Result<SendRequest<RequestBody>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let revoked = server.revoked();
+
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            result = connection.with_upgrades() => {
+                if let Err(error) = result {
+                    tracing::debug!(%error, "backend connection failed");
+                }
+            }
+            () = revoked => {}
+        }
+    });
+    Ok(sender)
+}

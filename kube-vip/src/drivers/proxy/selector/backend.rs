@@ -1,0 +1,162 @@
+//! A backend as the selector sees it, and the algorithms that choose among several.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
+
+use tokio::sync::watch;
+
+use super::affinity::ServerId;
+use crate::config::{Algorithm, HttpBackend, Trust};
+use crate::drivers::proxy::settings::Settings;
+use crate::drivers::proxy::socket::Client;
+use crate::plan;
+
+/// What connections need to know of their backend.
+pub(in crate::drivers::proxy) struct Server {
+    /// Without its weight.
+    pub(in crate::drivers::proxy) target: HttpBackend,
+    pub(in crate::drivers::proxy) trust: Option<Trust>,
+    /// The address may be this host's.
+    pub(in crate::drivers::proxy) is_local: bool,
+    /// Connections, or requests in progress.
+    pub(super) open: AtomicU32,
+    /// Each connection holds a receiver, and ends at a message.
+    revocation: watch::Sender<()>,
+}
+
+pub(super) struct Backend {
+    pub(super) server: Arc<Server>,
+    pub(super) id: ServerId,
+    pub(super) share: u16,
+    pub(super) limit: Option<u32>,
+    /// It has no share, but clients with session affinity still get it.
+    pub(super) keeps_clients: bool,
+    /// Its connections are being ended.
+    pub(super) is_revoked: bool,
+    pub(super) draining_since: Option<Instant>,
+    /// For smooth weighted round robin.
+    credit: i64,
+}
+
+impl Server {
+    pub(in crate::drivers::proxy) fn address_for(
+        &self,
+        client: Client,
+        settings: &Settings,
+    ) -> SocketAddr {
+        let mut address = self.target.address;
+        if settings.options.backends.get(&address).is_some_and(|backend| backend.follows_port) {
+            address.set_port(client.destination.port());
+        }
+        address
+    }
+
+    /// Completes when connections that are open now must end.
+    pub(in crate::drivers::proxy) fn revoked(&self) -> impl Future<Output = ()> + use<> {
+        let mut revocation = self.revocation.subscribe();
+        async move {
+            if revocation.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}
+
+impl Backend {
+    pub(super) fn new(target: HttpBackend, trust: Option<Trust>) -> Self {
+        let address = target.address;
+        let server = Server {
+            target,
+            trust,
+            is_local: UdpSocket::bind((address.ip(), 0)).is_ok(),
+            open: AtomicU32::new(0),
+            revocation: watch::Sender::new(()),
+        };
+
+        Self {
+            server: Arc::new(server),
+            id: (address.ip(), address.port()),
+            share: 0,
+            limit: None,
+            keeps_clients: false,
+            is_revoked: false,
+            draining_since: None,
+            credit: 0,
+        }
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.server.target.address
+    }
+
+    pub(super) fn open(&self) -> u32 {
+        self.server.open.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.limit.is_none_or(|limit| self.open() < limit)
+    }
+
+    pub(super) fn set_share(&mut self, share: u16) {
+        // Credit from other weights would give one backend a long run.
+        if self.share != share {
+            self.share = share;
+            self.credit = 0;
+        }
+    }
+
+    pub(super) fn revoke(&mut self) {
+        self.is_revoked = true;
+        self.server.revocation.send_replace(());
+    }
+
+    fn load(&self) -> u64 {
+        (u64::from(self.open()) << 16) / u64::from(self.share)
+    }
+
+    /// Weighted rendezvous hashing, so that every host gives a client the same backend.
+    fn distance(&self, client: IpAddr) -> u64 {
+        let hash = plan::seed(format!("{client} {}", SocketAddr::from(self.id)).as_bytes());
+        // Positive floats are ordered like their bits.
+        ((hash as f64 / u64::MAX as f64).ln().abs() / f64::from(self.share)).to_bits()
+    }
+}
+
+/// Chooses among backends with a share. Only `source` and `single` may choose one without room.
+pub(super) fn choose<'a>(
+    mut candidates: Vec<&'a mut Backend>,
+    settings: &Settings,
+    client: IpAddr,
+) -> Option<&'a mut Backend> {
+    let algorithm = settings.options.algorithm;
+    if !matches!(algorithm, Algorithm::Source | Algorithm::Single) {
+        candidates.retain(|backend| backend.has_room());
+    }
+
+    match algorithm {
+        Algorithm::Single | Algorithm::First => candidates.into_iter().next(),
+        Algorithm::LeastConnections => {
+            let least = candidates.iter().map(|backend| backend.load()).min()?;
+            candidates.retain(|backend| backend.load() <= least);
+            round_robin(candidates)
+        }
+        _ if settings.is_sticky() => {
+            candidates.into_iter().min_by_key(|backend| backend.distance(client))
+        }
+        _ => round_robin(candidates),
+    }
+}
+
+fn round_robin(mut candidates: Vec<&mut Backend>) -> Option<&mut Backend> {
+    let mut total = 0;
+    for backend in &mut candidates {
+        backend.credit += i64::from(backend.share);
+        total += i64::from(backend.share);
+    }
+
+    let chosen = candidates.into_iter().min_by_key(|backend| -backend.credit)?;
+    chosen.credit -= total;
+    Some(chosen)
+}

@@ -1,0 +1,186 @@
+//! Chooses the backend for each connection or request of one load balancer, and queues those that find no room.
+
+mod affinity;
+mod backend;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+pub(super) use self::affinity::Groups;
+use self::affinity::ServerId;
+pub(super) use self::backend::Server;
+use self::state::{Choice, State, Waiter};
+use super::access_log::End;
+use super::settings::Settings;
+use super::{Load, lock};
+use crate::plan::Proxy;
+
+#[derive(Default)]
+pub(super) struct Selector(Mutex<State>);
+
+/// Counts as a connection of its server until it is dropped.
+pub(super) struct Assignment {
+    pub(super) server: Arc<Server>,
+    selector: Arc<Selector>,
+}
+
+/// Which clients belong to which server.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Sessions {
+    clients: Vec<(IpAddr, ServerId, Duration)>,
+    /// The server of the algorithm `single`.
+    last: Option<ServerId>,
+}
+
+/// What the plan has decided for a server.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Verdict {
+    share: u16,
+    /// Its open connections must end.
+    is_revoked: bool,
+}
+
+impl Selector {
+    pub(super) fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&lock(&self.0).settings)
+    }
+
+    pub(super) fn update(
+        self: &Arc<Self>,
+        proxy: &Proxy,
+        settings: Arc<Settings>,
+        groups: &mut Groups,
+    ) {
+        let mut state = lock(&self.0);
+        state.update(proxy, settings, groups, Instant::now());
+        self.serve_queue(state, None);
+    }
+
+    /// Starts the `drainTimeout` of a load balancer that was removed, or checks it.
+    pub(super) fn drain(&self) {
+        let mut state = lock(&self.0);
+        let now = Instant::now();
+        for backend in &mut state.backends {
+            backend.draining_since.get_or_insert(now);
+        }
+        state.end_drains(now);
+    }
+
+    /// Finds a server other than the `avoided` ones, and waits for room on it.
+    pub(super) async fn assign(
+        self: &Arc<Self>,
+        client: IpAddr,
+        avoided: &[Arc<Server>],
+    ) -> Result<Assignment, End> {
+        let (turn, limit) = {
+            let mut state = lock(&self.0);
+            let awaited = match state.choose(client, avoided) {
+                Choice::Server(server) => return Ok(self.assignment(server)),
+                Choice::Nobody => return Err(End::NoServer),
+                Choice::Full(awaited) => awaited,
+            };
+
+            let (sender, turn) = oneshot::channel();
+            state.enqueue(Waiter { client, avoided: avoided.to_vec(), awaited, sender });
+            (turn, state.settings.queue_timeout())
+        };
+
+        match timeout(limit, turn).await {
+            Ok(Ok(assignment)) => Ok(assignment),
+            Ok(Err(_)) => Err(End::NoServer),
+            Err(_) => Err(End::QueueTimeout),
+        }
+    }
+
+    /// Whether a server other than the `avoided` ones could take a connection.
+    pub(super) fn has_other_server(&self, avoided: &[Arc<Server>]) -> bool {
+        lock(&self.0).backends.iter().any(|backend| state::is_candidate(backend, avoided))
+    }
+
+    /// Counts a request that must use this server, whatever its state.
+    pub(super) fn assign_to(self: &Arc<Self>, server: &Arc<Server>) -> Assignment {
+        server.open.fetch_add(1, Ordering::Relaxed);
+        self.assignment(Arc::clone(server))
+    }
+
+    fn assignment(self: &Arc<Self>, server: Arc<Server>) -> Assignment {
+        Assignment { server, selector: Arc::clone(self) }
+    }
+
+    /// Gives free room to those who wait. `freed` is the only server that has gained some, if that is known.
+    fn serve_queue(self: &Arc<Self>, mut state: MutexGuard<'_, State>, freed: Option<&Server>) {
+        let served = state.take_served(freed);
+
+        // An assignment that nobody waits for any more takes the lock as it is dropped.
+        drop(state);
+        for (waiter, server) in served {
+            let _ = waiter.sender.send(self.assignment(server));
+        }
+    }
+
+    pub(super) fn load(&self) -> Load {
+        let state = lock(&self.0);
+        let mut load = Load { queued: state.queued() as u64, ..Load::default() };
+        for backend in &state.backends {
+            *load.open.entry(backend.address()).or_default() += u64::from(backend.open());
+        }
+        load
+    }
+
+    pub(super) fn sessions(&self) -> Sessions {
+        let state = lock(&self.0);
+        let clients = lock(&state.clients).entries();
+        Sessions { clients, last: state.last }
+    }
+
+    pub(super) fn restore(&self, sessions: Sessions) {
+        let mut state = lock(&self.0);
+        state.last = sessions.last;
+
+        let mut clients = lock(&state.clients);
+        for (client, server, lifetime) in sessions.clients {
+            clients.insert(client, server, lifetime);
+        }
+    }
+
+    pub(super) fn verdicts(&self) -> BTreeMap<SocketAddr, Verdict> {
+        let mut verdicts = BTreeMap::new();
+        for backend in &lock(&self.0).backends {
+            let verdict = Verdict { share: backend.share, is_revoked: backend.is_revoked };
+            verdicts.insert(backend.address(), verdict);
+        }
+        verdicts
+    }
+
+    /// Applies another selector's verdicts.
+    pub(super) fn follow(self: &Arc<Self>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
+        let mut state = lock(&self.0);
+        for backend in &mut state.backends {
+            let Some(verdict) = verdicts.get(&backend.address()) else { continue };
+            backend.set_share(verdict.share);
+            if verdict.is_revoked {
+                backend.revoke();
+            }
+        }
+        self.serve_queue(state, None);
+    }
+}
+
+impl Drop for Assignment {
+    fn drop(&mut self) {
+        let state = lock(&self.selector.0);
+        self.server.open.fetch_sub(1, Ordering::Relaxed);
+        self.selector.serve_queue(state, Some(&self.server));
+    }
+}

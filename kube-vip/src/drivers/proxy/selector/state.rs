@@ -1,0 +1,222 @@
+//! The backends, clients and queue of one load balancer. No I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use tokio::sync::oneshot;
+
+use super::Assignment;
+use super::affinity::{Clients, Groups, ServerId};
+use super::backend::{self, Backend, Server};
+use crate::config::{Algorithm, HttpBackend};
+use crate::drivers::proxy::lock;
+use crate::drivers::proxy::settings::Settings;
+use crate::plan::{Proxy, Upstream};
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) settings: Arc<Settings>,
+    /// In the file's order, followed by removed ones that still have connections.
+    pub(super) backends: Vec<Backend>,
+    pub(super) clients: Arc<Mutex<Clients>>,
+    pub(super) last: Option<ServerId>,
+    queue: VecDeque<Waiter>,
+}
+
+pub(super) enum Choice {
+    /// It already counts the connection.
+    Server(Arc<Server>),
+    /// There is no room, on the given server if the client belongs to one.
+    Full(Option<SocketAddr>),
+    Nobody,
+}
+
+pub(super) struct Waiter {
+    pub(super) client: IpAddr,
+    pub(super) avoided: Vec<Arc<Server>>,
+    /// As in [`Choice::Full`].
+    pub(super) awaited: Option<SocketAddr>,
+    pub(super) sender: oneshot::Sender<Assignment>,
+}
+
+pub(super) fn is_candidate(backend: &Backend, avoided: &[Arc<Server>]) -> bool {
+    backend.share > 0 && !is_avoided(backend, avoided)
+}
+
+fn is_avoided(backend: &Backend, avoided: &[Arc<Server>]) -> bool {
+    avoided.iter().any(|server| Arc::ptr_eq(server, &backend.server))
+}
+
+impl State {
+    pub(super) fn update(
+        &mut self,
+        proxy: &Proxy,
+        settings: Arc<Settings>,
+        groups: &mut Groups,
+        now: Instant,
+    ) {
+        let group = &settings.options.affinity_group;
+        if self.settings.options.affinity_group != *group {
+            self.clients = group.as_ref().map(|name| groups.join(name)).unwrap_or_default();
+        }
+        lock(&self.clients).remove_expired(now);
+
+        self.settings = settings;
+        self.set_backends(proxy, now);
+        self.end_drains(now);
+    }
+
+    fn set_backends(&mut self, proxy: &Proxy, now: Instant) {
+        let mut old = BTreeMap::new();
+        for backend in self.backends.drain(..) {
+            old.insert((backend.server.target.clone(), backend.server.trust.clone()), backend);
+        }
+
+        // Where the ports differ, the backends at one address are told apart by their order.
+        let options = &self.settings.options;
+        let ignores_ports =
+            options.affinity_group.is_some() || options.algorithm == Algorithm::Source;
+        let mut counts = BTreeMap::new();
+
+        for upstream in &proxy.upstreams {
+            let key = (HttpBackend { weight: 0, ..upstream.backend.clone() }, proxy.trust.clone());
+            let mut backend = old.remove(&key).unwrap_or_else(|| Backend::new(key.0, key.1));
+
+            let address = backend.address();
+            let count: &mut u16 = counts.entry(address.ip()).or_default();
+            *count = count.saturating_add(1);
+            backend.id = (address.ip(), if ignores_ports { *count } else { address.port() });
+
+            update_backend(&mut backend, upstream, &self.settings, now);
+            self.backends.push(backend);
+        }
+
+        for mut removed in old.into_values().filter(|backend| backend.open() > 0) {
+            removed.set_share(0);
+            removed.keeps_clients = false;
+            removed.draining_since.get_or_insert(now);
+            self.backends.push(removed);
+        }
+    }
+
+    pub(super) fn end_drains(&mut self, now: Instant) {
+        let Some(limit) = self.settings.drain_timeout else { return };
+        for backend in &mut self.backends {
+            if backend.draining_since.is_some_and(|since| now >= since + limit) {
+                backend.revoke();
+            }
+        }
+    }
+
+    pub(super) fn choose(&mut self, client: IpAddr, avoided: &[Arc<Server>]) -> Choice {
+        let settings = &*self.settings;
+        let is_single = settings.options.algorithm == Algorithm::Single;
+        let mut clients = settings.affinity.map(|_| lock(&self.clients));
+        let known = match &clients {
+            _ if is_single => self.last,
+            Some(clients) => clients.get(client),
+            None => None,
+        };
+
+        let mut own = None;
+        let mut candidates = Vec::new();
+        for backend in self.backends.iter_mut().filter(|backend| !is_avoided(backend, avoided)) {
+            let keeps_client = backend.keeps_clients && !backend.is_revoked && !is_single;
+            if Some(backend.id) == known && own.is_none() && (backend.share > 0 || keeps_client) {
+                own = Some(backend);
+            } else if backend.share > 0 {
+                candidates.push(backend);
+            }
+        }
+        if own.is_none() && candidates.is_empty() {
+            return Choice::Nobody;
+        }
+
+        let Some(backend) = own.or_else(|| backend::choose(candidates, settings, client)) else {
+            return Choice::Full(None);
+        };
+        if !backend.has_room() {
+            return Choice::Full(Some(backend.address()));
+        }
+
+        self.last = Some(backend.id);
+        if let Some((clients, lifetime)) = clients.as_mut().zip(settings.affinity) {
+            clients.insert(client, backend.id, lifetime);
+        }
+        backend.server.open.fetch_add(1, Ordering::Relaxed);
+        Choice::Server(Arc::clone(&backend.server))
+    }
+
+    pub(super) fn enqueue(&mut self, waiter: Waiter) {
+        // Those who have timed out are at the front.
+        while self.queue.pop_front_if(|first| first.sender.is_closed()).is_some() {}
+        self.queue.push_back(waiter);
+    }
+
+    pub(super) fn queued(&self) -> usize {
+        self.queue.iter().filter(|waiter| !waiter.sender.is_closed()).count()
+    }
+
+    /// Removes the waiters that now have a server, in their order. Those left without any are dropped.
+    pub(super) fn take_served(&mut self, freed: Option<&Server>) -> Vec<(Waiter, Arc<Server>)> {
+        let freed = freed.map(|server| server.target.address);
+        let mut served = Vec::new();
+        let mut index = 0;
+
+        while let Some(waiter) = self.queue.get(index) {
+            if freed.zip(waiter.awaited).is_some_and(|(freed, awaited)| freed != awaited) {
+                index += 1;
+                continue;
+            }
+
+            let Some(mut waiter) = self.queue.remove(index) else { break };
+            if waiter.sender.is_closed() {
+                continue;
+            }
+
+            match self.choose(waiter.client, &waiter.avoided) {
+                Choice::Server(server) => served.push((waiter, server)),
+                Choice::Nobody => continue,
+                Choice::Full(awaited) => {
+                    let could_use_any = awaited.is_none() && waiter.avoided.is_empty();
+                    waiter.awaited = awaited;
+                    self.queue.insert(index, waiter);
+                    index += 1;
+                    if freed.is_none() || !could_use_any {
+                        continue;
+                    }
+                }
+            }
+
+            // One connection's room serves one waiter.
+            if freed.is_some() {
+                break;
+            }
+        }
+        served
+    }
+}
+
+fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Settings, now: Instant) {
+    let options = &settings.options;
+    let own_options = options.backends.get(&backend.address());
+
+    backend.set_share(upstream.share());
+    backend.limit =
+        own_options.and_then(|own| own.max_connections).or(options.proxy.max_connections);
+    backend.keeps_clients = own_options.is_some_and(|own| own.keeps_clients) && !upstream.excluded;
+
+    let is_drained = upstream.backend.weight == 0;
+    backend.draining_since = is_drained.then(|| backend.draining_since.unwrap_or(now));
+
+    let is_backup = own_options.is_some_and(|own| own.backup_rank.is_some());
+    backend.is_revoked = false;
+    if options.closes_failed && upstream.excluded
+        || options.closes_backups && is_backup && is_drained
+    {
+        backend.revoke();
+    }
+}

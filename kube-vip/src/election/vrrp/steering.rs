@@ -1,0 +1,197 @@
+//! Carries out `kube-vip move` and `drain` by changing this host's priority, since VRRP has no message for them. No I/O.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::vrrp::Group;
+
+/// keepalived preempts after three intervals and its skew time.
+const PREEMPTION_INTERVALS: u32 = 5;
+
+/// An order is dropped after this many intervals, or seconds if that is longer.
+const MAX_INTERVALS: u32 = 15;
+
+const LOWEST_PRIORITY: u8 = 1;
+
+/// 255 would say that the VIP is this host's own address (RFC 9568 §5.2.4).
+const HIGHEST_PRIORITY: u8 = 254;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Become the master.
+    Take,
+    /// Let another host become the master.
+    Yield,
+}
+
+/// What the router is, after a step.
+#[derive(Clone, Copy)]
+pub(super) enum Role {
+    Master,
+    /// With the master's priority, if there is one.
+    Backup(Option<u8>),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Steering {
+    is_drained: bool,
+    /// Keeps a move from being undone by preemption. Trackers still count, because it is added to their result.
+    offset: i16,
+    #[serde(skip)]
+    pending: Option<Pending>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Pending {
+    order: Order,
+    since: Duration,
+    has_resigned: bool,
+}
+
+impl Steering {
+    pub(super) fn begin(&mut self, order: Order, now: Duration) {
+        self.pending = Some(Pending { order, since: now, has_resigned: false });
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_drained
+    }
+
+    pub(super) fn set_drained(&mut self, is_drained: bool, now: Duration) {
+        if self.is_drained == is_drained {
+            return;
+        }
+
+        *self = Self { is_drained, ..Self::default() };
+        if is_drained {
+            self.begin(Order::Yield, now);
+        }
+    }
+
+    /// `base` is the configured priority, with the trackers' weights.
+    pub(super) fn priority(&self, base: u8) -> u8 {
+        if self.is_drained || self.order() == Some(Order::Yield) {
+            return LOWEST_PRIORITY;
+        }
+        if self.offset == 0 {
+            return base;
+        }
+
+        let priority = i16::from(base) + self.offset;
+        priority.clamp(LOWEST_PRIORITY.into(), HIGHEST_PRIORITY.into()) as u8
+    }
+
+    pub(super) fn preempt_delay(&self, group: &Group) -> Option<Duration> {
+        if self.order() == Some(Order::Take) { Some(Duration::ZERO) } else { group.preempt_delay }
+    }
+
+    /// Returns `true` once, when a yielding master should stop waiting to be preempted. Preemption is preferred,
+    /// because it leaves no gap. The peers are assumed to preempt if this host does.
+    pub(super) fn take_resignation(&mut self, group: &Group, now: Duration) -> bool {
+        let Some(pending) = &mut self.pending else { return false };
+
+        let mut due = pending.since;
+        if group.preempt_delay == Some(Duration::ZERO) {
+            due += PREEMPTION_INTERVALS * group.interval;
+        }
+        if pending.order != Order::Yield || pending.has_resigned || now < due {
+            return false;
+        }
+
+        pending.has_resigned = true;
+        true
+    }
+
+    pub(super) fn observe(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
+        let timeout = MAX_INTERVALS * group.interval.max(Duration::from_secs(1));
+        self.pending.take_if(|pending| now > pending.since + timeout);
+
+        let difference = |master: u8| i16::from(master) - i16::from(base);
+        match (self.pending, role) {
+            (None, Role::Master) => self.offset = self.offset.max(0),
+            (None, Role::Backup(_)) => self.offset = self.offset.min(0),
+
+            (Some(Pending { order: Order::Take, .. }), Role::Backup(Some(master))) => {
+                self.offset = (difference(master) + 1).max(0);
+            }
+            (Some(Pending { order: Order::Yield, .. }), Role::Backup(Some(master))) => {
+                self.offset = (difference(master) - 1).min(0);
+                self.pending = None;
+            }
+
+            (Some(Pending { order, has_resigned, .. }), Role::Master) => {
+                if order == Order::Take || has_resigned {
+                    self.pending = None;
+                }
+            }
+            (Some(_), Role::Backup(None)) => {}
+        }
+    }
+
+    fn order(&self) -> Option<Order> {
+        self.pending.map(|pending| pending.order)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    const NOW: Duration = Duration::from_secs(100);
+
+    fn group(settings: &str) -> Group {
+        let text = format!("{{interface: eth0, vip: 10.0.0.1, vrrp: {{id: 1, {settings}}}}}");
+        Config::parse(&text, "", "host").unwrap().election.vrrp_groups()[0].clone()
+    }
+
+    #[test]
+    fn a_host_that_took_the_vip_outranks_the_old_master_until_it_loses_it() {
+        let group = group("preempt: false");
+        let mut steering = Steering::default();
+
+        steering.begin(Order::Take, NOW);
+        steering.observe(Role::Backup(Some(150)), 100, &group, NOW);
+        assert_eq!(steering.preempt_delay(&group), Some(Duration::ZERO));
+
+        steering.observe(Role::Master, 100, &group, NOW);
+        assert_eq!(steering.priority(100), 151);
+        assert_eq!(steering.priority(80), 131, "a tracker fails");
+        assert_eq!(steering.preempt_delay(&group), None);
+
+        steering.observe(Role::Backup(Some(150)), 80, &group, NOW);
+        assert_eq!(steering.priority(100), 100);
+    }
+
+    #[test]
+    fn a_host_that_yielded_stays_below_the_new_master_until_that_fails() {
+        let group = group("preempt: true");
+        let mut steering = Steering::default();
+
+        steering.begin(Order::Yield, NOW);
+        assert_eq!(steering.priority(150), 1);
+        assert!(!steering.take_resignation(&group, NOW));
+
+        steering.observe(Role::Backup(Some(100)), 150, &group, NOW);
+        assert_eq!(steering.priority(150), 99);
+
+        steering.observe(Role::Master, 150, &group, NOW);
+        assert_eq!(steering.priority(150), 150);
+    }
+
+    #[test]
+    fn a_master_without_a_peer_resigns_only_once() {
+        let group = group("preempt: false");
+        let mut steering = Steering::default();
+
+        steering.set_drained(true, NOW);
+        assert!(steering.take_resignation(&group, NOW));
+        steering.observe(Role::Backup(None), 150, &group, NOW);
+        steering.observe(Role::Master, 150, &group, NOW);
+
+        assert!(!steering.take_resignation(&group, 2 * NOW));
+        assert_eq!(steering.priority(150), 1);
+    }
+}

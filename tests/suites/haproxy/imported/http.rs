@@ -1,0 +1,77 @@
+//! Ports in `mode http`.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, ensure};
+use lab::{Connection, Site};
+use serde_json::Value;
+
+use super::super::health_page;
+use super::{Balancer, file};
+
+/// Returns what the server has received.
+fn get(connection: &mut Connection, target: &str) -> Result<Value> {
+    let status = connection.ask(&format!("GET {target} HTTP/1.1\r\nHost: shop.test\r\n\r"))?;
+    ensure!(status.starts_with("HTTP/1.1 200"), "{status}");
+
+    while connection.read_line()? != "\r\n" {}
+    Ok(serde_json::from_str(&connection.read_line()?)?)
+}
+
+fn servers_of(connection: &mut Connection) -> Result<Vec<String>> {
+    let mut hosts = BTreeSet::new();
+    for _ in 0..4 {
+        hosts.insert(get(connection, "/")?["host"].as_str().context("no host")?.to_owned());
+    }
+    Ok(hosts.into_iter().collect())
+}
+
+pub(super) fn requests_leave_a_server_that_is_down(balancer: &Balancer<'_>) -> Result<()> {
+    let [x1, x2] = ["x1", "x2"].map(|name| balancer.lab.host(name));
+    let _sites = [Site::start(x1, 8081)?, Site::start(x2, 8081)?];
+    let _first_page = health_page(x1, 200)?;
+    let second_page = health_page(x2, 200)?;
+    balancer.serve(
+        "listen shop
+           bind :85
+           mode http
+           option forwardfor
+           option httpchk
+           default-server check port 8008 inter 200
+           server a 10.77.0.151:8081
+           server b 10.77.0.152:8081",
+    )?;
+    balancer.expect_server("10.77.0.151:8081", "state", "up")?;
+    balancer.expect_server("10.77.0.152:8081", "state", "up")?;
+
+    let mut connection = balancer.connect(85)?;
+    ensure!(servers_of(&mut connection)? == ["x1", "x2"]);
+
+    let headers = &get(&mut connection, "/")?["headers"];
+    let client = balancer.lab.host("c1").v4().to_string();
+    ensure!(headers["host"] == "shop.test" && headers["x-forwarded-for"] == client, "{headers}");
+
+    drop(second_page);
+    balancer.expect_server("10.77.0.152:8081", "state", "down")?;
+    ensure!(servers_of(&mut connection)? == ["x1"]);
+    Ok(())
+}
+
+pub(super) fn each_request_is_logged_as_text(balancer: &Balancer<'_>) -> Result<()> {
+    const SECTION: &str =
+        "listen logged\n bind :86\n mode http\n log stdout local0\n server a 10.77.0.151:8081";
+    const TARGET: &str = r#"/","end":"forged\"#;
+
+    let _site = Site::start(balancer.lab.host("x1"), 8081)?;
+    let imported = file(balancer.lab, Some(SECTION))?;
+    balancer.reload(&imported.replace("accessLog: text", "accessLog: json"))?;
+
+    let mut connection = balancer.connect(86)?;
+    get(&mut connection, TARGET)?;
+
+    let line: Value = serde_json::from_str(&balancer.expect_logged(&["\"logged\""])?)?;
+    ensure!(line["target"] == TARGET && line["status"] == 200 && line["end"] == "done", "{line}");
+    ensure!(line["client"] == connection.local()?.to_string(), "{line}");
+    ensure!(line["server"] == "10.77.0.151:8081" && line["bytes_out"].as_u64() > Some(0), "{line}");
+    Ok(())
+}
