@@ -1,9 +1,12 @@
 //! Ports in `mode http`.
 
 use std::collections::BTreeSet;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixStream;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Connection, Site};
+use lab::{Agent, Connection, Launch, Site};
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde_json::Value;
 
 use super::super::health_page;
@@ -74,4 +77,35 @@ pub(super) fn each_request_is_logged_as_text(balancer: &Balancer<'_>) -> Result<
     ensure!(line["client"] == connection.local()?.to_string(), "{line}");
     ensure!(line["server"] == "10.77.0.151:8081" && line["bytes_out"].as_u64() > Some(0), "{line}");
     Ok(())
+}
+
+/// As under systemd, both outputs go to one socket. Nothing reads it.
+pub(super) fn a_stalled_log_stalls_nothing_else(balancer: &Balancer<'_>) -> Result<()> {
+    const FILE: &str = "{singleNode: true, interface: eth0, prometheusServer: ':2112', loadBalancers: [{port: 80, \
+        listen: all, forwardingMethod: proxy, mode: http, accessLog: text, backends: [{address: 10.77.0.151, port: 8081}]}]}";
+
+    let [c1, n2, x1] = ["c1", "n2", "x1"].map(|name| balancer.lab.host(name));
+    let _site = Site::start(x1, 8081)?;
+
+    let (_journal, output) = UnixStream::pair()?;
+    fcntl(&output, FcntlArg::F_SETFD(FdFlag::empty()))?;
+    let redirection = format!("exec \"$@\" >&{} 2>&1", output.as_raw_fd());
+    let launch = Launch::default().through(&["bash", "-c", &redirection, "bash"]);
+    let mut agent = Agent::start_as(n2, FILE, &launch)?;
+    agent.wait_until("a healthy server", |status| {
+        status["proxies"][0]["backends"][0]["state"] == "ready"
+    })?;
+
+    let mut connection = Connection::open(c1, (n2.v4(), 80).into())?;
+    let target = "/".repeat(1000);
+    for _ in 0..4000 {
+        get(&mut connection, &target)?;
+    }
+    agent.cli(&["reload"])?;
+
+    let (_, metrics) = n2.page(([127, 0, 0, 1], 2112).into(), "/metrics")?;
+    let lost =
+        metrics.lines().find_map(|line| line.strip_prefix("kube_vip_access_log_lost_lines_total "));
+    ensure!(lost.is_some_and(|count| count != "0"), "{lost:?} lines were lost");
+    agent.stop().map(drop)
 }

@@ -17,7 +17,7 @@ use super::{TIMEOUT, lab};
 
 type Case = fn(&Balancer<'_>) -> Result<()>;
 
-const CASES: [(&str, Case); 11] = [
+const CASES: [(&str, Case); 12] = [
     ("round robin", tcp::connections_take_turns),
     ("retry", tcp::the_only_server_is_retried),
     ("timeout", tcp::clients_of_a_dead_server_are_disconnected),
@@ -26,6 +26,7 @@ const CASES: [(&str, Case); 11] = [
     ("second card", tcp::a_client_on_a_second_card_is_served),
     ("requests", http::requests_leave_a_server_that_is_down),
     ("log", http::each_request_is_logged_as_text),
+    ("stalled log", http::a_stalled_log_stalls_nothing_else),
     ("proxied servers", servers::proxied_servers_are_drained),
     ("kernel servers", servers::kernel_servers_are_drained),
     ("reload", servers::a_broken_file_fails_the_reload),

@@ -1,10 +1,12 @@
 //! Writes the lines on a thread of its own, so that a slow reader stalls no traffic.
 
 use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
 
 use crate::drivers::proxy::lock;
@@ -90,10 +92,18 @@ fn write(mut lines: &[u8]) -> &[u8] {
         let window = &lines[..lines.len().min(libc::PIPE_BUF)];
         let length =
             window.iter().rposition(|byte| *byte == b'\n').map_or(window.len(), |last| last + 1);
+        await_room();
         if io::stdout().write_all(&lines[..length]).is_err() {
             break;
         }
         lines = &lines[length..];
     }
     lines
+}
+
+/// Under systemd, standard error is the same socket, and filling it would block the agent at its next message. A Unix
+/// socket is writable only while three quarters of its buffer are free (`unix_writable`, `net/unix/af_unix.c`).
+fn await_room() {
+    let output = io::stdout();
+    let _ = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLOUT)], PollTimeout::NONE);
 }
