@@ -1,15 +1,15 @@
 //! Ports in `mode http`.
 
 use std::collections::BTreeSet;
-use std::os::fd::AsRawFd as _;
+use std::fs;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Agent, Connection, Launch, Site};
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use lab::{Connection, Site, eventually, program};
 use serde_json::Value;
 
-use super::super::health_page;
+use super::super::{TIMEOUT, health_page};
 use super::{Balancer, file};
 
 /// Returns what the server has received.
@@ -87,25 +87,29 @@ pub(super) fn a_stalled_log_stalls_nothing_else(balancer: &Balancer<'_>) -> Resu
     let [c1, n2, x1] = ["c1", "n2", "x1"].map(|name| balancer.lab.host(name));
     let _site = Site::start(x1, 8081)?;
 
-    let (_journal, output) = UnixStream::pair()?;
-    fcntl(&output, FcntlArg::F_SETFD(FdFlag::empty()))?;
-    let redirection = format!("exec \"$@\" >&{} 2>&1", output.as_raw_fd());
-    let launch = Launch::default().through(&["bash", "-c", &redirection, "bash"]);
-    let mut agent = Agent::start_as(n2, FILE, &launch)?;
-    agent.wait_until("a healthy server", |status| {
-        status["proxies"][0]["backends"][0]["state"] == "ready"
-    })?;
+    let path = n2.directory().join("stalled.yaml");
+    fs::write(&path, FILE)?;
 
-    let mut connection = Connection::open(c1, (n2.v4(), 80).into())?;
+    let (_journal, output) = UnixStream::pair()?;
+    let mut command = n2.command("sh");
+    command.args(["-c", "exec $0 start -c $1 >&0 2>&0"]).arg(program()?).arg(path);
+    command.stdin(OwnedFd::from(output));
+    let mut agent = n2.spawn("stalled", command)?;
+
+    let mut connection = eventually(TIMEOUT, "the proxy", || {
+        let mut connection = Connection::open(c1, (n2.v4(), 80).into())?;
+        get(&mut connection, "/")?;
+        Ok(connection)
+    })?;
     let target = "/".repeat(1000);
     for _ in 0..4000 {
         get(&mut connection, &target)?;
     }
-    agent.cli(&["reload"])?;
+    n2.shell(&format!("{} reload", program()?.display()))?;
 
     let (_, metrics) = n2.page(([127, 0, 0, 1], 2112).into(), "/metrics")?;
     let lost =
         metrics.lines().find_map(|line| line.strip_prefix("kube_vip_access_log_lost_lines_total "));
     ensure!(lost.is_some_and(|count| count != "0"), "{lost:?} lines were lost");
-    agent.stop().map(drop)
+    agent.terminate(TIMEOUT).map(drop)
 }
