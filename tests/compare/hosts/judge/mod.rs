@@ -59,8 +59,10 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
     for request in &ours {
         let peers = peers(request, &reference);
         if !peers.is_empty() {
-            findings.extend(failed(request, &peers));
-            findings.extend(hung(request, &peers));
+            if !exceeds_limit(record, request, &peers) {
+                findings.extend(failed(request, &peers));
+                findings.extend(hung(request, &peers));
+            }
             findings.extend(wrong_server(record, request, &peers));
             findings.extend(overloaded(record, request, &peers));
         }
@@ -95,7 +97,12 @@ fn has_raced(request: &Request, step: &Applied) -> bool {
             step.start.widen(UNDER_WAY, 0).contains(request.span.from)
         }
         Action::Host(HostAction::StopMaster | HostAction::KillMaster) => {
-            Span::at(step.start.from).widen(0, UNDER_WAY).overlaps(request.span)
+            // The two masters take the VIP back at different moments, which strands the requests that are waiting.
+            let waits_for_return = request.span.length() >= 1000
+                && step
+                    .end
+                    .is_some_and(|end| Span::at(end.to).widen(0, MARGIN).overlaps(request.span));
+            waits_for_return || Span::at(step.start.from).widen(0, UNDER_WAY).overlaps(request.span)
         }
         _ => false,
     }
@@ -110,6 +117,12 @@ fn peers<'a>(request: &Request, reference: &[&'a Request]) -> Vec<&'a Request> {
 
 fn is_near(one: &Request, other: &Request) -> bool {
     (one.span.from - other.span.from).abs() <= MARGIN
+}
+
+/// Whether the reference has a shorter queue because it overloads a server: it forgets its connections at a reload.
+fn exceeds_limit(record: &Record, request: &Request, peers: &[&Request]) -> bool {
+    let maxconn = record.section_at(request.span.from).maxconn;
+    maxconn > 0 && peers.iter().any(|peer| load(peer) > maxconn)
 }
 
 fn failed(request: &Request, peers: &[&Request]) -> Option<Finding> {
