@@ -179,9 +179,6 @@ impl Agent {
 
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
-        if state.draining.is_running() {
-            state.draining.set_verdicts(state.drivers.proxies.verdicts());
-        }
 
         let connections = state.connections.for_report();
         let events = self

@@ -29,6 +29,9 @@ impl Agent {
         let desired = self.planner.plan(&view, &state.view, &state.connections.verdicts());
         self.apply(state, &view, &desired, &mut outcome).await;
         self.report(state, view, desired, outcome);
+        if state.draining.is_running() {
+            state.draining.set_verdicts(state.drivers.proxies.verdicts());
+        }
 
         let has_succeeded = state.failures.is_empty();
         if has_succeeded && !is_loading {

@@ -162,7 +162,9 @@ fn explain(error: io::Error) -> anyhow::Error {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof, WouldBlock};
 
     match error.kind() {
-        UnexpectedEof | BrokenPipe | ConnectionReset => anyhow!("it has exited; see the log"),
+        UnexpectedEof | BrokenPipe | ConnectionReset => {
+            anyhow!("it has exited without giving a reason")
+        }
         WouldBlock => anyhow!("it has not answered for {} s", STEP_TIMEOUT.as_secs()),
         _ => error.into(),
     }

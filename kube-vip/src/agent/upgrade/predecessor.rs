@@ -27,7 +27,7 @@ use crate::status::host::HostResponse;
 /// Still the old program after a package has replaced its file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
-const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Its parts need nothing from the agent's runtime, which must be shut down to free all other sockets.

@@ -17,7 +17,7 @@ use crate::text::words::printable;
 /// The headings of the tables of VIPs, Services and backends.
 pub(crate) const COLUMNS: [[&str; 5]; 3] = [
     ["VIP", "OWNER", "PACKETS/S", "BITS/S", ""],
-    ["SERVICE", "READY", "PACKETS/S", "BITS/S", ""],
+    ["SERVICE", "READY", "PACKETS/S", "BITS/S", "REQUESTS/S"],
     ["BACKEND", "HOST", "PACKETS/S", "BITS/S", "HANDSHAKES/S"],
 ];
 
@@ -28,6 +28,8 @@ struct Counters {
     bytes: u64,
     handshakes: Option<HandshakeStatus>,
     server: Option<Server>,
+    /// A proxy's totals, by outcome.
+    requests: Vec<(&'static str, u64)>,
 }
 
 /// What a plain host knows of a backend.
@@ -55,6 +57,9 @@ pub(crate) struct Rate {
     /// By outcome, for the backends that this host delivers to. Rounded up, so that a rare failure shows.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     handshakes_per_second: BTreeMap<&'static str, u64>,
+    /// Those of a proxy; in TCP mode, its connections.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    requests_per_second: BTreeMap<&'static str, u64>,
     #[serde(flatten)]
     server: Option<Server>,
 }
@@ -103,11 +108,21 @@ impl Sample {
                         packets: it.packets,
                         bytes: it.bytes,
                         handshakes: it.connections.handshakes,
-                        server: None,
+                        ..Counters::default()
                     },
                 );
             }
         }
+        for proxy in status.proxies.iter().filter(|proxy| proxy.listening) {
+            let name = format!("{} {}/tcp", proxy.name, SocketAddr::new(proxy.address, proxy.port));
+            let ready =
+                proxy.backends.iter().filter(|backend| backend.state == BackendState::Ready);
+
+            let row = services.entry(name).or_default();
+            row.detail = format!("{}/{}", ready.count(), proxy.backends.len());
+            row.requests = vec![("received", proxy.requests), ("failed", proxy.failed)];
+        }
+
         let problem = match &status.data_plane {
             Some(plane) if plane.kind != DataPlaneKind::Programs => {
                 Some("packets are counted only with eBPF".to_owned())
@@ -150,7 +165,12 @@ impl Sample {
                 let outcomes = now.handshakes.into_iter().flat_map(HandshakeStatus::outcomes);
                 let outcomes = outcomes.zip(old.handshakes.unwrap_or_default().outcomes());
                 let per_second = |count: u64| (count * 1000).div_ceil(millis);
+                let requests =
+                    now.requests.iter().zip(&old.requests).map(|((name, now), (_, old))| {
+                        (*name, per_second(now.saturating_sub(*old)))
+                    });
                 Rate {
+                    requests_per_second: requests.collect(),
                     handshakes_per_second: outcomes
                         .map(|((name, now), (_, old))| (name, per_second(now.saturating_sub(old))))
                         .collect(),
@@ -170,8 +190,8 @@ impl Sample {
 
 impl Rate {
     pub(crate) fn cells(&self) -> [String; 5] {
-        let mut outcomes: Vec<_> =
-            self.handshakes_per_second.iter().filter(|(_, rate)| **rate > 0).collect();
+        let all_outcomes = self.handshakes_per_second.iter().chain(&self.requests_per_second);
+        let mut outcomes: Vec<_> = all_outcomes.filter(|(_, rate)| **rate > 0).collect();
         outcomes.sort_by_key(|(_, rate)| std::cmp::Reverse(**rate));
         let outcomes: Vec<_> =
             outcomes.iter().map(|(name, rate)| format!("{} {name}", scaled(**rate))).collect();

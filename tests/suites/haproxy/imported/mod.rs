@@ -17,7 +17,7 @@ use super::{TIMEOUT, lab};
 
 type Case = fn(&Balancer<'_>) -> Result<()>;
 
-const CASES: [(&str, Case); 12] = [
+const CASES: [(&str, Case); 14] = [
     ("round robin", tcp::connections_take_turns),
     ("retry", tcp::the_only_server_is_retried),
     ("timeout", tcp::clients_of_a_dead_server_are_disconnected),
@@ -25,6 +25,8 @@ const CASES: [(&str, Case); 12] = [
     ("range", tcp::a_large_range_keeps_the_clients_port),
     ("second card", tcp::a_client_on_a_second_card_is_served),
     ("requests", http::requests_leave_a_server_that_is_down),
+    ("first check", http::requests_wait_for_the_first_check),
+    ("unusual", http::unusual_exchanges_pass),
     ("log", http::each_request_is_logged_as_text),
     ("stalled log", http::a_stalled_log_stalls_nothing_else),
     ("proxied servers", servers::proxied_servers_are_drained),

@@ -122,6 +122,8 @@ pub(super) fn report_http(sections: Sections<'_, '_>, is_proxied: bool) {
     if !is_proxied {
         let text = "HTTP is balanced by connection instead of by request, and without error pages";
         sections.frontend.section.differs(text);
+    } else if let Some(mode) = sections.statements().find(|line| line.is("mode http")) {
+        mode.differs("clients must speak HTTP/1, malformed headers are refused, and unannounced trailers dropped");
     }
 
     for statement in sections.statements() {

@@ -5,13 +5,18 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
+use super::target;
 use crate::drivers::proxy::access_log::End;
-use crate::drivers::proxy::lock;
 use crate::drivers::proxy::settings::Settings;
+use crate::drivers::proxy::{lock, socket};
+
+const TIMEOUT_RESPONSE: &[u8] =
+    b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
 #[derive(Clone)]
 pub(super) struct Activity(Arc<Mutex<State>>);
@@ -44,6 +49,8 @@ pub(super) enum Phase {
 pub(super) struct Upload {
     pub(super) bytes: u64,
     pub(super) is_running: bool,
+    /// The server has taken all that the client has sent.
+    pub(super) awaits_client: bool,
     /// It was malformed, or the client has left.
     pub(super) is_broken: bool,
 }
@@ -112,12 +119,16 @@ impl State {
         self.last_progress = self.phase_started;
     }
 
-    fn note_read(&mut self) {
-        if matches!(self.phase, Phase::New | Phase::BetweenRequests) {
+    /// Returns whether the bytes begin a request.
+    fn note_read(&mut self) -> bool {
+        let begins_request =
+            matches!(self.phase, Phase::New | Phase::BetweenRequests) && !self.upload.is_running;
+        if begins_request {
             self.enter(Phase::RequestHead);
         } else {
             self.last_progress = Instant::now();
         }
+        begins_request
     }
 
     fn note_write(&mut self, is_blocked: bool) {
@@ -132,19 +143,26 @@ impl State {
 pub(super) struct WatchedStream {
     stream: TcpStream,
     activity: Activity,
+    /// The start of a request whose target was escaped.
+    unread: Bytes,
 }
 
 impl WatchedStream {
     pub(super) fn new(stream: TcpStream, activity: Activity) -> Self {
-        Self { stream, activity }
+        Self { stream, activity, unread: Bytes::new() }
     }
 }
 
 impl Drop for WatchedStream {
-    /// A close would pass a response without a length off as whole.
     fn drop(&mut self) {
-        if matches!(self.activity.state().timeout, Some(End::ServerTimeout)) {
-            crate::drivers::proxy::socket::reset(&self.stream);
+        let state = self.activity.state();
+        match state.timeout {
+            // A close would pass a response without a length off as whole.
+            Some(End::ServerTimeout) => socket::reset(&self.stream),
+            Some(_) if state.phase == Phase::RequestHead => {
+                drop(self.stream.try_write(TIMEOUT_RESPONSE))
+            }
+            _ => {}
         }
     }
 }
@@ -155,12 +173,22 @@ impl AsyncRead for WatchedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if self.unread.is_empty() {
+            let before = buffer.filled().len();
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
 
-        if buffer.filled().len() > before {
-            self.activity.state().note_read();
+            let read = &buffer.filled()[before..];
+            if !read.is_empty()
+                && self.activity.state().note_read()
+                && let Some(escaped) = target::escape(read)
+            {
+                self.unread = escaped.into();
+                buffer.set_filled(before);
+            }
         }
+
+        let length = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread.split_to(length));
         Poll::Ready(Ok(()))
     }
 }

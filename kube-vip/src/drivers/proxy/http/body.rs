@@ -1,14 +1,20 @@
 //! The bodies that the proxy passes on. They count bytes, and the end of a response ends its exchange.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::activity::{Activity, Phase, Upload};
 use super::pool::Connection;
@@ -17,18 +23,27 @@ use crate::drivers::proxy::selector::Assignment;
 
 type Polled<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
 
+/// A server need not answer `Expect`, so the body follows after this time anyway (RFC 9110 §10.1.1).
+const CONSENT_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub(super) struct RequestBody {
     /// `None` if it is empty.
     source: Option<(Incoming, Activity)>,
+    /// The wait for the server's `100 Continue`. hyper sends its own to the client once the body is read.
+    consent: Option<BoxFuture<'static, ()>>,
 }
 
 impl RequestBody {
-    pub(super) const EMPTY: Self = Self { source: None };
+    pub(super) const EMPTY: Self = Self { source: None, consent: None };
 
-    pub(super) fn new(body: Incoming, activity: &Activity) -> Self {
+    pub(super) fn new(body: Incoming, activity: &Activity, consent: Option<Arc<Notify>>) -> Self {
         let is_running = !body.is_end_stream();
         activity.state().upload = Upload { is_running, ..Upload::default() };
-        Self { source: is_running.then(|| (body, activity.clone())) }
+
+        let consent = consent.map(|consent| {
+            async move { timeout(CONSENT_TIMEOUT, consent.notified()).await.unwrap_or_default() }.boxed()
+        });
+        Self { source: is_running.then(|| (body, activity.clone())), consent }
     }
 }
 
@@ -37,10 +52,17 @@ impl Body for RequestBody {
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled<Self::Error> {
-        let Some((body, activity)) = &mut self.source else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(&mut *body).poll_frame(context));
+        if let Some(consent) = &mut self.consent {
+            ready!(consent.as_mut().poll(context));
+            self.consent = None;
+        }
 
+        let Some((body, activity)) = &mut self.source else { return Poll::Ready(None) };
+        let polled = Pin::new(&mut *body).poll_frame(context);
         let upload = &mut activity.state().upload;
+        upload.awaits_client = polled.is_pending();
+
+        let frame = ready!(polled);
         match &frame {
             Some(Ok(frame)) => {
                 upload.bytes += length(frame);

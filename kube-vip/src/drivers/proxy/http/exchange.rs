@@ -14,7 +14,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use tokio::time::{Instant, sleep_until};
 
-use super::activity::{Activity, Phase};
+use super::activity::Activity;
 use super::body::{Content, RequestBody, ResponseBody, Tunnel};
 use super::interim::Interim;
 use super::pool::{Connection, Origin, Pool};
@@ -50,13 +50,15 @@ pub(super) enum ProxyError {
     QueueTimeout,
     #[error("failed to connect to any backend")]
     Unreachable(End),
-    #[error("the backend closed the connection without a response")]
+    #[error("the backend sent no valid response")]
     Broken,
     /// The client gets no answer either, and so knows that it may retry (RFC 9112 §9.3.1).
     #[error("the backend closed an idle connection")]
     Stale,
     #[error("backend timeout: no response")]
     Timeout,
+    #[error("client timeout: the request's body is incomplete")]
+    UploadTimeout,
     #[error("{0}")]
     Refused(&'static str),
     #[error("unsupported transfer coding: expected chunked")]
@@ -75,6 +77,7 @@ impl ProxyError {
             }
             Self::Broken | Self::Stale => StatusCode::BAD_GATEWAY,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::UploadTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Refused(_) => StatusCode::BAD_REQUEST,
             Self::Coding => StatusCode::NOT_IMPLEMENTED,
         }
@@ -88,6 +91,7 @@ impl ProxyError {
             Self::Broken => End::BadResponse,
             Self::Stale => End::ServerClosed,
             Self::Timeout => End::ServerTimeout,
+            Self::UploadTimeout => End::ClientTimeout,
             Self::Refused(_) | Self::Coding => End::BadRequest,
         }
     }
@@ -128,7 +132,6 @@ impl Exchange {
         request: Request<Incoming>,
     ) -> Result<Response<ResponseBody>, ProxyError> {
         self.session.traffic().requests.fetch_add(1, Ordering::Relaxed);
-        self.activity.state().enter(Phase::Forwarding);
 
         let settings = self.session.selector.settings();
         let mut record = Record::new(Arc::clone(&settings), self.session.client.address);
@@ -141,7 +144,10 @@ impl Exchange {
         };
 
         self.has_answered.store(true, Ordering::Relaxed);
-        if self.session.is_outdated() && lock(&self.tunnel).is_none() {
+
+        // After an early response, the rest of the request may never be read.
+        let is_early = self.activity.state().upload.is_running;
+        if (is_early || self.session.is_outdated()) && lock(&self.tunnel).is_none() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response)
@@ -199,7 +205,11 @@ impl Exchange {
             return Ok(self.own_response(response, record_slot.take()));
         }
 
-        let _pending = self.interim.forward_for(&mut request);
+        let awaits_consent =
+            settings.mode == Mode::Http && request.headers().contains_key(header::EXPECT);
+        let consent = awaits_consent.then(Arc::default);
+        let _pending = self.interim.forward_for(&mut request, consent.clone());
+
         let protocol = headers::upgrade(request.headers());
         let is_connect = request.method() == Method::CONNECT;
         let client_side =
@@ -207,7 +217,7 @@ impl Exchange {
 
         let (mut parts, body) = request.into_parts();
         self.rewrite(&mut parts, protocol, settings);
-        let body = RequestBody::new(body, &self.activity);
+        let body = RequestBody::new(body, &self.activity, consent);
         let (mut response, connection, assignment) =
             self.forward(parts, body, settings, record).await?;
 
@@ -220,6 +230,11 @@ impl Exchange {
         }
         record.answered(response.status());
         rewrite_response(&mut response, settings.mode);
+
+        if is_tunnel {
+            // hyper refuses to send it (RFC 9110 §8.6).
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+        }
 
         let mut upstream = Some((connection, assignment));
         if is_tunnel
@@ -247,11 +262,9 @@ impl Exchange {
             return gateway::rewrite_headers(parts, client, protocol);
         }
 
-        headers::strip_connection(&mut parts.headers);
-        // The proxy sends `100 Continue` itself.
-        parts.headers.remove(header::EXPECT);
-        if let Some(protocol) = protocol {
-            headers::set_upgrade(&mut parts.headers, protocol);
+        // An upgrade describes the connection to the server too.
+        if protocol.is_none() {
+            headers::strip_connection(&mut parts.headers);
         }
 
         let options = &settings.options.proxy;
@@ -362,7 +375,7 @@ impl Exchange {
         let answer = tokio::select! {
             biased;
             answer = connection.sender.try_send_request(request) => answer,
-            () = self.response_timeout(settings) => return Err((ProxyError::Timeout, None)),
+            error = self.response_timeout(settings) => return Err((error, None)),
             never = self.interim.wake_on_queued() => match never {},
         };
 
@@ -375,7 +388,7 @@ impl Exchange {
         }
     }
 
-    async fn response_timeout(&self, settings: &Settings) {
+    async fn response_timeout(&self, settings: &Settings) -> ProxyError {
         let sent = Instant::now();
         let Some(limit) = settings.response_timeout() else { return std::future::pending().await };
         let mut timer = pin!(sleep_until(sent + limit));
@@ -385,6 +398,12 @@ impl Exchange {
             None => Poll::Pending,
         })
         .await;
+
+        if self.activity.state().upload.awaits_client {
+            ProxyError::UploadTimeout
+        } else {
+            ProxyError::Timeout
+        }
     }
 }
 

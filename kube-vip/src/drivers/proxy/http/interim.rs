@@ -48,8 +48,12 @@ impl Drop for PendingRequest {
 }
 
 impl Interim {
-    /// Forwards the backend's interim responses to `request` until the guard is dropped.
-    pub(super) fn forward_for<B>(&self, request: &mut Request<B>) -> PendingRequest {
+    /// Forwards the backend's interim responses to `request` until the guard is dropped. A 100 notifies `consent`.
+    pub(super) fn forward_for<B>(
+        &self,
+        request: &mut Request<B>,
+        consent: Option<Arc<Notify>>,
+    ) -> PendingRequest {
         let unanswered = PendingRequest(self.clone());
         // HTTP/1.0 clients must not receive 1xx responses (RFC 9110 §15.2).
         if request.version() < Version::HTTP_11 {
@@ -61,6 +65,8 @@ impl Interim {
             let status = response.status();
             if status != StatusCode::CONTINUE && status != StatusCode::SWITCHING_PROTOCOLS {
                 interim.put(number, status, response.headers());
+            } else if let Some(consent) = &consent {
+                consent.notify_one();
             }
         });
         unanswered

@@ -10,19 +10,22 @@ mod headers;
 mod interim;
 mod pool;
 mod request;
+mod server_stream;
+mod target;
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 
+use hyper::StatusCode;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
-use self::activity::{Activity, WatchedStream};
+use self::activity::{Activity, Phase, WatchedStream};
 use self::exchange::Exchange;
 use self::interim::Connection;
 pub(super) use self::pool::Pool;
@@ -61,11 +64,13 @@ pub(super) async fn serve(
 
         let Some((deadline, end)) = activity.deadline(&settings) else { return Poll::Pending };
         ready!(poll_deadline(timer.as_mut(), context, deadline));
-        Poll::Ready(activity.time_out(end))
+        Poll::Ready(activity.time_out(end).map(|end| (end, StatusCode::REQUEST_TIMEOUT)))
     });
 
-    if let Some(end) = unlogged_end.await {
-        Record::new(Arc::clone(&settings), client).end = end;
+    if let Some((end, status)) = unlogged_end.await {
+        let mut record = Record::new(Arc::clone(&settings), client);
+        record.answered(status);
+        record.end = end;
     }
 }
 
@@ -74,20 +79,31 @@ async fn serve_requests(
     stream: TcpStream,
     exchange: &Exchange,
     settings: &Settings,
-) -> Option<End> {
+) -> Option<(End, StatusCode)> {
     let stream = TokioIo::new(WatchedStream::new(stream, exchange.activity.clone()));
     let stream = Connection::new(stream, exchange.interim.clone());
+
+    let service = service_fn(|request| {
+        exchange.activity.state().enter(Phase::Forwarding);
+        exchange.proxy_request(request)
+    });
 
     let result = http1::Builder::new()
         .half_close(true)
         .auto_date_header(settings.mode == Mode::Gateway)
         .max_buf_size(MAX_HEADER_BYTES)
-        .serve_connection(stream, service_fn(|request| exchange.proxy_request(request)))
+        .serve_connection(stream, service)
         .with_upgrades()
         .await;
     if let Err(error) = result {
         tracing::debug!(%error, "client connection failed");
-        return error.is_parse().then_some(End::BadRequest);
+        let is_too_large = error.is_parse_too_large();
+        let status = if is_too_large {
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE
+        } else {
+            StatusCode::BAD_REQUEST
+        };
+        return error.is_parse().then_some((End::BadRequest, status));
     }
 
     Box::pin(exchange.take_tunnel()?.run()).await;

@@ -14,6 +14,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::body::RequestBody;
+use super::server_stream::ServerStream;
 use crate::config::Trust;
 use crate::drivers::proxy::lock;
 use crate::drivers::proxy::selector::Server;
@@ -96,7 +97,8 @@ impl Pool {
         }
 
         let sender = match server.trust.as_ref().filter(|_| server.target.tls) {
-            None => handshake(stream, &server).await?,
+            None if origin == Origin::NewForTunnel => handshake(stream, &server).await?,
+            None => handshake(ServerStream(stream), &server).await?,
             Some(trust) => {
                 let name = ServerName::try_from(server.target.host().to_owned());
                 let name = name.unwrap_or_else(|_| ServerName::from(server.target.address.ip()));
@@ -151,8 +153,12 @@ async fn handshake<S>(stream: S, server: &Server) -> io::Result<SendRequest<Requ
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let (sender, connection) = http1::Builder::new()
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
     let revoked = server.revoked();
 
     tokio::spawn(async move {

@@ -33,6 +33,8 @@ pub(super) struct Backend {
     pub(super) limit: Option<u32>,
     /// It has no share, but clients with session affinity still get it.
     pub(super) keeps_clients: bool,
+    /// It has no share until its first check has passed.
+    pub(super) is_pending: bool,
     /// Its connections are being ended.
     pub(super) is_revoked: bool,
     pub(super) draining_since: Option<Instant>,
@@ -81,6 +83,7 @@ impl Backend {
             share: 0,
             limit: None,
             keeps_clients: false,
+            is_pending: false,
             is_revoked: false,
             draining_since: None,
             credit: 0,

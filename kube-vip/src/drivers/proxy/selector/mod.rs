@@ -18,11 +18,13 @@ use tokio::time::timeout;
 
 pub(super) use self::affinity::Groups;
 use self::affinity::ServerId;
+use self::backend::Backend;
 pub(super) use self::backend::Server;
 use self::state::{Choice, State, Waiter};
 use super::access_log::End;
 use super::settings::Settings;
 use super::{Load, lock};
+use crate::config::HttpBackend;
 use crate::plan::Proxy;
 
 #[derive(Default)]
@@ -49,6 +51,15 @@ pub(crate) struct Verdict {
     share: u16,
     /// Its open connections must end.
     is_revoked: bool,
+    #[serde(default)]
+    is_pending: bool,
+    /// The parts of its URL, with `type: http`.
+    #[serde(default)]
+    authority: String,
+    #[serde(default)]
+    prefix: String,
+    #[serde(default)]
+    tls: bool,
 }
 
 impl Selector {
@@ -157,18 +168,35 @@ impl Selector {
     pub(super) fn verdicts(&self) -> BTreeMap<SocketAddr, Verdict> {
         let mut verdicts = BTreeMap::new();
         for backend in &lock(&self.0).backends {
-            let verdict = Verdict { share: backend.share, is_revoked: backend.is_revoked };
+            let HttpBackend { authority, prefix, tls, .. } = backend.server.target.clone();
+            let Backend { share, is_revoked, is_pending, .. } = *backend;
+            let verdict = Verdict { share, is_revoked, is_pending, authority, prefix, tls };
             verdicts.insert(backend.address(), verdict);
         }
         verdicts
     }
 
-    /// Applies another selector's verdicts.
+    /// Applies another selector's verdicts, which may add and remove servers.
     pub(super) fn follow(self: &Arc<Self>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
         let mut state = lock(&self.0);
+        let trust = state.backends.first().and_then(|backend| backend.server.trust.clone());
+        for (&address, verdict) in verdicts {
+            if !state.backends.iter().any(|backend| backend.address() == address) {
+                let Verdict { authority, prefix, tls, .. } = verdict.clone();
+                let target = HttpBackend { address, authority, tls, prefix, weight: 0 };
+                state.backends.push(Backend::new(target, trust.clone()));
+            }
+        }
+
         for backend in &mut state.backends {
-            let Some(verdict) = verdicts.get(&backend.address()) else { continue };
+            let Some(verdict) = verdicts.get(&backend.address()) else {
+                backend.set_share(0);
+                backend.is_pending = false;
+                continue;
+            };
+
             backend.set_share(verdict.share);
+            backend.is_pending = verdict.is_pending;
             if verdict.is_revoked {
                 backend.revoke();
             }

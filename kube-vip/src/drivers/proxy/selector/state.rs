@@ -15,6 +15,7 @@ use crate::config::{Algorithm, HttpBackend};
 use crate::drivers::proxy::lock;
 use crate::drivers::proxy::settings::Settings;
 use crate::plan::{Proxy, Upstream};
+use crate::view::Health;
 
 #[derive(Default)]
 pub(super) struct State {
@@ -29,7 +30,7 @@ pub(super) struct State {
 pub(super) enum Choice {
     /// It already counts the connection.
     Server(Arc<Server>),
-    /// There is no room, on the given server if the client belongs to one.
+    /// There is no room yet, on the given server if the client belongs to one.
     Full(Option<SocketAddr>),
     Nobody,
 }
@@ -97,6 +98,7 @@ impl State {
         for mut removed in old.into_values().filter(|backend| backend.open() > 0) {
             removed.set_share(0);
             removed.keeps_clients = false;
+            removed.is_pending = false;
             removed.draining_since.get_or_insert(now);
             self.backends.push(removed);
         }
@@ -123,16 +125,19 @@ impl State {
 
         let mut own = None;
         let mut candidates = Vec::new();
+        let mut has_pending = false;
         for backend in self.backends.iter_mut().filter(|backend| !is_avoided(backend, avoided)) {
             let keeps_client = backend.keeps_clients && !backend.is_revoked && !is_single;
             if Some(backend.id) == known && own.is_none() && (backend.share > 0 || keeps_client) {
                 own = Some(backend);
             } else if backend.share > 0 {
                 candidates.push(backend);
+            } else {
+                has_pending |= backend.is_pending;
             }
         }
         if own.is_none() && candidates.is_empty() {
-            return Choice::Nobody;
+            return if has_pending { Choice::Full(None) } else { Choice::Nobody };
         }
 
         let Some(backend) = own.or_else(|| backend::choose(candidates, settings, client)) else {
@@ -210,6 +215,7 @@ fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Setting
     backend.keeps_clients = own_options.is_some_and(|own| own.keeps_clients) && !upstream.excluded;
 
     let is_drained = upstream.backend.weight == 0;
+    backend.is_pending = !is_drained && upstream.health.as_ref().is_some_and(Health::is_pending);
     backend.draining_since = is_drained.then(|| backend.draining_since.unwrap_or(now));
 
     let is_backup = own_options.is_some_and(|own| own.backup_rank.is_some());

@@ -128,3 +128,14 @@ fn a_successor_keeps_the_server_of_single() {
     new.restore(old.sessions());
     assert_eq!(number(&assign(&new, CLIENT)), 2);
 }
+
+#[test]
+fn a_predecessor_follows_the_successors_list() {
+    let old = selector("", &[1]);
+    let new = selector("", &[1, 1]);
+    let mut verdicts = new.verdicts();
+    verdicts.pop_first();
+
+    old.follow(&verdicts);
+    assert_eq!([number(&assign(&old, CLIENT)), number(&assign(&old, CLIENT))], [2, 2]);
+}
