@@ -184,12 +184,9 @@ fn other_network_namespaces_are_redirected_only_on_request() -> Result<()> {
         let pod = |cluster: &Cluster, kind, port, count| {
             visit_through(cluster.host("n1"), &POD, kind, (VIPS[0], port).into(), count)
         };
-        // Without redirection the Pod reaches a closed port on its host. Send few requests because ICMP is
-        // rate-limited, and skip unconnected sockets, which receive no ICMP errors.
-        for (kind, port) in KINDS.into_iter().filter(|(kind, _)| *kind != "sendto") {
-            let visits = pod(cluster, kind, port, 3)?;
-            let refused = Visits::from([("ConnectionRefused".to_owned(), 3)]);
-            ensure!(visits == refused, "{kind} from a Pod with `host`: {visits:?}");
+        // Without redirection, its packets are balanced as they enter the host.
+        for (kind, port) in KINDS {
+            expect_even(&pod(cluster, kind, port, 60)?)?;
         }
         let status = cluster.agents.on("n1").status()?;
         ensure!(counter(&status, "client_balanced") == 0, "{status}");
@@ -396,8 +393,7 @@ fn an_owner_without_socket_hooks_reaches_its_own_vip() -> Result<()> {
             }
         }
         let pod = ["nsenter", "--net=/run/netns/pod"];
-        let visits = visit_through(&host, &pod, "tcp", (VIPS[0], 80).into(), 20)?;
-        ensure!(visits == here, "from a Pod of the owner: {visits:?}");
+        expect_even(&visit_through(&host, &pod, "tcp", (VIPS[0], 80).into(), 60)?)?;
         // External clients still reach all hosts.
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), 120))?;
         report.expect_all(120)?;
