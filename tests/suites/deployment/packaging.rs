@@ -8,7 +8,7 @@ use serde_json::Value;
 
 const UNIT: &str = include_str!("../../../manifests/kube-vip.service");
 const POD: &str = include_str!("../../../manifests/static-pod.yaml");
-const HOSTS: &str = include_str!("../../../docs/hosts.md");
+const PROXY_PAGE: &str = include_str!("../../../docs/proxy.md");
 const POSTRM: &str = include_str!("../../../xtask/src/package/postrm.sh");
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ fn the_documented_http_proxy_listens_with_the_packaged_capabilities() -> Result<
         .nodes()
         .map(|node| Web::start(node, &[(node.v4(), BACKEND_PORT).into()]))
         .collect::<Result<Vec<_>>>()?;
-    let section = HOSTS.split_once("### HTTP proxy").context("missing section")?.1;
+    let section = PROXY_PAGE.split_once("### Backends with URLs").context("missing section")?.1;
     let config = section
         .split("```")
         .nth(1)

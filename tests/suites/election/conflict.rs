@@ -297,7 +297,8 @@ fn a_peer_without_a_neighbour_entry_is_not_a_conflict() -> Result<()> {
         let agent = cluster.agents.on(&owner);
         await_path(agent, "link")?;
         lab.unplug(peer.name())?;
-        agent.host().shell("ip neighbour flush dev eth0")?;
+        // `ip` gives up if the agent asks for the entries again faster than it deletes them.
+        agent.host().shell("ip neighbour flush dev eth0 || :")?;
         await_path(agent, "none")?;
         stranger.send_frame("eth0", &arp_request(peer.mac(), v4(), v4()))?;
         // Claims are handled in order.

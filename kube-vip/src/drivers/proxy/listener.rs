@@ -95,7 +95,15 @@ impl Listener {
             let address = SocketAddr::new(address.ip(), port);
             let group = match inherited.remove(&address) {
                 Some(group) => group,
-                None => bind_group(address, sockets_per_port, shape.is_ipv6_only)?,
+                None => match bind_group(address, sockets_per_port, shape.is_ipv6_only) {
+                    Err(error) if has_range && error.kind() == io::ErrorKind::AddrInUse => {
+                        return Err(io::Error::new(
+                            error.kind(),
+                            format!("port {port} of its range is in use"),
+                        ));
+                    }
+                    group => group?,
+                },
             };
             sockets.extend(group.into_iter().map(|socket| (address, socket)));
         }

@@ -18,11 +18,12 @@ use super::{TIMEOUT, lab};
 type Case = fn(&Balancer<'_>) -> Result<()>;
 
 const CASES: [(&str, Case); 14] = [
+    // First, because the lab's connections take their own ports from that range too.
+    ("range", tcp::a_large_range_keeps_the_clients_port),
     ("round robin", tcp::connections_take_turns),
     ("retry", tcp::the_only_server_is_retried),
     ("timeout", tcp::clients_of_a_dead_server_are_disconnected),
     ("queue", tcp::clients_wait_for_room),
-    ("range", tcp::a_large_range_keeps_the_clients_port),
     ("second card", tcp::a_client_on_a_second_card_is_served),
     ("requests", http::requests_leave_a_server_that_is_down),
     ("first check", http::requests_wait_for_the_first_check),
