@@ -100,8 +100,13 @@ fn runs_before_foreign_programs<T>(
         cluster.agents.on("n2").wait_for(&balancers)?;
 
         let _later = cluster.lab.nodes().map(&attach).collect::<Result<Vec<_>>>()?;
-        eventually(3 * TIMEOUT, "our programs to be first again", || expect_served(cluster))?;
-        ensure!(is_fenced(), "n2 announced the VIP");
+        eventually(3 * TIMEOUT, "our programs to be first again", || {
+            // Clients alone do not show it, because n1 reaches n2's server by NAT until then.
+            expect_served(cluster)?;
+            ensure!(is_fenced(), "n2 announced the VIP");
+            Ok(())
+        })?;
+
         let hooks =
             standby.shell("tc filter show dev eth0 ingress; tc filter show dev eth0 egress")?;
         ensure!(hooks.lines().filter(|it| it.contains("kube_vip")).count() <= 2, "{hooks}");
