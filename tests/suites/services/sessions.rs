@@ -23,8 +23,12 @@ fn sessions_keep_their_pods() -> Result<()> {
         ("a reused Pod address", reused_address),
         ("a silent node", silent_node),
         ("HTTP/3 downloads", http3::downloads_survive),
-        ("a silent owner in a large cluster", silent_owner_of_a_large_cluster),
     ])
+}
+
+#[test]
+fn sessions_outlast_a_silent_owner_of_a_large_cluster() -> Result<()> {
+    Services::start(&[])?.explain(silent_owner_of_a_large_cluster)
 }
 
 #[test]
