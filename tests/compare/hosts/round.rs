@@ -62,7 +62,7 @@ fn play(sides: &mut [Side; 2], scenarios: &[Scenario]) -> Result<Vec<Record>> {
     for Operation { time, section, action, phase, .. } in &operations {
         sleep(start + time - now());
         let from = now() - start;
-        on_both(sides.each_mut(), |side| side.apply(*section, action, *phase))
+        apply(sides, *section, action, *phase)
             .with_context(|| format!("{action:?} failed at {} s", seconds(*time)))?;
         spans.push(Span::new(from, now() - start));
     }
@@ -75,6 +75,18 @@ fn play(sides: &mut [Side; 2], scenarios: &[Scenario]) -> Result<Vec<Record>> {
         records.push(Record { section: scenarios[index].section.clone(), steps, reference, ours });
     }
     Ok(records)
+}
+
+fn apply(sides: &mut [Side; 2], section: usize, action: &Action, phase: Phase) -> Result<()> {
+    let starts_master = matches!(action, Action::Host(_)) && phase == Phase::End;
+    if !starts_master {
+        return on_both(sides.each_mut(), |side| side.apply(section, action, phase)).map(drop);
+    }
+
+    // A debug build takes seconds to start on a busy machine, and both masters should return together.
+    let [reference, ours] = sides;
+    ours.apply(section, action, phase).context("in our lab")?;
+    reference.apply(section, action, phase).context("in the reference's lab")
 }
 
 /// The steps of all scenarios in their order. Those for the hosts are the same in all, and happen once.
