@@ -145,6 +145,7 @@ fn haproxys_ports_are_proxied_with_their_timeouts_limits_and_log() {
           option redispatch
           retries 5
           server a 10.0.0.1:8080 maxconn 9
+          server b 10.0.0.2:8080
         listen nodeports
           bind :30000-32767
           no log
@@ -156,7 +157,7 @@ loadBalancers:
 - {name: web, port: 80, listen: 0.0.0.0, forwardingMethod: proxy, mode: http, algorithm: source, allDown: refuse,
    timeouts: {connect: 2s, client: 1m, server: 30s, keepAlive: 5s}, retries: 5, redispatch: false, accessLog: text,
    forwardedFor: true, forwardedForExcept: 10.1.0.0/16, healthCheck: {type: none},
-   backends: [{address: 10.0.0.1, port: 8080, maxConnections: 9}]}
+   backends: [{address: 10.0.0.1, port: 8080, maxConnections: 9}, {address: 10.0.0.2, port: 8080}]}
 - {name: nodeports, port: 30000-32767, listen: 0.0.0.0, forwardingMethod: proxy, allDown: refuse, retries: 3,
    timeouts: {connect: 2s, client: 1m, server: 30s}, healthCheck: {type: none}, backends: [{address: 10.0.0.1}]}
 ";
