@@ -38,6 +38,19 @@ fn a_rebooted_node_resets_no_connection_of_another() -> Result<()> {
 }
 
 #[test]
+fn an_unanswered_syn_leads_no_later_connection_to_its_pod() -> Result<()> {
+    replay_all(
+        Mode::Xdp,
+        &[
+            "link/v6; 0 start n2/b blue; 0 start n3/c blue; 0 start n2/c blue; 0 set neighbour=blue; \
+           5.6 start n2/a blue; 8.8+3.2 unready n2/c; 12 start n1/c blue; 18.1+3.8 unready n3/c; \
+           19.8+6.8 terminate n3/c; 20.6 set neighbourAddress=shared; \
+           5+2 freeze-api; 5.7+9.1 freeze-agent n2; 10+9.1 silence n3",
+        ],
+    )
+}
+
+#[test]
 fn clients_follow_edits_of_a_service() -> Result<()> {
     replay_all(
         Mode::Tc,

@@ -19,6 +19,9 @@ use crate::plan::Desired;
 /// The proxy's rules follow the Service's status, so a new port is swept this many seconds later.
 const SWEEP_SECONDS: [u32; 6] = [1, 2, 3, 4, 6, 10];
 
+/// This long after a port has left the proxy, no handshake is under way through it.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
+
 /// A host that regains an address within this time is no new owner, and still has its connections.
 const RETURN_TIME: Duration = Duration::from_secs(15);
 
@@ -27,6 +30,8 @@ pub(crate) struct Conntrack {
     ports: ServicePorts,
     /// The ports that have recently come to this host's proxy, each with its age in seconds.
     new_ports: BTreeMap<SocketAddr, u32>,
+    /// When each TCP port has left the proxy.
+    returned_ports: BTreeMap<SocketAddr, Instant>,
     sweep: Option<JoinHandle<()>>,
     /// When this host gave up each address.
     released: BTreeMap<IpAddr, Instant>,
@@ -36,6 +41,7 @@ impl Driver for Conntrack {
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.flush(transition, outcome);
         self.find_new_udp_ports(transition);
+        self.find_returned_ports(transition);
 
         let delegated = newly_delegated_ports(transition);
         if !delegated.is_empty() {
@@ -69,6 +75,13 @@ impl Driver for Conntrack {
         if self.new_ports.values().any(|age| SWEEP_SECONDS.contains(age)) {
             let ports = self.new_ports.keys().copied().collect();
             self.sweep = Some(spawn_blocking(move || delete_untranslated(&ports)));
+        } else {
+            let due =
+                self.returned_ports.extract_if(.., |_, time| time.elapsed() >= HANDSHAKE_TIME);
+            let ports: BTreeSet<_> = due.map(|(port, _)| port).collect();
+            if !ports.is_empty() {
+                self.sweep = Some(spawn_blocking(move || delete_unanswered(&ports)));
+            }
         }
         self.new_ports.retain(|_, age| SWEEP_SECONDS.iter().any(|second| second > age));
         done()
@@ -99,6 +112,24 @@ impl Conntrack {
             egress
                 .is_none_or(|egress| egress.flushes(flow.protocol, flow.addresses[0], flow.target))
         });
+    }
+
+    fn find_returned_ports(&mut self, transition: &Transition<'_>) {
+        for change in
+            transition.from.dataplane.frontends.changes(&transition.to.dataplane.frontends)
+        {
+            let (vip, port, Protocol::Tcp) = *change.key else { continue };
+            let port = SocketAddr::new(vip, port);
+
+            if change.new.is_some_and(|new| new.delegated.is_some()) {
+                self.returned_ports.remove(&port);
+            } else if transition.has_programs
+                && change.new.is_some()
+                && change.old.is_some_and(|old| old.delegated.is_some())
+            {
+                self.returned_ports.insert(port, Instant::now());
+            }
+        }
     }
 
     fn find_new_udp_ports(&mut self, transition: &Transition<'_>) {
@@ -149,5 +180,18 @@ fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     });
     if let Err(error) = result {
         warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may be refused");
+    }
+}
+
+/// The proxy may have sent a SYN to a silent node. Its entry lasts two minutes, and would lead that client's port to
+/// the same Pod whenever the kernel gets its packets again.
+fn delete_unanswered(ports: &BTreeSet<SocketAddr>) {
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            flow.protocol == Protocol::Tcp as u8 && !flow.is_replied && ports.contains(&flow.target)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete the conntrack entries of unanswered connections");
     }
 }
