@@ -1,6 +1,5 @@
 //! Release files on a minimal Debian under systemd, without this repository.
 
 mod container;
-mod handover;
 mod install;
 mod roots;

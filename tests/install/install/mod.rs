@@ -1,5 +1,7 @@
 //! Tests installation, traffic, upgrade and removal for each package format.
 
+mod handover;
+
 use anyhow::{Context as _, Result, ensure};
 use lab::release::{self, VERSION};
 use lab::{
