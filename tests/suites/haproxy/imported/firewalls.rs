@@ -30,7 +30,8 @@ fn firewalld() -> Result<()> {
     expect_ban(|tools| {
         tools.start_firewalld()?;
         tools.shell(&format!(
-            "firewall-cmd --add-port=80-81/tcp --add-protocol=vrrp
+            "firewall-cmd --add-port=80-81/tcp
+             firewall-cmd --add-protocol=vrrp
              firewall-cmd --add-rich-rule='rule family=ipv4 source address={BANNED} drop'"
         ))
     })
