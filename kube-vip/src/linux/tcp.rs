@@ -1,8 +1,8 @@
-//! TCP listeners and MD5 signatures.
+//! TCP listeners, send queues and MD5 signatures.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, RawFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
@@ -34,6 +34,14 @@ pub(crate) fn bind_group(
         socket.listen(GROUP_BACKLOG).map(|()| socket)
     });
     sockets.collect()
+}
+
+/// Whether the peer has yet to acknowledge something that was written (`SIOCOUTQ` in tcp(7)).
+pub(crate) fn awaits_acknowledgement(socket: RawFd) -> bool {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the request writes one `int` whatever the descriptor is, and `bytes` outlives the call.
+    let result = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) };
+    result == 0 && bytes > 0
 }
 
 fn open(

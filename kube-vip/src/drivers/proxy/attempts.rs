@@ -1,8 +1,8 @@
 //! Decides where, when and how often a failed connection attempt is repeated.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{io, slice};
 
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -96,6 +96,15 @@ impl<'a> Attempts<'a> {
             sleep_until(started + RETRY_PAUSE.min(self.settings.connect_timeout())).await;
         }
         Ok(())
+    }
+
+    /// Whether the next attempt would go to another server, if `server` failed now.
+    pub(super) fn would_leave(&self, server: &Arc<Server>) -> bool {
+        let options = &self.settings.options;
+        options.algorithm != Algorithm::Single
+            && options.proxy.retries != Some(0)
+            && !self.settings.is_sticky()
+            && self.session.selector.has_other_server(slice::from_ref(server))
     }
 
     fn can_move(&self) -> bool {

@@ -63,6 +63,36 @@ pub(super) fn requests_leave_a_server_that_is_down(balancer: &Balancer<'_>) -> R
     Ok(())
 }
 
+pub(super) fn requests_leave_an_idle_connection_to_a_silent_server(
+    balancer: &Balancer<'_>,
+) -> Result<()> {
+    let [x1, x2] = ["x1", "x2"].map(|name| balancer.lab.host(name));
+    let _sites = [Site::start(x1, 8091)?, Site::start(x2, 8091)?];
+    balancer.serve(
+        "listen unchecked
+           bind :95
+           mode http
+           option redispatch
+           timeout connect 200ms
+           timeout server 1m
+           server a 10.77.0.151:8091
+           server b 10.77.0.152:8091",
+    )?;
+    let mut connection = eventually(TIMEOUT, "the port", || balancer.connect(95))?;
+    ensure!(servers_of(&mut connection)? == ["x1", "x2"]);
+
+    x2.shell(
+        "nft 'add table inet silent
+              add chain inet silent input { type filter hook input priority 0; }
+              add rule inet silent input tcp dport 8091 drop'",
+    )?;
+    let servers = servers_of(&mut connection);
+    x2.shell("nft delete table inet silent")?;
+
+    ensure!(servers? == ["x1"]);
+    Ok(())
+}
+
 pub(super) fn each_request_is_logged_as_text(balancer: &Balancer<'_>) -> Result<()> {
     const SECTION: &str =
         "listen logged\n bind :86\n mode http\n log stdout local0\n server a 10.77.0.151:8081";

@@ -1,6 +1,7 @@
 //! Forwards one HTTP request to a backend and returns its response.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
+use std::os::fd::RawFd;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -12,7 +13,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::activity::Activity;
 use super::body::{Content, RequestBody, ResponseBody, Tunnel};
@@ -26,6 +27,7 @@ use crate::drivers::proxy::lock;
 use crate::drivers::proxy::selector::Assignment;
 use crate::drivers::proxy::settings::{Mode, Settings};
 use crate::drivers::proxy::timer::poll_deadline;
+use crate::linux::tcp;
 
 /// The state for forwarding the requests of one client connection.
 pub(super) struct Exchange {
@@ -305,16 +307,35 @@ impl Exchange {
                 gateway::address_to(&mut request, &connection.server.target)?;
             }
 
-            let (error, unsent) = match self.send(&mut connection, request, settings).await {
+            // No handshake has shown that the server of an idle connection still lives.
+            let may_leave = connection.is_reused
+                && repetition.is_some()
+                && !self.is_bound.load(Ordering::Relaxed);
+            let socket = connection.socket;
+            let server = Arc::clone(&connection.server);
+            let silence = async {
+                unacknowledged(socket, settings).await;
+                if !attempts.would_leave(&server) {
+                    pending::<()>().await;
+                }
+            };
+
+            let sent = tokio::select! {
+                biased;
+                sent = self.send(&mut connection, request, settings) => sent,
+                () = silence, if may_leave => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
+            };
+            let (error, unsent) = match sent {
                 Ok(response) => return Ok((response, connection, assignment)),
                 Err(failure) => failure,
             };
             drop(assignment);
 
+            let is_silent = matches!(error, ProxyError::Unreachable(_));
             let is_stale = connection.is_reused && matches!(error, ProxyError::Broken);
             request = match (unsent, &repetition) {
                 (Some(unsent), _) => unsent,
-                (None, Some(parts)) if is_stale => {
+                (None, Some(parts)) if is_stale || is_silent => {
                     Request::from_parts(parts.clone(), RequestBody::EMPTY)
                 }
                 (None, _) if is_stale && !is_gateway => return Err(ProxyError::Stale),
@@ -324,13 +345,9 @@ impl Exchange {
             if origin == Origin::IdleOrNew {
                 origin = Origin::New;
             }
-            if !connection.is_reused {
-                Box::pin(attempts.prepare_retry(
-                    connection.server,
-                    End::ConnectFailed,
-                    Instant::now(),
-                ))
-                .await?;
+            if is_silent || !connection.is_reused {
+                let end = if is_silent { End::ConnectTimeout } else { End::ConnectFailed };
+                Box::pin(attempts.prepare_retry(server, end, Instant::now())).await?;
             }
         }
     }
@@ -390,7 +407,7 @@ impl Exchange {
 
     async fn response_timeout(&self, settings: &Settings) -> ProxyError {
         let sent = Instant::now();
-        let Some(limit) = settings.response_timeout() else { return std::future::pending().await };
+        let Some(limit) = settings.response_timeout() else { return pending().await };
         let mut timer = pin!(sleep_until(sent + limit));
 
         poll_fn(|context| match self.activity.response_deadline(settings, sent) {
@@ -404,6 +421,14 @@ impl Exchange {
         } else {
             ProxyError::Timeout
         }
+    }
+}
+
+/// Completes if the server has not acknowledged the request within the connect timeout.
+async fn unacknowledged(socket: RawFd, settings: &Settings) {
+    sleep(settings.connect_timeout()).await;
+    if !tcp::awaits_acknowledgement(socket) {
+        pending::<()>().await;
     }
 }
 

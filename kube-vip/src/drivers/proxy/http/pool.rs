@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -44,6 +45,8 @@ pub(super) struct Connection {
     pub(super) server: Arc<Server>,
     /// It has been idle, so the backend may already have closed it.
     pub(super) is_reused: bool,
+    /// Open while a request of `sender` is pending.
+    pub(super) socket: RawFd,
     pool: Weak<Pool>,
 }
 
@@ -96,6 +99,7 @@ impl Pool {
             socket::reset(&stream);
         }
 
+        let socket = stream.as_raw_fd();
         let sender = match server.trust.as_ref().filter(|_| server.target.tls) {
             None if origin == Origin::NewForTunnel => handshake(stream, &server).await?,
             None => handshake(ServerStream(stream), &server).await?,
@@ -105,7 +109,7 @@ impl Pool {
                 handshake(self.connector(trust)?.connect(name, stream).await?, &server).await?
             }
         };
-        Ok(Connection { sender, server, is_reused: false, pool: Arc::downgrade(self) })
+        Ok(Connection { sender, server, is_reused: false, socket, pool: Arc::downgrade(self) })
     }
 
     fn connector(&self, trust: &Trust) -> io::Result<TlsConnector> {
