@@ -90,14 +90,15 @@ pub(super) fn clients_wait_for_room(balancer: &Balancer<'_>) -> Result<()> {
 
 pub(super) fn a_large_range_keeps_the_clients_port(balancer: &Balancer<'_>) -> Result<()> {
     let host = balancer.lab.host("x1");
-    let ports = [30_000, 32_767];
+    // As many as Kubernetes has node ports, but below those that the lab's own connections take.
+    let ports = [3000, 5767];
     let _server = Server::start(host, &ports.map(|port| (host.v4(), port).into()))?;
-    balancer.serve("listen nodeports\n bind :30000-32767\n retries 0\n server a 10.77.0.151")?;
+    balancer.serve("listen nodeports\n bind :3000-5767\n retries 0\n server a 10.77.0.151")?;
 
     for port in ports {
         ensure!(balancer.connect(port)?.who()?.host == "x1");
     }
-    ensure!(balancer.connect(31_000).and_then(|mut connection| connection.who()).is_err());
+    ensure!(balancer.connect(4000).and_then(|mut connection| connection.who()).is_err());
     Ok(())
 }
 
