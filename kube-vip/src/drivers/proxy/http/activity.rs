@@ -160,7 +160,7 @@ impl Drop for WatchedStream {
             // A close would pass a response without a length off as whole.
             Some(End::ServerTimeout) => socket::reset(&self.stream),
             Some(_) if state.phase == Phase::RequestHead => {
-                drop(self.stream.try_write(TIMEOUT_RESPONSE))
+                drop(self.stream.try_write(TIMEOUT_RESPONSE));
             }
             _ => {}
         }
