@@ -21,6 +21,7 @@ mod inherited_flows;
 mod inherited_hops;
 mod leases;
 mod nodes;
+mod proxy_sessions;
 mod recovery;
 mod removed_ports;
 mod replaced;
@@ -63,6 +64,7 @@ use self::drains::Drains;
 use self::far_nodes::FarNodes;
 pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
 use self::inherited_hops::InheritedHops;
+use self::proxy_sessions::ProxyPods;
 use self::removed_ports::RemovedPorts;
 use self::replaced::Replaced;
 use self::retired_ports::RetiredPorts;
@@ -163,6 +165,7 @@ pub struct MapSync {
     /// The size of `served` at which its unused entries are removed.
     sweep_at: usize,
     adoption: Adoption,
+    proxy_pods: ProxyPods,
     deliveries: Deliveries,
     drains: Drains,
     replaced: Replaced,
@@ -268,6 +271,7 @@ impl MapSync {
             served: BTreeSet::new(),
             sweep_at: former_backends::SWEEP_AFTER,
             adoption: Adoption::default(),
+            proxy_pods: ProxyPods::new(),
             deliveries: Deliveries::default(),
             drains: Drains::default(),
             replaced: Replaced::default(),

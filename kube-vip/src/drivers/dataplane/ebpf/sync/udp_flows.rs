@@ -43,13 +43,14 @@ struct Affected {
 impl MapSync {
     /// Call this after switching the tables, so that the flows select their backends from the new ones.
     pub(super) fn end_udp_flows(
-        &self,
+        &mut self,
         maps: &Maps,
         desired: &DataPlane,
         delta: &Delta,
         was_synced: bool,
     ) -> Result<(), SysError> {
-        let affected = self.affected_frontends(desired, delta, was_synced);
+        let without_proxy = self.ended_proxy_sessions(delta, was_synced);
+        let affected = self.affected_frontends(desired, delta, &without_proxy);
 
         let tables = &maps.flow_tables;
         let servers = Servers::new(&maps.backends_fd);
@@ -96,7 +97,12 @@ impl MapSync {
         ports
     }
 
-    fn affected_frontends(&self, desired: &DataPlane, delta: &Delta, was_synced: bool) -> Affected {
+    fn affected_frontends(
+        &self,
+        desired: &DataPlane,
+        delta: &Delta,
+        without_proxy: &BTreeSet<TransportAddr>,
+    ) -> Affected {
         let mut frontends = BTreeMap::new();
         for (port, frontend) in &delta.changed {
             if !matches!(port, (_, _, Protocol::Udp)) {
@@ -105,7 +111,7 @@ impl MapSync {
 
             let address = socket_address(port);
             let mut members = self.members(desired, address, frontend);
-            if self.ends_proxy_flows(port, frontend, was_synced) {
+            if without_proxy.contains(port) {
                 members.backends.remove(&address);
             }
 
@@ -121,29 +127,6 @@ impl MapSync {
             }
         }
         Affected { frontends }
-    }
-
-    /// Whether no session of the service proxy can continue. Its records would lead a client that reuses the source
-    /// port to the proxy, whose rules lag behind.
-    fn ends_proxy_flows(
-        &self,
-        port: &TransportAddr,
-        frontend: &Frontend,
-        was_synced: bool,
-    ) -> bool {
-        if self.open_flows.dropped_by_proxy.contains(port) {
-            return true;
-        }
-
-        let backends = frontend.served_by();
-        if backends.contains_key(&socket_address(port)) {
-            return false;
-        }
-        match self.applied_frontends.get(port) {
-            Some(old) if old.delegated.is_some() => false,
-            Some(old) => old.served_by().keys().all(|pod| !backends.contains_key(pod)),
-            None => was_synced && !self.adoption.ports.contains(port),
-        }
     }
 
     /// The hosts that may have a frontend's sessions; `None` unless it is UDP. Its histories name no others, because
