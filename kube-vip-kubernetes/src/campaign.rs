@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
-use tracing::error;
+use tokio::time::{sleep, timeout};
+use tracing::{error, info};
 
 use crate::elector::{Control, ElectionState, Fence};
-use crate::lease::{Standing, Term};
+use crate::lease::{Standing, Term, Timing};
 
 const WITHDRAW_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// After this long, a stopping owner releases the lease that it has failed to shorten.
+const SHORTEN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An output of the state machine. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +64,11 @@ pub(crate) trait Protocol: Send {
     ) -> impl Future<Output = Self::Event> + Send;
 
     fn on_control(&mut self, control: Control) -> Vec<Self::Event>;
+
+    /// Renews this host's lease with a shorter duration, outside the state machine. Returns whether that succeeded.
+    fn shorten(&mut self, _epoch: u64, _seconds: u32) -> impl Future<Output = bool> + Send {
+        std::future::ready(false)
+    }
 
     /// The next event of a watch, where there is one. Must be cancel safe.
     fn watched(&mut self) -> impl Future<Output = Self::Event> + Send {
@@ -113,6 +121,11 @@ impl<P: Protocol> Campaign<P> {
                     }
                     let control = *controls.borrow_and_update();
                     if control.ends && leave_by.is_none() {
+                        if let Some(time) = control.restart_time
+                            && self.keep_for(time).await
+                        {
+                            return;
+                        }
                         leave_by = Some(self.fence.now() + grace);
                     }
                     self.protocol.on_control(control)
@@ -123,6 +136,29 @@ impl<P: Protocol> Campaign<P> {
                 self.step(event).await;
             }
         }
+    }
+
+    /// Shortens the term to `time`, and returns whether the server has recorded that.
+    async fn keep_for(&mut self, time: Duration) -> bool {
+        let now = self.fence.now();
+        let Standing::Owner { epoch } = self.protocol.standing(now) else { return false };
+        if !self.protocol.is_confirmed() {
+            return false;
+        }
+
+        // The fence comes first, because a write may take effect although its request fails.
+        let seconds = time.as_secs_f64().ceil() as u32;
+        let deadline = now + Timing::usable(Duration::from_secs(seconds.into()));
+        if self.fence.end_by(deadline).is_err() {
+            return false;
+        }
+
+        let write = timeout(SHORTEN_TIMEOUT, self.protocol.shorten(epoch, seconds));
+        let is_kept = write.await.unwrap_or(false);
+        if is_kept {
+            info!(lease = %self.lease, seconds, "keeping the Lease for the next agent, because a move ends connections");
+        }
+        is_kept
     }
 
     async fn step(&mut self, event: P::Event) {

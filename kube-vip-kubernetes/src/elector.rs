@@ -37,6 +37,15 @@ pub trait Fence: Send + Sync + 'static {
     ///
     /// The kernel was not updated, so the last term runs until it expires.
     fn withdraw(&self) -> io::Result<()>;
+
+    /// Ends the current term and all later ones by `deadline`, whatever was offered.
+    ///
+    /// # Errors
+    ///
+    /// The kernel has not confirmed this, so the earlier deadline may still apply.
+    fn end_by(&self, _deadline: Duration) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// A handle to this host's election task, which campaigns again after losing. Dropping it does not release the lease:
@@ -70,11 +79,19 @@ pub(crate) struct Control {
     reserve: bool,
     /// Shutdown was requested.
     pub(crate) ends: bool,
+    /// At shutdown, an owner keeps the lease for this long instead of releasing it.
+    pub(crate) restart_time: Option<Duration>,
 }
 
 impl Control {
-    const FIRST: Self =
-        Self { fit: true, barred: false, part: Participation::Takes, reserve: false, ends: false };
+    const FIRST: Self = Self {
+        fit: true,
+        barred: false,
+        part: Participation::Takes,
+        reserve: false,
+        ends: false,
+        restart_time: None,
+    };
 
     /// Whether this host may hold the lease.
     pub(crate) fn is_eligible(self) -> bool {
@@ -131,6 +148,13 @@ impl Elector {
             change(control);
             *control != before
         });
+    }
+
+    /// Stops the task, but keeps the lease for `time`, so that a restart moves nothing. If the term cannot be
+    /// shortened to that time, the lease is released.
+    pub async fn stop_for_restart(self, time: Duration) {
+        self.change(|control| control.restart_time = Some(time));
+        self.stop().await;
     }
 
     /// Releases the lease if the server is reachable, and stops the task.

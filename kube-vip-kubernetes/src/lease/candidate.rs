@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::claim::is_newer;
+use super::record::next_renew_time;
 use super::{Record, Timing};
 
 /// A reading of this host's clocks, taken before the step that it is passed to.
@@ -542,10 +543,7 @@ impl Candidate {
 
     /// The record that renews, releases or acquires the Lease; `None` if this host must not write.
     fn write(&self, now: Now, observed: &Observed) -> Option<Record> {
-        // client-go compares records at one-second resolution, and would miss a renewal within the same second. So
-        // never write the same second twice, even if the clock jumps.
-        const SECOND: i64 = 1_000_000;
-        let stamp = now.wall.max((self.stamp.div_euclid(SECOND) + 1) * SECOND);
+        let stamp = next_renew_time(self.stamp, now.wall);
         // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
         let stamp = stamp + i64::from(stamp == observed.record.renewed);
         let (holds, last) = (self.holds(), &observed.record);

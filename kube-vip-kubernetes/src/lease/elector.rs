@@ -16,8 +16,8 @@ use tracing::{error, info, warn};
 use super::api::{self, LeaseApi};
 use super::shared_group::Membership;
 use super::{
-    Action, Candidate, Event, LeaseId, LeaseName, Now, Observer, Request, SharedGroup, SharedWatch,
-    Standing, Succession, Timing,
+    Action, Answer, Candidate, Event, LeaseId, LeaseName, Now, ObservedLease, Observer, Request,
+    SharedGroup, SharedWatch, Standing, Succession, Timing,
 };
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
@@ -133,9 +133,7 @@ impl Protocol for LeaseProtocol {
     const WAKE: Event = Event::Wake;
 
     fn step(&mut self, boot: Duration, event: Event) -> Vec<Action> {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let wall = i64::try_from(wall.as_micros()).unwrap_or(i64::MAX);
-        let now = Now { boot, wall };
+        let now = Now { boot, wall: wall_clock() };
         let actions = match &mut self.machine {
             Machine::Strict(candidate) => candidate.step(now, event),
             Machine::InGroup(succession, group) => group.with(|it| succession.step(now, event, it)),
@@ -213,6 +211,27 @@ impl Protocol for LeaseProtocol {
         let has_changed = std::mem::replace(&mut self.waits, control.waits()) != self.waits;
         let waits = has_changed.then_some(Event::Waits(self.waits));
         waits.into_iter().chain([Event::Fit(control.is_eligible())]).collect()
+    }
+
+    async fn shorten(&mut self, epoch: u64, seconds: u32) -> bool {
+        // A renewal that is still in flight causes one conflict.
+        for _ in 0..2 {
+            let read = self.api.send(Request::Look).await;
+            let (answer, _) = self.api.ended(true, read);
+            let Answer::Is(ObservedLease { lease: Some((version, last)) }) = answer else {
+                return false;
+            };
+            if last.holder != self.settings.name || u64::from(last.transitions) != epoch {
+                return false;
+            }
+
+            let record = last.shortened(seconds, wall_clock());
+            let write = self.api.send(Request::Write { over: Some(version), record }).await;
+            if let (Answer::Written(_), _) = self.api.ended(false, write) {
+                return true;
+            }
+        }
+        false
     }
 
     async fn watched(&mut self) -> Event {
@@ -339,6 +358,12 @@ impl LeaseProtocol {
         }
         now.saturating_sub(*self.forbidden.get_or_insert(now)) < FORBIDDEN_GRACE
     }
+}
+
+/// Microseconds since the Unix epoch.
+fn wall_clock() -> i64 {
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(wall.as_micros()).unwrap_or(i64::MAX)
 }
 
 /// Watches the Lease.

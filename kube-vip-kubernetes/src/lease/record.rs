@@ -47,6 +47,12 @@ impl Record {
         Self { holder: String::new(), seconds: 1, renewed, ..self.clone() }
     }
 
+    /// The renewal after which others wait at most `seconds`.
+    pub(super) fn shortened(&self, seconds: u32, wall: i64) -> Self {
+        let renewed = next_renew_time(self.renewed, wall);
+        Self { seconds: self.seconds.min(seconds), renewed, ..self.clone() }
+    }
+
     /// Whether its holder released it, as opposed to an edit or a release by client-go.
     pub(crate) fn is_released_by_holder(&self) -> bool {
         self.holder.is_empty() && self.seconds == 1 && !self.is_released_by_client_go()
@@ -56,4 +62,11 @@ impl Record {
     pub(super) fn is_released_by_client_go(&self) -> bool {
         self.holder.is_empty() && self.acquired == self.renewed
     }
+}
+
+/// client-go compares records at one-second resolution, and would miss a renewal within the same second. So never
+/// write the same second twice, even if the clock jumps.
+pub(super) fn next_renew_time(last: i64, wall: i64) -> i64 {
+    const SECOND: i64 = 1_000_000;
+    wall.max((last.div_euclid(SECOND) + 1) * SECOND)
 }

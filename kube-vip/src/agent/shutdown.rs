@@ -78,7 +78,12 @@ impl Agent {
 
         let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
-            ShutdownMode::Keep => None,
+            ShutdownMode::Keep => {
+                let state = Arc::clone(&self.state).lock_owned().await;
+                self.set_move_costs(&state);
+                self.election.expect_restart(&self.configs.active);
+                None
+            }
         };
         self.hand_over().await;
         if let Some(takeover) = takeover {

@@ -50,6 +50,10 @@ pub trait Election: Send + Sync {
     #[doc(hidden)]
     fn set_move_costs(&mut self, _costs: MoveCosts, _failover_delay: Duration) {}
 
+    /// Exempts the Leases whose move would end connections from the handover, because the agent may soon be back.
+    #[doc(hidden)]
+    fn expect_restart(&mut self, _config: &Config) {}
+
     /// Whether some host has checked a VIP for conflicts; `None` if the election keeps no such record.
     fn is_verified(&self, _vip: &IpAddr) -> Option<bool> {
         None

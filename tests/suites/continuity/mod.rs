@@ -45,6 +45,12 @@ fn connections_to_a_service_outlast_everyday_events() -> Result<()> {
 }
 
 #[test]
+fn connections_through_kube_proxy_outlast_a_restart_of_the_owner() -> Result<()> {
+    // An agent's start can take longer than the default on a busy machine.
+    run(&[("vip_failoverdelay", "10")], &[("SIGTERM", restarts::stopped_owner_of_proxied_port)])
+}
+
+#[test]
 fn connections_to_a_service_outlast_long_withdrawals() -> Result<()> {
     run(
         &[],

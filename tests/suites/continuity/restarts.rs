@@ -68,6 +68,29 @@ pub(super) fn owner_of_proxied_port(cluster: &mut Services) -> Result<()> {
     kill_repeatedly(cluster.agent(&owner), &client, &web(), 80)
 }
 
+pub(super) fn stopped_owner_of_proxied_port(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    leave_to_proxy(cluster)?;
+    let clients = Clients::start(&cluster.client, &web(), 80)?;
+    let poller = OwnerPoller::start(cluster.lab.host("c1"), web()[0])?;
+
+    cluster.agent(&owner).stop()?;
+    cluster.agent(&owner).restart()?;
+    wait_until_owner(cluster.agent(&owner))?;
+    clients.expect_unbroken()?;
+
+    // An agent that stays away loses the address after the failover delay, long before its Lease would expire.
+    cluster.agent(&owner).stop()?;
+    eventually(Duration::from_secs(20), "a new owner", || {
+        ensure!(cluster.lab.owner_of(web()[0])? != owner);
+        Ok(())
+    })?;
+    expect_one_answer(&poller.finish()?)?;
+
+    cluster.agent(&owner).restart()?;
+    cluster.agent(&owner).wait_ready().map(drop)
+}
+
 /// The owner has only the addresses and kube-proxy, as under Go kube-vip, until its agent starts.
 pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
     let owner = serve_on_all_nodes(cluster)?;
@@ -95,8 +118,16 @@ pub(super) fn start_over_kube_proxy(cluster: &mut Services) -> Result<()> {
     sessions.expect_kept()?;
 
     // kube-proxy's sessions end with their Pods, and their source ports are balanced like any other.
-    cluster.clear()?;
-    serve_on_all_nodes(cluster)?;
+    let old_pods: Vec<_> = cluster.pods().iter().map(|pod| pod.name().to_owned()).collect();
+    for node in cluster.node_names() {
+        cluster.run_pod(&node, "web")?;
+    }
+    expect_served(cluster)?;
+    for pod in old_pods {
+        cluster.end_pod(&pod)?;
+    }
+    expect_served(cluster)?;
+
     for (port, target) in sessions.close()? {
         let client = cluster.lab.host("c1");
         let seen = ask_by_datagram(client, target, port)?.client.ip();

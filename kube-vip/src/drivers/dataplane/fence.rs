@@ -44,6 +44,8 @@ struct Inner {
     tunnels: Option<TunnelFence>,
     /// Rules with a copy of each lease, for programs that would vanish with a killed agent.
     backstop: Option<NftFence>,
+    /// No lease outlasts this time, which an exiting agent sets.
+    last_deadline: u64,
 }
 
 /// The kernel's store of lease deadlines.
@@ -117,6 +119,7 @@ impl Fence {
                 lapsed: BTreeSet::new(),
                 tunnels: None,
                 backstop: None,
+                last_deadline: u64::MAX,
             })),
         }
     }
@@ -128,6 +131,7 @@ impl Fence {
     /// Offers a term, which takes effect immediately if its grant is active.
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
         let mut inner = self.lock();
+        let term = term.ending_by(inner.last_deadline);
         inner.known.entry(*vip).or_default().offered = Some(term);
         inner.write(vip)
     }
@@ -138,6 +142,8 @@ impl Fence {
         terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
     ) -> Result<(), FenceError> {
         let mut inner = self.lock();
+        let last_deadline = inner.last_deadline;
+        let terms = terms.map(|(vip, term)| (vip, term.ending_by(last_deadline)));
         let Inner { leases, known, copy, ended, tunnels, backstop, .. } = &mut *inner;
         let map = match leases {
             Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
@@ -174,6 +180,40 @@ impl Fence {
         });
         drop(inner);
         others.into_iter().map(|(vip, term)| self.offer(&vip, term)).fold(written, Result::and)
+    }
+
+    /// Whether [`end_by`](Self::end_by) works. Deadlines in nftables are written later, by another thread.
+    pub(crate) fn can_shorten(&self) -> bool {
+        let inner = self.lock();
+        matches!(inner.leases, Leases::Map(..))
+            && inner.backstop.is_none()
+            && inner.tunnels.is_none()
+    }
+
+    /// Ends all current and later terms by `deadline`.
+    pub(crate) fn end_by(&self, deadline: u64) -> io::Result<()> {
+        if !self.can_shorten() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let mut inner = self.lock();
+        if inner.last_deadline <= deadline {
+            return Ok(());
+        }
+
+        for state in inner.known.values_mut() {
+            state.offered = state.offered.map(|term| term.ending_by(deadline));
+        }
+
+        let indices: Vec<u32> =
+            inner.known.values().filter_map(|state| Some(state.taken_up?.0)).collect();
+        for index in indices {
+            let lease = inner.leases.get(index).map_err(io::Error::other)?;
+            let until = lease.until.min(deadline);
+            inner.set(index, Lease { until, ..lease }).map_err(io::Error::other)?;
+        }
+
+        inner.last_deadline = deadline;
+        Ok(())
     }
 
     /// Ends ownership immediately, and discards the offered term.
@@ -363,6 +403,12 @@ impl Fence {
             u64::MAX => Some(u64::MAX),
             until => lease.holds_at(now).then(|| until - now),
         }
+    }
+}
+
+impl Term {
+    fn ending_by(self, deadline: u64) -> Self {
+        Self { until: self.until.min(deadline), ..self }
     }
 }
 

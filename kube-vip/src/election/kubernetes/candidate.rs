@@ -31,6 +31,8 @@ pub(super) struct Candidate {
     tasks: Vec<JoinHandle<()>>,
     /// Carrier state of the interfaces of this Lease's VIPs.
     pub(super) carrier: Carrier,
+    /// Set if a stopping agent leaves the Lease to its successor on this host, for this long.
+    pub(super) restart_time: Option<Duration>,
 }
 
 /// Prevents overlapping ownership between nodes with different `svc_leases`.
@@ -82,7 +84,17 @@ impl Candidate {
 
         let standing = elector.standing();
         let tenure = writer.tenure.subscribe();
-        Self { name, standing, elector, writer, tenure, eligible, tasks, carrier }
+        Self {
+            name,
+            standing,
+            elector,
+            writer,
+            tenure,
+            eligible,
+            tasks,
+            carrier,
+            restart_time: None,
+        }
     }
 
     pub(super) fn role(&self) -> VipRole {
@@ -114,6 +126,10 @@ impl Candidate {
 
     pub(super) fn owns(&self) -> bool {
         matches!(*self.standing.borrow(), lease::Standing::Owner { .. })
+    }
+
+    pub(super) fn can_hand_over(&self) -> bool {
+        self.owns() && self.restart_time.is_none()
     }
 
     pub(super) async fn changed(&mut self) {
@@ -172,9 +188,14 @@ impl Candidate {
             task.abort();
             let _ = task.await;
         }
-        match Arc::try_unwrap(self.elector) {
-            Ok(elector) => elector.stop().await,
-            Err(_) => warn!("failed to release the Lease; VIP ownership expires at its deadline"),
+
+        let Ok(elector) = Arc::try_unwrap(self.elector) else {
+            warn!("failed to release the Lease; VIP ownership expires at its deadline");
+            return;
+        };
+        match self.restart_time {
+            Some(time) => elector.stop_for_restart(time).await,
+            None => elector.stop().await,
         }
     }
 }

@@ -189,6 +189,10 @@ impl kube_vip_kubernetes::Fence for Writer {
         let control_plane = self.withdraw_all(held.vips.iter());
         control_plane.and(services)
     }
+
+    fn end_by(&self, deadline: Duration) -> io::Result<()> {
+        self.fence.end_by(u64::try_from(deadline.as_nanos()).unwrap_or(u64::MAX))
+    }
 }
 
 impl Observer for Writer {

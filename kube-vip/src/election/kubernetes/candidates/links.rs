@@ -88,7 +88,8 @@ impl Candidates {
                 None => false,
             };
             let hands_over = carrier.update_handover(&links.interfaces, has_peer && owns, now);
-            candidate.set_eligible(self.is_eligible && may_own && !hands_over);
+            let stays = self.is_eligible || candidate.restart_time.is_some();
+            candidate.set_eligible(stays && may_own && !hands_over);
         }
     }
 

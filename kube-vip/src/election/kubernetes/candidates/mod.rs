@@ -27,12 +27,12 @@ use super::registry::Registry;
 use super::verified::Verified;
 use super::writer::Writer;
 use super::{Candidacy, ElectionStore};
-use crate::config::{Config, ServicePorts};
+use crate::config::{Config, ServicePorts, Vip};
 use crate::drivers::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::{self, LocalServer};
 use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
-use crate::plan::{self, MoveCosts};
+use crate::plan::{self, MoveCost, MoveCosts};
 use crate::settings::LinkDownPolicy;
 use crate::sources::kubernetes::balancers::TakenLeases;
 use crate::sources::links::Links;
@@ -456,7 +456,7 @@ impl Election for Candidates {
             self.candidates.values().filter_map(|candidate| candidate.carrier.changes_in(now));
 
         Summary {
-            can_hand_over: self.candidates.values().any(Candidate::owns),
+            can_hand_over: self.candidates.values().any(Candidate::can_hand_over),
             leads: self.candidates.get(&None).map(Candidate::owns),
             // An epoch is the number of a Lease's transitions.
             first_epoch: 0,
@@ -504,6 +504,25 @@ impl Election for Candidates {
         }
         self.assignment.costs = Some(costs);
         self.failover_delay = failover_delay;
+    }
+
+    fn expect_restart(&mut self, config: &Config) {
+        let Some(costs) = &self.assignment.costs else { return };
+        let has_records = self.group().is_some_and(|group| group.report().kept == 0);
+        if self.failover_delay.is_zero() || !has_records || !self.fence.can_shorten() {
+            return;
+        }
+
+        // A route ends with the agent that announces it.
+        let routed = config.vips.records().filter(|vip| vip.is_routed());
+        let routed: BTreeSet<_> = routed.map(Vip::lease).collect();
+
+        for (lease, candidate) in &mut self.candidates {
+            let is_proxied = matches!(costs.get(lease), Some(MoveCost::ProxiedPort(_)));
+            if is_proxied && candidate.owns() && !routed.contains(&lease.as_ref()) {
+                candidate.restart_time = Some(self.failover_delay);
+            }
+        }
     }
 
     fn is_verified(&self, vip: &IpAddr) -> Option<bool> {
