@@ -25,7 +25,9 @@ pub(super) fn read(
     let may_follow_port = balancer.proxy.last_port.is_some() && backend_port.is_none();
 
     let (mut seen, mut found, mut has_url) = (BTreeSet::new(), Vec::new(), false);
-    let keys = [&BACKEND_KEYS[..], &["backup", "healthCheck", proxy::MAX_CONNECTIONS]].concat();
+    let keys =
+        [&BACKEND_KEYS[..], &["backup", "keepClients", "healthCheck", proxy::MAX_CONNECTIONS]]
+            .concat();
     for (index, (node, path)) in entry.list("backends").into_iter().enumerate() {
         let Some(section) = Section::new(node, path, &keys, entry.diagnostics) else { continue };
         has_url |= section.text("url").or_else(|| section.text(RAW_URL)).is_some();
@@ -39,11 +41,15 @@ pub(super) fn read(
             check: health::read(&section, None),
             max_connections: proxy::max_connections(&section),
             follows_port: may_follow_port && !section.has("port"),
-            ..BackendOptions::default()
+            keeps_clients: section.boolean("keepClients") == Some(true),
         };
-        if options.max_connections.is_some() && !balancer.is_proxied {
-            let message = "needs the TCP proxy; set `forwardingMethod: proxy`";
-            section.problem(proxy::MAX_CONNECTIONS, message);
+        for (key, is_set) in [
+            (proxy::MAX_CONNECTIONS, options.max_connections.is_some()),
+            ("keepClients", options.keeps_clients),
+        ] {
+            if is_set && !balancer.is_proxied {
+                section.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
+            }
         }
 
         let Some((host, port)) = host.zip(port) else { continue };

@@ -34,6 +34,8 @@ pub(super) struct Server<'a> {
     pub(super) weight: u32,
     pub(super) max_connections: Option<u32>,
     pub(super) is_backup: bool,
+    /// Clients with session affinity stay on it while it is on standby.
+    pub(super) keeps_clients: bool,
     pub(super) check: Option<Map>,
 }
 
@@ -77,6 +79,7 @@ impl Balancer<'_> {
                 .number("port", server.port)
                 .number("weight", Some(server.weight.div_ceil(divisor)).filter(|it| *it != 1))
                 .switch("backup", server.is_backup)
+                .switch("keepClients", server.keeps_clients && is_proxied)
                 .number("maxConnections", server.max_connections.filter(|_| is_proxied))
                 .nested(
                     "healthCheck",

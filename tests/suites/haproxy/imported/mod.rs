@@ -17,7 +17,7 @@ use super::{TIMEOUT, lab};
 
 type Case = fn(&Balancer<'_>) -> Result<()>;
 
-const CASES: [(&str, Case); 15] = [
+const CASES: [(&str, Case); 16] = [
     ("range", tcp::a_large_range_keeps_the_clients_port),
     ("round robin", tcp::connections_take_turns),
     ("retry", tcp::the_only_server_is_retried),
@@ -32,6 +32,7 @@ const CASES: [(&str, Case); 15] = [
     ("stalled log", http::a_stalled_log_stalls_nothing_else),
     ("proxied servers", servers::proxied_servers_are_drained),
     ("kernel servers", servers::kernel_servers_are_drained),
+    ("backup", servers::sticky_clients_stay_on_a_backup),
     ("reload", servers::a_broken_file_fails_the_reload),
 ];
 

@@ -23,6 +23,24 @@ pub(super) fn kernel_servers_are_drained(balancer: &Balancer<'_>) -> Result<()> 
     drain(balancer, 88)
 }
 
+pub(super) fn sticky_clients_stay_on_a_backup(balancer: &Balancer<'_>) -> Result<()> {
+    let _servers = servers(balancer.lab)?;
+    for (option, expected) in [("", "x2"), ("non-stick", "x1")] {
+        balancer.serve(&format!(
+            "listen pool\n bind :89\n stick-table type ip size 1k expire 1m\n stick on src\n \
+             server a {FIRST}\n server b 10.77.0.152:8080 backup {option}"
+        ))?;
+
+        balancer.agent.cli(&["server", "disable", FIRST])?;
+        ensure!(balancer.connect(89)?.who()?.host == "x2", "the backup was not used");
+
+        balancer.agent.cli(&["server", "enable", FIRST])?;
+        let host = balancer.connect(89)?.who()?.host;
+        ensure!(host == expected, "with {option:?}, the client reached {host}");
+    }
+    Ok(())
+}
+
 fn drain(balancer: &Balancer<'_>, port: u16) -> Result<()> {
     let _servers = servers(balancer.lab)?;
     let agent = &balancer.agent;

@@ -218,6 +218,11 @@ impl Choice {
                 _ => return Err(out_of_scope(stick, "this rule")),
             }
         }
+
+        // A stick table keeps its clients on a backup after the regular servers have returned.
+        for server in servers {
+            server.keeps_clients &= choice.has_affinity && server.is_backup;
+        }
         Ok(choice)
     }
 }

@@ -117,7 +117,7 @@ pub(super) fn convert<'a>(
     for (name, difference) in [
         ("minconn", "the limit is always `maxconn`"),
         ("maxqueue", "only `timeout queue` limits the queue"),
-        ("non-stick", "clients stay on this server as on any other"),
+        ("non-stick", "clients stay on this server for as long as it gets new ones"),
         ("resolvers", "names are looked up with the host's resolver"),
         ("observe", "failing connections count only by `outlierDetection`"),
     ] {
@@ -157,6 +157,7 @@ pub(super) fn convert<'a>(
         max_connections: max_connections.map(|limit| limit.min(MAX_CONNECTION_LIMIT)),
         weight: if options.has("disabled") { 0 } else { options.value("weight")?.unwrap_or(1) },
         is_backup: options.has("backup"),
+        keeps_clients: !options.has("non-stick") && !options.has("disabled"),
         check: options.has("check").then(|| check::convert(options, backend, port)).transpose()?,
     })
 }

@@ -154,6 +154,7 @@ fn server<'a>(
         max_connections: None,
         weight: statement.value("weight")?.unwrap_or(1),
         is_backup: statement.is("sorry_server"),
+        keeps_clients: false,
         check: checks::convert(scopes, address, context, draft)?,
     })
 }
