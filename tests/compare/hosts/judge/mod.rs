@@ -151,7 +151,11 @@ fn wrong_server(record: &Record, request: &Request, peers: &[&Request]) -> Optio
     if request.pinned_to.is_some() || !may_be_withdrawn(record, request, server) {
         return None;
     }
-    if peers.iter().any(|peer| peer.server() == Some(server)) {
+
+    // Until a removed port closes, it may use any of its servers.
+    let is_removed = record.section_at(request.span.from).is_removed;
+    let mut servers = peers.iter().filter_map(|peer| peer.server());
+    if servers.any(|other| other == server || is_removed) {
         return None;
     }
     Some(Finding::of(Symptom::WrongServer, request, "the reference did not use that server"))
@@ -216,7 +220,9 @@ fn lost(connection: &Connection, reference: &[Connection]) -> Option<Finding> {
         if peer.kind != connection.kind || peer.pinned_to != connection.pinned_to {
             continue;
         }
-        if peer.lost.is_some_and(|time| silence.widen(MARGIN, MARGIN).contains(time)) {
+        // A client notices a loss only with its next request, which may be seconds later.
+        let peer_silence = peer.lost.map(|time| Span::new(peer.replies.to, time));
+        if peer_silence.is_some_and(|span| silence.widen(MARGIN, MARGIN).overlaps(span)) {
             return None;
         }
         // The first replies on the two sides are not quite simultaneous.

@@ -136,6 +136,10 @@ fn a_connection_may_be_lost_only_with_the_references_to_the_same_server() {
 
     lose(&mut record.reference, 0, 11_000);
     assert_eq!(symptoms(&record), []);
+
+    // A quiet client notices that loss later.
+    record.reference.connections[0].lost = Some(15_000);
+    assert_eq!(symptoms(&record), []);
 }
 
 #[test]
