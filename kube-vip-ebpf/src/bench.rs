@@ -244,6 +244,14 @@ macro_rules! alone {
 alone! {
     only_classify4: ingress::classify::run::<V4>, 0;
     only_classify6: ingress::classify::run::<V6>, 0;
+    only_resume4: ingress::resume::run::<V4>, 0;
+    only_resume6: ingress::resume::run::<V6>, 0;
+    only_visit4: ingress::visit::run::<V4>, 0;
+    only_visit6: ingress::visit::run::<V6>, 0;
+    only_direct4: ingress::direct::run::<V4>, 0;
+    only_direct6: ingress::direct::run::<V6>, 0;
+    only_client_port4: ingress::client_port::run::<V4>, 0;
+    only_client_port6: ingress::client_port::run::<V6>, 0;
     only_unusual4: ingress::slow_path::run::<V4>, 0;
     only_unusual6: ingress::slow_path::run::<V6>, 0;
     only_located4: ingress::located::run::<V4>, 0;

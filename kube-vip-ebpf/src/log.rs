@@ -30,12 +30,15 @@ pub fn rare(ctx: impl Hook, reason: Reason, mac: [u8; 6]) {
 #[inline(never)]
 extern "C" fn log_line(ifindex: u32, reason: u32, mac: u64) -> u32 {
     let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
-    if unread_events() < MAX_UNREAD_BYTES {
-        let mac = MacAddress::new([a, b, c, d, e, f]);
-        let event =
-            Event { time: boot_time(), kind: LOG_LINE | reason, ifindex, mac, ..Event::default() };
-        // The reason has been counted, so a line may be lost.
-        let _ = EVENTS.output(event, 0);
+    let mac = MacAddress::new([a, b, c, d, e, f]);
+    let time = boot_time();
+
+    // The reason has been counted, so a line may be lost. It is built in the ring buffer, to keep it off the stack.
+    if unread_events() < MAX_UNREAD_BYTES
+        && let Some(mut entry) = EVENTS.reserve(0)
+    {
+        entry.write(Event { time, kind: LOG_LINE | reason, ifindex, mac, ..Event::default() });
+        entry.submit(0);
     }
     0
 }

@@ -9,9 +9,9 @@ use lab::machine::{self, Kernel};
 use lab::verifier::{Figures, first_process, look, look_elsewhere, programs};
 
 /// Instructions walked; the kernels' limit is a million.
-const MAX_INSTRUCTIONS: u32 = 725_000;
+const MAX_INSTRUCTIONS: u32 = 650_000;
 /// Bytes of stack; the kernels' limit is 512.
-const MAX_STACK: u32 = 512;
+const MAX_STACK: u32 = 480;
 /// Bytes of stack before a tail call; the kernels' limit is 256.
 const MAX_TAIL_CALL_STACK: u32 = 224;
 

@@ -6,15 +6,14 @@ use kube_vip_common::mark::{self, PROBE_TTL};
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
-use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, is_for_other_host, pick};
+use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, pick};
 use crate::family::{Family, Ports, protocol};
 use crate::hook::Hook;
 use crate::packet::length;
-use crate::{abandoned, count, maps};
+use crate::{count, maps};
 
-/// `PLAIN` packets have no IP options or extension headers.
 #[inline(always)]
-pub(super) fn handle<F: Family, const PLAIN: bool>(
+pub(super) fn handle<F: Family>(
     arrival: Arrival,
     ctx: impl Hook,
     ethernet: &mut EthHdr,
@@ -26,23 +25,9 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         return Verdict::UNBALANCED;
     };
 
-    let host_address = frontend.flags & HOST_ADDRESS != 0;
     // A peer's health check must reach the exact backend.
-    if host_address && F::ttl(ip) == PROBE_TTL {
+    if frontend.flags & HOST_ADDRESS != 0 && F::ttl(ip) == PROBE_TTL {
         return Verdict::done(Action::Pass);
-    }
-
-    // The stages for other packets have no stack left for this call.
-    if PLAIN
-        && arrival == Arrival::Link
-        && transport.begins()
-        && abandoned::watches_routes(transport.opens)
-        && !host_address
-        && mark::position(F::ttl(ip)).is_none()
-        && !is_for_other_host(ctx, ethernet)
-        && abandoned::yield_routes() != 0
-    {
-        return Verdict::done(Action::Next);
     }
 
     let bytes = length(ctx, F::length(ip));
@@ -58,13 +43,13 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         Arrival::Link => agent::position::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
     };
-    let chosen = Chosen::new(frontend.flags, slot, position);
+    let chosen = Chosen::new(frontend.flags, slot, position).merged();
     let is_ours = chosen.is_ours();
     // Includes SYNs, which must remove the NAT entry of an earlier connection from the same port.
     let may_be_translated = transport.is_tcp();
 
     // Established flows continue even if the frontend has no backends.
-    if is_ours || slot.was_here() {
+    if is_ours || chosen.slot.was_here() {
         let is_ongoing = transport.has_connections() && !transport.opens;
         if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
             return verdict;
@@ -77,7 +62,7 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         }
     }
 
-    if slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
+    if chosen.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
         return Verdict::resume(chosen);
     }
     forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)

@@ -64,6 +64,13 @@ impl Chosen {
         }
     }
 
+    /// The same value, of which the verifier knows nothing. It then walks the following code once, instead of once for
+    /// each path that has led here.
+    #[inline(always)]
+    pub(super) fn merged(self) -> Self {
+        Self::unpack(merge_paths(self.pack()))
+    }
+
     /// Whether another agent sent the packet here.
     #[inline(always)]
     pub const fn from_agent(self) -> bool {
@@ -99,4 +106,11 @@ impl Chosen {
             Verdict::refuse(refusal)
         }
     }
+}
+
+/// The verifier assumes that a global function may return any number.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn merge_paths(word: u64) -> u64 {
+    core::hint::black_box(word)
 }

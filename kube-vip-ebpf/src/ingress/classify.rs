@@ -1,13 +1,17 @@
-//! Filters the IP packets that the [fast path](super::fast) declined, and balances those that are TCP or UDP.
+//! Filters the IP packets that the [fast path](super::fast) declined, and names the next stage for the others.
 
 use kube_vip_common::filter::{ADDRESSES, TRANSPORT};
+use kube_vip_common::frontend::HOST_ADDRESS;
+use kube_vip_common::mark;
 use network_types::eth::EthHdr;
 
-use super::{Action, Arrival, Verdict, balance, transport};
+use super::transport::{self, Transport};
+use super::{Action, Arrival, TransportOffset, Verdict, is_for_other_host};
+use crate::abandoned;
 use crate::family::{Family, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
-use crate::maps::FILTER;
+use crate::maps::{self, FILTER};
 use crate::packet::Packet;
 
 stage!(run[classify4, classify6, tc_classify4, tc_classify6] = raw(stage));
@@ -20,7 +24,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let arrival = if word == FROM_TUNNEL { Arrival::Tunnel } else { Arrival::Link };
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
-    match cursor.take() {
+    match cursor.take::<EthHdr>() {
         Some(ethernet) => handle::<F>(arrival, ctx, ethernet, cursor).pack(),
         None => Verdict::done(Action::Next).pack(),
     }
@@ -33,7 +37,7 @@ const NO_PROTOCOL: u32 = 1 << 8;
 fn handle<F: Family>(
     arrival: Arrival,
     ctx: impl Hook,
-    ethernet: &mut EthHdr,
+    ethernet: &EthHdr,
     mut cursor: Cursor<'_>,
 ) -> Verdict {
     const NOT_OURS: Verdict = Verdict::done(Action::Next);
@@ -45,6 +49,7 @@ fn handle<F: Family>(
     // Avoids `Option`: kernels before 6.3 reject reading the uninitialised payload of `None`.
     let number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
     let protocol = number as u8;
+    let offset = TransportOffset::of::<F>(protocol, &cursor, ctx);
 
     if number < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
@@ -54,11 +59,34 @@ fn handle<F: Family>(
         if !bit.is_set(filter) && !bit.with_port(transport.ports.destination).is_set(filter) {
             return NOT_OURS;
         }
-        return balance::handle::<F, true>(arrival, ctx, ethernet, ip, transport);
+        if arrival == Arrival::Link && follows_successor::<F>(ctx, ethernet, ip, &transport) {
+            return NOT_OURS;
+        }
+        return Verdict::located(offset);
     }
 
     if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
         return NOT_OURS;
     }
     if number == F::ENCAPSULATED.into() { Verdict::DECAPSULATE } else { Verdict::SLOW_PATH }
+}
+
+/// Whether a client's new flow has come by a route that the agent no longer announces. That ends balancing.
+#[inline(always)]
+fn follows_successor<F: Family>(
+    ctx: impl Hook,
+    ethernet: &EthHdr,
+    ip: &F::Header,
+    transport: &Transport<'_>,
+) -> bool {
+    if !transport.begins() || !abandoned::watches_routes(transport.opens) {
+        return false;
+    }
+    if mark::position(F::ttl(ip)).is_some() || is_for_other_host(ctx, ethernet) {
+        return false;
+    }
+
+    let frontend = maps::frontend(F::frontend_key(F::destination(ip), transport.ports));
+    frontend.is_some_and(|frontend| frontend.flags & HOST_ADDRESS == 0)
+        && abandoned::yield_routes() != 0
 }

@@ -5,7 +5,7 @@ use kube_vip_common::flow::{has_ended, is_forgotten};
 use kube_vip_common::stats::Reason;
 
 use super::deliver::is_over;
-use super::{Chosen, Verdict, transport};
+use super::{Action, Chosen, Verdict, transport};
 use crate::family::{Family, Ports, Record as _, protocol};
 use crate::hook::Hook;
 use crate::maps::Entries as _;
@@ -13,38 +13,49 @@ use crate::maps::{self, BACKENDS};
 use crate::packet::Packet;
 use crate::{count, direct_flows, record};
 
-stage!(run[client_port4, client_port6, tc_client_port4, tc_client_port6] = chosen(handle));
+stage!(run[client_port4, client_port6, tc_client_port4, tc_client_port6] = raw(stage));
 
 /// Number of ports to try, including the client's own.
 pub(super) const PORT_ATTEMPTS: u32 = 8;
 
+/// Each port is tried twice, the second time by force. The stage runs once per round, so it is verified only once.
+pub(super) const ROUNDS: u32 = 2 * PORT_ATTEMPTS;
+
 /// The multiplier of Fibonacci hashing.
 const GOLDEN_RATIO: u32 = 0x9e37_79b1;
 
-/// `None` drops the packet: parsing failed or no port is free.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+    let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::turn(word));
+    verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
+}
+
+/// Tries one port. `None` drops the packet: parsing failed or no port is free.
+#[inline(always)]
+fn handle<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    chosen: Chosen,
+    round: u8,
+) -> Option<Verdict> {
     let (_, ip, transport::Transport { ports, .. }) = transport::headers::<F>(packet)?;
     let backend = BACKENDS.get(chosen.slot.backend())?;
-    let server = F::bytes(&backend.address);
-    let client = F::source(ip);
+
+    let attempt = u32::from(round) % PORT_ATTEMPTS;
     let seed = port_seed::<F>(ip, ports);
+    let port = if attempt == 0 { ports.source } else { candidate_port(seed, attempt) };
 
-    for round in 0..2 * PORT_ATTEMPTS {
-        let attempt = round % PORT_ATTEMPTS;
-        // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8).
-        if attempt > 0 && ports.protocol == protocol::SCTP {
-            continue;
-        }
-
-        let port = if attempt == 0 { ports.source } else { candidate_port(seed, attempt) };
+    // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8). Port 0 is reserved (RFC 6335 §6).
+    if (attempt == 0 || ports.protocol != protocol::SCTP) && port != 0 {
         let replies = Ports { source: backend.port, destination: port, ..ports };
-        // Port 0 is reserved (RFC 6335 §6).
-        if port != 0 && reclaim::<F>(&F::tuple(server, client, replies), round >= PORT_ATTEMPTS) {
+        let reply = F::tuple(F::bytes(&backend.address), F::source(ip), replies);
+        if reclaim::<F>(&reply, u32::from(round) >= PORT_ATTEMPTS) {
             return Some(Verdict::begin(chosen, port));
         }
     }
 
+    if u32::from(round) + 1 < ROUNDS {
+        return Some(Verdict::client_port(chosen, round + 1));
+    }
     count::reason(Reason::FlowTableFull);
     None
 }

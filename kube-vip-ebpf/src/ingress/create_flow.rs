@@ -8,12 +8,15 @@
 //! old one.
 
 use kube_vip_common::flow::{DIRECT, STATE};
+use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
+use network_types::eth::EthHdr;
 
 use super::{Action, Chosen, Verdict, deliver, flooded, is_for_other_host, transport};
 use crate::family::{Family, Record as _, protocol};
+use crate::frame::is_same_mac;
 use crate::hook::Hook;
-use crate::maps::{self, BACKENDS, Entries as _};
+use crate::maps::{self, BACKENDS, Entries as _, NODES};
 use crate::packet::{Packet, length};
 use crate::{count, direct_flows, flow_cache, handshake, record};
 
@@ -36,7 +39,7 @@ fn handle<F: Family>(
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
 
     // The kernel would discard it, and the backend would seem not to answer.
-    if is_for_other_host(ctx, ethernet) {
+    if !is_for_main_uplink::<F>(ctx, ethernet) && is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
     }
 
@@ -50,11 +53,19 @@ fn handle<F: Family>(
         return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
     }
     if port == 0 {
-        return Some(Verdict::client_port(chosen));
+        return Some(Verdict::client_port(chosen, 0));
     }
 
     count::reason(Reason::FlowTableFull);
     Some(Verdict::done(Action::Drop))
+}
+
+/// Recognises the usual frame without the hash lookup of [`is_for_other_host`].
+#[inline(always)]
+fn is_for_main_uplink<F: Family>(ctx: impl Hook, ethernet: &EthHdr) -> bool {
+    let Some(node) = NODES.get(THIS_NODE.into()) else { return false };
+    let hop = F::hop(node);
+    hop.ifindex == ctx.ifindex() && is_same_mac(&ethernet.dst_addr, &hop.source_mac.octets)
 }
 
 /// Sentinels outside the port range: the record has another backend, or does not exist.

@@ -49,6 +49,12 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         if word & KIND == SLOW_PATH {
             word = unusual::<F>(packet);
         }
+        if word & KIND == LOCATED {
+            word = located::run::<F>(packet, word & !KIND);
+            if Verdict::is_final(word) {
+                return word;
+            }
+        }
 
         if word & KIND == RESUME {
             word = resume::run::<F>(packet, word & !KIND);
@@ -129,16 +135,13 @@ fn tunnelled<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
     if word & KIND == DECAPSULATE || word == Verdict::done(Action::Next).pack() {
         return Verdict::UNBALANCED.pack();
     }
-    word
+    if word & KIND == LOCATED { word | located::FROM_TUNNEL } else { word }
 }
 
 /// Stages for fragments, extension headers, SCTP and ICMP errors.
 #[inline(always)]
 fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
     let mut word = slow_path::run::<F>(packet, 0);
-    if word & KIND == LOCATED {
-        word = located::run::<F>(packet, word & !KIND);
-    }
     if word & KIND == FOLLOW {
         word = fragments::follow::<F>(packet, 0);
     }
@@ -167,11 +170,18 @@ fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     }
 
     word = create_flow::run::<F>(packet, word & !KIND);
-    if word & KIND == CLIENT_PORT {
+    if word & KIND != CLIENT_PORT {
+        return word;
+    }
+
+    for _ in 0..client_port::ROUNDS {
         word = client_port::run::<F>(packet, word & !KIND);
-        if word & KIND == BEGIN {
-            word = create_flow::run::<F>(packet, word & !KIND);
+        if word & KIND != CLIENT_PORT {
+            break;
         }
+    }
+    if word & KIND == BEGIN {
+        word = create_flow::run::<F>(packet, word & !KIND);
     }
     word
 }

@@ -18,8 +18,8 @@ use network_types::eth::EthHdr;
 use super::forward::Target;
 use super::transport::Transport;
 use super::{
-    Action, Chosen, TunnelTarget, Verdict, agent, capture, deliver, forward, loops, pick, trace,
-    visit,
+    Action, Chosen, TransportOffset, TunnelTarget, Verdict, agent, capture, deliver, forward,
+    loops, pick, trace, visit,
 };
 use crate::family::{self, Family, Ports, Record, V4, V6, protocol};
 use crate::frame::{self, Both, Cursor, is_same_mac};
@@ -67,7 +67,8 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         return relay_cache::relay::<F>(ctx, headers).map(|()| Verdict::done(Action::Transmit));
     };
     if frontend.flags & CLIENT_AFFINITY != 0 {
-        return decline();
+        cold_path();
+        return with_affinity::<F>(ip, transport);
     }
 
     let slot = if loops::is_near_mark(F::ttl(ip)) {
@@ -132,6 +133,15 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         record::remove_if_closed::<F>(&flow);
     }
     Some(verdict)
+}
+
+/// Such packets need [`balance`](super::balance), but rarely the stages before it.
+#[inline(always)]
+fn with_affinity<F: Family>(ip: &F::Header, transport: &plain::Transport) -> Option<Verdict> {
+    if loops::is_near_mark(F::ttl(ip)) || abandoned::watches_routes(true) {
+        return None;
+    }
+    Some(Verdict::located(TransportOffset::plain(ports::<F>(ip, transport).protocol)))
 }
 
 #[inline(always)]

@@ -32,6 +32,12 @@ impl TransportOffset {
         Self { protocol, offset: (cursor.offset(ctx) - fixed) as u64 }
     }
 
+    /// The location in a [plain](crate::plain) packet.
+    #[inline(always)]
+    pub(super) const fn plain(protocol: u8) -> Self {
+        Self { protocol, offset: 0 }
+    }
+
     /// Packs the location into a non-zero word.
     #[inline(always)]
     pub const fn to_bits(self) -> u64 {

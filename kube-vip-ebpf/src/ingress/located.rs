@@ -1,6 +1,5 @@
-//! Balances packets whose transport header [`slow_path`](super::slow_path) has located: SCTP, first fragments and
-//! packets with extension headers. It is a separate stage so that the verifier does not walk the balancer once for
-//! every parsing path.
+//! Runs [`balance`] for a packet whose transport header [`classify`](super::classify) or
+//! [`slow_path`](super::slow_path) has located. As a separate stage, it is verified once for all parsing paths.
 
 use kube_vip_common::stats::Reason;
 
@@ -12,11 +11,16 @@ use crate::packet::Packet;
 
 stage!(run[located4, located6, tc_located4, tc_located6] = raw(stage));
 
+/// Flag in the stage's argument, above the packed [`TransportOffset`]: the packet was decapsulated.
+pub(super) const FROM_TUNNEL: u64 = 1 << 40;
+
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let offset = TransportOffset::from_bits(word);
+    let arrival = if word & FROM_TUNNEL == 0 { Arrival::Link } else { Arrival::Tunnel };
+
     // A packet with a truncated header matches no frontend.
-    let word = handle::<F>(packet, offset).unwrap_or(Verdict::UNBALANCED).pack();
+    let word = handle::<F>(packet, offset, arrival).unwrap_or(Verdict::UNBALANCED).pack();
     if offset.is_sctp() { untranslated(word) } else { word }
 }
 
@@ -24,10 +28,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
     offset: TransportOffset,
+    arrival: Arrival,
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = offset.headers::<F>(packet)?;
-    Some(balance::handle::<F, false>(Arrival::Link, ctx, ethernet, ip, transport))
+    Some(balance::handle::<F>(arrival, ctx, ethernet, ip, transport))
 }
 
 /// Replaces NAT verdicts for SCTP, whose checksum prevents port rewriting (RFC 9260 §6.8). It works on the packed

@@ -6,13 +6,12 @@
 //! vlan: pop tags first, push them again at the end
 //! handle ─┬─ arp, nd: answer requests for a VIP, drop conflicting claims
 //!         └─ dispatch ─┬─ loops: drop a packet that circles
-//!                      ├─ classify ─┬─ filter miss: pass unchanged
-//!                      │            └─ balance ─┬─> deliver: known flow to a local backend
-//!                      │                        └─> forward: to a peer
+//!                      ├─ classify: pass a filter miss unchanged
 //!                      ├─ decapsulate: tunnel packet ─> classify
-//!                      ├─ slow_path: not plain TCP or UDP ─┬─> located ─> balance
-//!                      │                                   ├─> fragments: follow the first fragment
+//!                      ├─ slow_path: not plain TCP or UDP ─┬─> fragments: follow the first fragment
 //!                      │                                   └─> nat_error, error: ICMP errors
+//!                      ├─ located ─> balance ─┬─> deliver: known flow to a local backend
+//!                      │                      └─> forward: to a peer
 //!                      ├─ resume: datagram without an established flow ─> deliver, forward
 //!                      ├─ unrouted: no route to the client, return to the owner ─> its service proxy
 //!                      ├─ visit: look for its session on other hosts
@@ -183,8 +182,10 @@ fn is_unicast(ethernet: &EthHdr) -> bool {
 /// must not be answered.
 #[inline(always)]
 fn is_for_other_host(ctx: impl Hook, ethernet: &EthHdr) -> bool {
-    let own = maps::own_mac(ctx.ifindex());
-    is_unicast(ethernet) && own.is_some_and(|own| own != ethernet.dst_addr) && !ctx.is_for_host()
+    if ctx.is_for_host() || !is_unicast(ethernet) {
+        return false;
+    }
+    maps::own_mac(ctx.ifindex()).is_some_and(|own| own != ethernet.dst_addr)
 }
 
 /// Drops another host's frame for a balanced port. The kernel would ignore it, but a later TC load balancer might

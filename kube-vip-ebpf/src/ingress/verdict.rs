@@ -125,7 +125,7 @@ impl Verdict {
         Self::new(REDIRECT | ifindex as u64)
     }
 
-    /// The slow path found a transport header at this offset.
+    /// A transport header is at this offset.
     #[inline(always)]
     pub const fn located(offset: TransportOffset) -> Self {
         Self::new(LOCATED | offset.to_bits())
@@ -155,10 +155,10 @@ impl Verdict {
         Self::new(BEGIN | chosen.pack() | (port as u64) << PORT)
     }
 
-    /// The source port collides with another flow to the same backend.
+    /// The source port collides with another flow to the same backend; holds the number of failed search rounds.
     #[inline(always)]
-    pub const fn client_port(chosen: Chosen) -> Self {
-        Self::new(CLIENT_PORT | chosen.pack())
+    pub const fn client_port(chosen: Chosen, turn: u8) -> Self {
+        Self::new(CLIENT_PORT | chosen.pack() | (turn as u64) << TURN)
     }
 
     /// The backend is reached by NAT.
@@ -239,7 +239,7 @@ impl Verdict {
         (word >> PORT) as u16
     }
 
-    /// The search round in a packed `nat_port`.
+    /// The search round in a packed `nat_port` or `client_port`.
     #[inline(always)]
     pub(super) const fn turn(word: u64) -> u8 {
         let turn = (word >> TURN) as u16;

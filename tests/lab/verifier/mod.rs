@@ -34,16 +34,17 @@ const READ_ONLY: u32 = 1 << 7;
 const ELEMENTS: u32 = 1024;
 
 /// The agent's load-time configurations: a name and the values of the object's constants.
-const VARIANTS: [(&str, &[(&str, u8)]); 2] = [
+const VARIANTS: [(&str, &[(&str, u8)]); 3] = [
     ("IPv4+IPv6", &[("HAS_IPV6", 1), ("HAS_TAIL_CALLS", 1)]),
     ("IPv4", &[("HAS_IPV6", 0), ("HAS_TAIL_CALLS", 1)]),
+    ("tracing", &[("HAS_IPV6", 1), ("HAS_TAIL_CALLS", 1), ("TRACES", 1)]),
 ];
 
 /// The verifier statistics of one program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Figures {
     pub program: String,
-    /// `IPv4` or `IPv4+IPv6`.
+    /// `IPv4`, `IPv4+IPv6`, or `tracing` for both with aya-log.
     pub variant: String,
     /// The number of instructions processed.
     pub walked: u32,
