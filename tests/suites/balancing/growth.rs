@@ -107,6 +107,8 @@ fn tables_grow_under_bursts_and_floods() -> Result<()> {
         )?;
         await_capacity(&host, "HALF6", 2 * LIMIT)?;
         flood.finish()?;
+        let established = capacity(&host, "FLOWS6")?;
+        ensure!(established <= 4 * initial, "the flood has grown FLOWS6 to {established} entries");
 
         let agent = cluster.agents.on("n1");
         agent.restart()?;
@@ -143,12 +145,14 @@ fn tables_shrink_after_a_flood() -> Result<()> {
 
         let target = (VIPS[0], LOCAL).into();
         let flood = Flood::start(cluster.host("c2"), host.mac(), target, Transport::Tcp, None)?;
-        eventually(TIMEOUT, "the flow cache", || host.shell(&find_cache))?;
+        await_capacity(&host, "HALF4", 2 * LIMIT)?;
         flood.finish()?;
 
         // The next agent inherits the large tables, but not the memory of the flood.
+        interrupt_growth(cluster, 2 * LIMIT)?;
         cluster.agents.on("n1").restart()?;
         cluster.agents.on("n1").wait_ready()?;
+        eventually(TIMEOUT, "the flow cache", || host.shell(&find_cache))?;
         let mut report = cluster.client.connect(Burst::new(target, HELD).hold())?;
         report.expect_all(HELD)?;
         explain_cached_handshake(cluster)?;
@@ -166,16 +170,22 @@ fn tables_shrink_after_a_flood() -> Result<()> {
     })
 }
 
+/// Kills the agent, and leaves `FLOWS4` as if it had just begun to grow to `entries`.
+fn interrupt_growth(cluster: &mut Cluster, entries: u64) -> Result<()> {
+    cluster.agents.on("n1").process().kill()?;
+    cluster.host("n1").shell(&format!(
+        "bpftool map create {PINS}/FLOWS4_NEW type lru_hash key 16 value 24 entries {entries} name FLOWS4 && \
+         bpftool map update pinned {PINS}/FLOWS4_REF key 1 0 0 0 value pinned {PINS}/FLOWS4 && \
+         bpftool map update pinned {PINS}/FLOWS4_REF key 0 0 0 0 value pinned {PINS}/FLOWS4_NEW"
+    ))?;
+    Ok(())
+}
+
 #[test]
 fn a_restart_completes_an_interrupted_growth() -> Result<()> {
     with_idle_connections(|cluster| {
-        cluster.agents.on("n1").process().kill()?;
+        interrupt_growth(cluster, LIMIT)?;
         let host = cluster.host("n1").clone();
-        host.shell(&format!(
-            "bpftool map create {PINS}/FLOWS4_NEW type lru_hash key 16 value 24 entries {LIMIT} name FLOWS4 && \
-             bpftool map update pinned {PINS}/FLOWS4_REF key 1 0 0 0 value pinned {PINS}/FLOWS4 && \
-             bpftool map update pinned {PINS}/FLOWS4_REF key 0 0 0 0 value pinned {PINS}/FLOWS4_NEW"
-        ))?;
         let mut report = cluster.client.connect(Burst::new((VIPS[0], LOCAL), HELD).hold())?;
         report.expect_all(HELD)?;
         cluster.agents.on("n1").restart()?;

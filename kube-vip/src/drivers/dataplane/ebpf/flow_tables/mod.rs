@@ -35,6 +35,7 @@ use self::idle::{Interval, Timeouts};
 pub(crate) use self::monitor::Monitor;
 use self::recent::RecentFlows;
 use self::shrinking::Lull;
+use self::sizes::Demand;
 use self::subjects::{LocalFlows, NatFlows};
 pub(crate) use self::table::FlowTable;
 use super::attach::chain;
@@ -261,36 +262,38 @@ impl FlowTables {
         let limits = lock(&self.limits).clone();
         let pins = lock(&self.pins).clone();
         let tables = self.of(group);
-        let size = |table: &FlowTable, flows| sizes::entries(group, table.spec, &limits, flows);
-        let too_small =
-            |flows| tables.iter().filter(move |table| table.max_entries() < size(table, flows));
-        let capacity = || {
-            too_small(u32::MAX).map(|table| table.max_entries() / table.spec.entries_per_flow).min()
-        };
 
-        let has_full_size = tables[0].max_entries() >= size(&tables[0], u32::MAX);
+        let has_full_size = !can_grow(group, &tables[0], &limits);
         let usable = has_full_size.then(|| sizes::usable(tables[0].max_entries()));
         // The census may miss the flows that begin while it runs.
         let counted = self.new_flows(group)?.count;
         let stored = self.count(group, usable, load)?;
 
-        let flows = stored.max(self.recent_flows(group, load)?).saturating_add(incoming);
-        let growing: Vec<_> = too_small(flows).collect();
-        let started =
-            concurrently(&growing, |table| table.begin_resize(size(table, flows), pins.as_deref()));
-        let granted = started.and_then(|()| match capacity() {
-            Some(capacity) => self.grant_until_growth(group, capacity, flows),
-            None => self.grant_until_sweep(group, counted, stored.saturating_add(incoming)),
-        });
-        concurrently(&growing, |table| table.finish_resize(pins.as_deref())).and(granted)?;
-        if let Some(table) = growing.first().filter(|_| flows > 0) {
-            info!(table = table.spec.name, entries = table.max_entries(), "grew a flow table");
+        let demand = Demand {
+            stored: stored.saturating_add(incoming),
+            recent: self.recent_flows(group, load)?.saturating_add(incoming),
+        };
+        let mut growing = Vec::new();
+        for table in tables {
+            let flows = demand.of(group, table.spec, table.capacity());
+            let size = sizes::entries(group, table.spec, &limits, flows);
+            if table.max_entries() < size {
+                growing.push((table, size));
+            }
+        }
+
+        let pins = pins.as_deref();
+        let started = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
+        let granted = started.and_then(|()| self.grant(group, &limits, counted, demand));
+        concurrently(&growing, |(table, _)| table.finish_resize(pins)).and(granted)?;
+        if let Some((table, entries)) = growing.first().filter(|_| demand.total() > 0) {
+            info!(table = table.spec.name, entries, "grew a flow table");
         }
 
         if group == Group::Flows4 {
             self.renew_cache(stored);
         }
-        Ok(flows)
+        Ok(demand.total())
     }
 
     fn renew_cache(&self, flows: u32) {
@@ -409,18 +412,53 @@ impl FlowTables {
         Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
-    /// Renews the budget of a group that can grow beyond `capacity`.
-    fn grant_until_growth(&self, group: Group, capacity: u32, flows: u32) -> Result<(), SysError> {
-        // The last quarter is for the CPUs' reserves, handshakes in progress and the agent's own entries.
-        let remaining = (capacity / 4 * 3).saturating_sub(flows);
+    /// Renews a group's budget. `counted` is [`NewFlows::count`] from before the census.
+    fn grant(
+        &self,
+        group: Group,
+        limits: &Limits,
+        counted: u32,
+        demand: Demand,
+    ) -> Result<(), SysError> {
+        let growable = self.of(group).iter().filter(|table| can_grow(group, table, limits));
+        let mut loads = Vec::new();
+        // Once the half-open table is complete, a flood has nothing left to enlarge.
+        let mut counts = if matches!(group, Group::Flows4 | Group::Flows6) {
+            COUNTS_CONFIRMED
+        } else {
+            COUNTS_NEW
+        };
+
+        for table in growable {
+            loads.push((table.capacity(), demand.of(group, table.spec, table.capacity())));
+            if sizes::is_half_open(group, table.spec) {
+                counts = COUNTS_NEW;
+            }
+        }
+
+        match loads.into_iter().min_by_key(|&(capacity, flows)| remaining_room(capacity, flows)) {
+            Some((capacity, flows)) => self.grant_until_growth(group, capacity, flows, counts),
+            None => self.grant_until_sweep(group, counted, demand.stored),
+        }
+    }
+
+    /// Renews the budget of a group that can grow beyond `capacity`. `counts` is a [`Budget::is_limited`].
+    fn grant_until_growth(
+        &self,
+        group: Group,
+        capacity: u32,
+        flows: u32,
+        counts: u32,
+    ) -> Result<(), SysError> {
+        let remaining = remaining_room(capacity, flows);
         // A check reads whole tables, and is useless before they could need to grow.
-        let until_growth = (capacity / sizes::FACTOR).saturating_sub(flows);
+        let until_growth = sizes::max_load(capacity).saturating_sub(flows);
         let step = until_growth.max(capacity / CHECKS);
         let count = self.new_flows(group)?.count;
         let budget = Budget {
             threshold: count.wrapping_add(step.min(remaining)),
             limit: count.wrapping_add(remaining),
-            is_limited: if remaining > 0 { COUNTS_NEW } else { 0 },
+            is_limited: if remaining > 0 { counts } else { 0 },
         };
         self.set_budget(group, budget, capacity / CHECKS)
     }
@@ -455,6 +493,15 @@ impl FlowTables {
         self.groups[group as usize].allowance.store(allowance.into(), Ordering::Relaxed);
         sys::update(self.budgets.as_fd(), "BUDGETS", &(group as u32), &budget)
     }
+}
+
+fn can_grow(group: Group, table: &FlowTable, limits: &Limits) -> bool {
+    table.max_entries() < sizes::entries(group, table.spec, limits, u32::MAX)
+}
+
+/// The last quarter of a table is for the CPUs' reserves, handshakes in progress and the agent's own entries.
+fn remaining_room(capacity: u32, flows: u32) -> u32 {
+    (capacity / 4 * 3).saturating_sub(flows)
 }
 
 fn eviction_message(limit: &str) -> String {

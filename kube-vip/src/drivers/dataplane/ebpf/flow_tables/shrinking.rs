@@ -5,7 +5,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Instant;
 
-use kube_vip_common::growth::Group;
+use kube_vip_common::growth::{COUNTS_NEW, Group};
 use tracing::info;
 
 use super::subjects::LocalFlows;
@@ -74,8 +74,8 @@ impl FlowTables {
         let Some(capacity) = capacities.min() else { return Ok(()) };
 
         // From here on, no more flows begin than the smaller maps can take. A burst may have come just before.
-        let expected = capacity / sizes::FACTOR;
-        self.grant_until_growth(group, capacity, expected)?;
+        let expected = sizes::max_load(capacity);
+        self.grant_until_growth(group, capacity, expected, COUNTS_NEW)?;
         if self.fullest(group)? > expected {
             return Ok(());
         }

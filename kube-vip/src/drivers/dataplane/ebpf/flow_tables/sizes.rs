@@ -10,8 +10,11 @@ use kube_vip_common::growth::Group;
 use crate::config::Limits;
 use crate::linux::memory;
 
-/// Tables grow by this factor, when more than this fraction of them is in use.
-pub(super) const FACTOR: u32 = 4;
+/// Up to this capacity, a table needs most of its room for the flows that begin while it grows.
+const SMALL: u32 = 16384;
+
+/// Flows that are never confirmed enlarge the tables of established flows only as this many would.
+const MAX_UNCONFIRMED: u32 = SMALL / 4;
 
 /// Clients of rate-limited frontends.
 const RATES: u32 = 16384;
@@ -60,7 +63,7 @@ pub(crate) fn all() -> impl DoubleEndedIterator<Item = (Group, Spec)> {
 pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> u32 {
     let limit = match group {
         Group::Flows6 | Group::Nat6 | Group::Strays6 if !limits.ipv6 => return 1,
-        Group::Flows4 | Group::Flows6 if spec.entries_per_flow == 2 => limits.half_open,
+        _ if is_half_open(group, spec) => limits.half_open,
         Group::Flows4 | Group::Flows6 | Group::Strays4 | Group::Strays6 | Group::Clients => {
             max_flows(limits)
         }
@@ -69,10 +72,45 @@ pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> 
         Group::Fragments => FRAGMENTS as u32,
     };
     let mut capacity = if limits.grows { initial(group) } else { limit };
-    while capacity < limit && flows > capacity / FACTOR {
-        capacity = capacity.saturating_mul(FACTOR);
+    while capacity < limit && flows > max_load(capacity) {
+        capacity = capacity.saturating_mul(if capacity < SMALL { 4 } else { 2 });
     }
     capacity.min(limit).saturating_mul(spec.entries_per_flow)
+}
+
+/// The number of flows above which a table grows.
+pub(super) fn max_load(capacity: u32) -> u32 {
+    if capacity <= SMALL { capacity / 4 } else { capacity / 8 * 3 }
+}
+
+/// The flows for which a group's tables need room.
+#[derive(Clone, Copy)]
+pub(super) struct Demand {
+    /// Those in the tables, without half-open ones.
+    pub(super) stored: u32,
+    /// Those that began lately; the maximum if they have outrun the agent.
+    pub(super) recent: u32,
+}
+
+impl Demand {
+    pub(super) fn total(self) -> u32 {
+        self.stored.max(self.recent)
+    }
+
+    /// The part for a table with `capacity`. A SYN flood needs room only among the half-open flows.
+    pub(super) fn of(self, group: Group, spec: Spec, capacity: u32) -> u32 {
+        let is_established =
+            matches!(group, Group::Flows4 | Group::Flows6) && !is_half_open(group, spec);
+        let is_overrun = self.recent == u32::MAX && self.stored > capacity / 2;
+        if !is_established || is_overrun {
+            return self.total();
+        }
+        self.stored.max(self.recent.min(MAX_UNCONFIRMED))
+    }
+}
+
+pub(super) fn is_half_open(group: Group, spec: Spec) -> bool {
+    matches!(group, Group::Flows4 | Group::Flows6) && spec.entries_per_flow == 2
 }
 
 /// The limit of established flows. Tables that grow may exceed the default if there is enough memory.
@@ -144,14 +182,28 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_at_most_a_quarter_full_until_its_limit() {
+    fn only_confirmed_flows_make_the_established_tables_large() {
+        let [established, _, half_open] = tables(Group::Flows4) else { unreachable!() };
+        let parts = |stored, recent| {
+            let demand = Demand { stored, recent };
+            [established, half_open].map(|spec| demand.of(Group::Flows4, *spec, SMALL))
+        };
+
+        assert_eq!(parts(100, u32::MAX), [MAX_UNCONFIRMED, u32::MAX]);
+        assert_eq!(parts(5000, 50_000), [5000, 50_000]);
+        assert_eq!(parts(12_000, u32::MAX), [u32::MAX, u32::MAX]);
+    }
+
+    #[test]
+    fn a_table_grows_early_until_its_limit() {
         let limits = Limits { grows: true, nat: 3_000_000, ..Limits::default() };
         let size = |limits, flows| entries(Group::Nat4, tables(Group::Nat4)[0], limits, flows) / 2;
         let first = size(&limits, 0);
-        assert_eq!(
-            [first / 4, first / 4 + 1, u32::MAX].map(|flows| size(&limits, flows)),
-            [first, 4 * first, limits.nat]
-        );
+        assert_eq!(size(&limits, max_load(first)), first);
+        assert!(size(&limits, max_load(first) + 1) >= 2 * first);
+        assert_eq!(size(&limits, 100_000), 1 << 19);
+        assert_eq!(size(&limits, u32::MAX), limits.nat);
+
         let fixed = Limits { grows: false, ..limits };
         assert_eq!(size(&fixed, 0), limits.nat);
     }

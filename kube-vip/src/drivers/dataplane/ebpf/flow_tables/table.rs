@@ -48,6 +48,11 @@ impl FlowTable {
         Arc::clone(&self.maps().current)
     }
 
+    /// The number of flows that fit.
+    pub(super) fn capacity(&self) -> u32 {
+        self.max_entries() / self.spec.entries_per_flow
+    }
+
     pub(super) fn max_entries(&self) -> u32 {
         self.maps().current.info.max_entries
     }
