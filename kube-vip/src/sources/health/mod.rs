@@ -134,7 +134,7 @@ impl Checks {
                     (_, Some(Some(error))) => {
                         Health { up: false, sure: true, error: Some(error.clone()), ..unknown }
                     }
-                    (_, Some(None)) => unknown,
+                    (_, Some(None)) => Health { sure: true, ..unknown },
                     _ => Health { up: by_backend.get(&check.backend) == Some(&true), ..unknown },
                 };
                 let task = task::run(

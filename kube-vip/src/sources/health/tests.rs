@@ -58,6 +58,22 @@ async fn until(health: &mut watch::Receiver<Healths>, check: &Check, up: bool) -
 }
 
 #[tokio::test]
+async fn a_saved_verdict_outlasts_one_failed_probe() {
+    let (_, closed) = listener().await;
+    let how = HealthCheck { period: Duration::from_hours(1), fall: 2, ..HealthCheck::TCP };
+    let check = Check { backend: closed, how };
+
+    let mut checks = Checks::default();
+    let healths = checks.subscribe();
+    checks.set(&[check.clone()].into(), &[(check.question(), None)].into());
+    while healths.borrow()[&check].error.is_none() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    assert!(healths.borrow()[&check].up);
+}
+
+#[tokio::test]
 async fn a_stopped_server_is_down_and_a_restarted_one_is_up() {
     let (listener, address) = listener().await;
     let check = check(address, Probe::Tcp);
