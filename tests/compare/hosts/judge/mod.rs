@@ -19,6 +19,9 @@ pub(super) const MARGIN: Millis = 2000;
 /// A request that starts this shortly before a fault may be under way on one side, and done on the other.
 const UNDER_WAY: Millis = 100;
 
+/// How long a former master may go on connecting for the clients in its queue.
+const STRANDED_TIME: Millis = 15_000;
+
 /// Round robin is counted in windows of this length, once checks have had the time to notice the last step.
 const WINDOW: Millis = 2000;
 const SETTLE_TIME: Millis = 4500;
@@ -97,15 +100,18 @@ fn has_raced(request: &Request, step: &Applied) -> bool {
             step.start.widen(UNDER_WAY, 0).contains(request.span.from)
         }
         Action::Host(HostAction::StopMaster | HostAction::KillMaster) => {
-            // The two masters take the VIP back at different moments, which strands the requests that are waiting.
-            let waits_for_return = request.span.length() >= 1000
-                && step
-                    .end
-                    .is_some_and(|end| Span::at(end.to).widen(0, MARGIN).overlaps(request.span));
-            waits_for_return || Span::at(step.start.from).widen(0, UNDER_WAY).overlaps(request.span)
+            waits_for_return(request, step)
+                || Span::at(step.start.from).widen(0, UNDER_WAY).overlaps(request.span)
         }
         _ => false,
     }
+}
+
+/// The two masters take the VIP back at different moments, which strands the requests that are waiting.
+fn waits_for_return(request: &Request, step: &Applied) -> bool {
+    matches!(step.action, Action::Host(HostAction::StopMaster | HostAction::KillMaster))
+        && request.span.length() >= 1000
+        && step.end.is_some_and(|end| Span::at(end.to).widen(0, MARGIN).overlaps(request.span))
 }
 
 /// The reference's requests that were in the same situation.
@@ -197,8 +203,22 @@ fn overloaded(record: &Record, request: &Request, peers: &[&Request]) -> Option<
     if has_host_step(record, request.span.widen(MARGIN, 0)) {
         return None;
     }
+    if load(request) <= 2 * maxconn && has_stranded_burst(record, request.span.from) {
+        return None;
+    }
+
     let reference = format!("it had {} at once, and the reference's {highest}", load(request));
     Some(Finding::of(Symptom::Overloaded, request, &reference))
+}
+
+/// Whether a burst was waiting on the backup when the master returned. The backup works off that queue under its own
+/// limit, at the latest after its timeouts and retries.
+fn has_stranded_burst(record: &Record, time: Millis) -> bool {
+    record.ours.requests.iter().any(|request| {
+        request.kind == Kind::Burst
+            && Span::at(request.span.from).widen(0, STRANDED_TIME).contains(time)
+            && record.steps.iter().any(|step| waits_for_return(request, step))
+    })
 }
 
 fn load(request: &Request) -> usize {

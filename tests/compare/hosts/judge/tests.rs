@@ -195,6 +195,20 @@ fn a_withdrawn_server_must_get_no_requests_once_the_references_gets_none() {
 }
 
 #[test]
+fn a_former_masters_queue_may_double_the_load() {
+    let mut record = record("maxconn=16; 2+3 stop-master");
+    fail(&mut record.ours, 5100, 8000);
+    request_at(&mut record.ours, 12_000).outcome = Outcome::Served { server: 0, load: 32 };
+    assert_eq!(symptoms(&record), [Symptom::Overloaded]);
+
+    request_at(&mut record.ours, 5100).kind = Kind::Burst;
+    assert_eq!(symptoms(&record), []);
+
+    request_at(&mut record.ours, 12_000).outcome = Outcome::Served { server: 0, load: 33 };
+    assert_eq!(symptoms(&record), [Symptom::Overloaded]);
+}
+
+#[test]
 fn a_server_may_exceed_maxconn_only_if_the_references_does() {
     let mut record = record("maxconn=16");
     request_at(&mut record.ours, 9000).outcome = Outcome::Served { server: 0, load: 17 };
