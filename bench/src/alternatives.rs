@@ -12,7 +12,7 @@ use lab::{
 
 use crate::live;
 use crate::report::Row;
-use crate::tcp::{Line, Plan, bulk, compare};
+use crate::tcp::{Line, Plan, bulk, compare, unrelated};
 
 const DIRECTOR: &str = "x1";
 const PROXY: &str = "x2";
@@ -76,6 +76,7 @@ fn tcp(plan: &Plan) -> Result<Vec<Row>> {
             Row::single(format!("{what}: VIP ÷ {name}"), "×", ratio).at_most(1.0)
         }));
     }
+    rows.extend(unrelated("veth", &cluster, ["n2", SERVER], plan)?);
     Ok(rows)
 }
 

@@ -1,4 +1,4 @@
-//! A memory cgroup, read as the kubelet reads a container's.
+//! The cgroups of a container, limited and read as the kubelet does.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -12,6 +12,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 /// Removed on drop, so it must outlive its process.
 pub(crate) struct Container {
     directory: PathBuf,
+    /// With cgroup v2, the same as `directory`.
+    cpu_directory: PathBuf,
     is_v1: bool,
 }
 
@@ -26,14 +28,37 @@ impl Container {
         let directory = Path::new(ROOT).join(v1.as_deref().unwrap_or_default()).join(name);
         fs::create_dir(&directory)
             .with_context(|| format!("failed to create {}", directory.display()))?;
-        Ok(Self { directory, is_v1: v1.is_some() })
+        Ok(Self { cpu_directory: directory.clone(), directory, is_v1: v1.is_some() })
+    }
+
+    /// Like a Pod's `resources.limits`.
+    pub(crate) fn with_limits(mebibytes: u64, millicores: u64) -> Result<Self> {
+        let mut container = Self::new()?;
+        let bytes = (mebibytes << 20).to_string();
+        // Of the default period of 100 ms.
+        let microseconds = (100 * millicores).to_string();
+
+        let [memory, cpu] = if container.is_v1 {
+            let name = container.directory.file_name().context("no name")?;
+            container.cpu_directory = Path::new(ROOT).join("cpu").join(name);
+            fs::create_dir(&container.cpu_directory)?;
+            ["memory.limit_in_bytes", "cpu.cfs_quota_us"]
+        } else {
+            ["memory.max", "cpu.max"]
+        };
+
+        fs::write(container.directory.join(memory), bytes).context(memory)?;
+        fs::write(container.cpu_directory.join(cpu), microseconds).context(cpu)?;
+        Ok(container)
     }
 
     pub(crate) fn enter(&self, launch: Launch) -> Launch {
         // Lab hosts mount their own /sys.
-        let procs =
-            format!("/proc/{}/root{}/cgroup.procs", process::id(), self.directory.display());
-        launch.through(&["sh", "-c", r#"echo 0 > "$0" && exec "$@""#, &procs])
+        let [memory, cpu] = [&self.directory, &self.cpu_directory].map(|directory| {
+            format!("/proc/{}/root{}/cgroup.procs", process::id(), directory.display())
+        });
+        let script = r#"echo 0 > "$0" && echo 0 > "$1" && shift && exec "$@""#;
+        launch.through(&["sh", "-c", script, &memory, &cpu])
     }
 
     /// Usage without inactive file pages, in MiB.
@@ -61,5 +86,6 @@ impl Container {
 impl Drop for Container {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.directory);
+        let _ = fs::remove_dir(&self.cpu_directory);
     }
 }

@@ -7,15 +7,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
+use kube_vip_common::egress::RELAYED_PRIORITY;
 use lab::{Client, Host, Lab, Server, Services, Topology, ask_by_datagram};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::measure::Samples;
+use crate::progress;
 use crate::report::Row;
 use crate::tcp::{Line, Plan};
 
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 110));
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The case that runs only when named.
+const RELAY_CACHE: &str = "relay cache";
 
 const PODS: usize = 10;
 const CONNECTIONS_PER_POD: usize = 5000;
@@ -23,7 +28,7 @@ const CONNECTIONS_PER_POD: usize = 5000;
 const BASELINE: &str = "ip addr add 10.77.0.111 dev eth0
     nft insert rule ip cni leaving ip saddr 10.244.0.0/16 snat to 10.77.0.111";
 
-pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
+pub(crate) fn measure(plan: &Plan, only: Option<&str>) -> Result<Vec<Row>> {
     let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?.untouched())?;
     lab.pod_network()?;
     lab.host("n3").shell(BASELINE)?;
@@ -46,6 +51,10 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         pods.push(Client::start(&pod)?);
     }
     await_ports(&cluster, "n2", 25_000)?;
+    if only == Some(RELAY_CACHE) {
+        return Ok(relay_cache(cluster.lab.host("n1"), &pods[1], target, plan)?.into());
+    }
+
     let mut rows = compare(&pods, target, plan)?;
     cluster.end_pods("n2")?;
     await_ports(&cluster, "n1", 53_000)?;
@@ -84,6 +93,35 @@ fn compare(pods: &[Client], target: SocketAddr, plan: &Plan) -> Result<Vec<Row>>
         .chain(ratios)
         .chain(other.ratios_as(nftables, "other node ÷ nftables"))
         .collect())
+}
+
+/// The rates of a Pod on another node, with and without the owner's cache of relayed flows.
+fn relay_cache(owner: &Host, pod: &Client, target: SocketAddr, plan: &Plan) -> Result<[Row; 3]> {
+    // The egress program learns flows by this priority. Both cases have a rule, so it costs them the same.
+    let set_priority = |priority: u32| {
+        let chain = "type filter hook egress device eth0 priority 0";
+        let rule = format!("meta priority {RELAYED_PRIORITY} meta priority set {priority}");
+        let table = "table netdev bench";
+        owner.feed(
+            &["nft", "-f", "-"],
+            &format!("{table}\nflush {table}\n{table} {{ chain out {{ {chain}; {rule}; }}; }}\n"),
+        )
+    };
+
+    // Each sample opens new connections, so it finds none of the previous one in the cache.
+    let mut on = Line::new("cache on", target);
+    let mut off = Line::new("cache off", target);
+    for sample in 1..=plan.samples {
+        progress(&format!("{RELAY_CACHE}: sample {sample} of {}", plan.samples));
+        for (line, priority) in [(&mut off, 0), (&mut on, RELAYED_PRIORITY)] {
+            set_priority(priority)?;
+            line.sample(pod, pod.host(), plan.each)?;
+        }
+    }
+
+    owner.shell("nft delete table netdev bench")?;
+    let [connections, requests, stream] = on.ratios_as(&off, "relay cache on ÷ off");
+    Ok([connections, requests.at_least(1.1), stream])
 }
 
 /// Returns the Pod, and the milliseconds from the API server's acceptance of its address to its translation.

@@ -50,7 +50,10 @@ pub(crate) fn measure(metallb: Option<&Path>) -> Result<Vec<Row>> {
     }
 
     if let Some(go) = std::env::var_os("KUBE_VIP_GO").map(PathBuf::from) {
-        rows.extend(cost(Program::Go(&go))?.rows("Go kube-vip"));
+        let theirs = cost(Program::Go(&go))?;
+        rows.extend(theirs.rows("Go kube-vip"));
+        let ratio = ours.cpu_percent / theirs.cpu_percent;
+        rows.push(Row::single("CPU ÷ Go kube-vip's", "×", ratio).at_most(2.0));
     } else {
         progress("skipping Go kube-vip; set KUBE_VIP_GO to its path");
     }

@@ -12,11 +12,11 @@ mod failover;
 mod figures;
 mod frames;
 mod idle;
-mod katran;
 mod kernel;
 mod kube_proxy;
 mod large_cluster;
 mod lease;
+mod limits;
 mod live;
 mod measure;
 mod memory;
@@ -30,6 +30,7 @@ mod refusals;
 mod report;
 mod routers;
 mod seed;
+mod segments;
 mod services;
 mod setup;
 mod streams;
@@ -90,7 +91,7 @@ struct Arguments {
 }
 
 /// Section names, in execution order.
-const SECTIONS: [&str; 24] = [
+const SECTIONS: [&str; 26] = [
     "packets",
     "profile",
     "verifier",
@@ -115,10 +116,12 @@ const SECTIONS: [&str; 24] = [
     "alternatives",
     "proxy",
     "katran",
+    "caches",
+    "limits",
 ];
 
 /// Slow sections, which run only when named.
-const LONG: [&str; 15] = [
+const LONG: [&str; 17] = [
     "egress",
     "failover",
     "services",
@@ -134,6 +137,8 @@ const LONG: [&str; 15] = [
     "alternatives",
     "proxy",
     "katran",
+    "caches",
+    "limits",
 ];
 
 fn main() -> ExitCode {
@@ -190,7 +195,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 24] = [
+    let sections: [(&str, &dyn Fn() -> Section); 26] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -226,7 +231,7 @@ fn measure(arguments: &Arguments) {
         ("egress", &|| Section {
             key: "egress",
             title: "Egress, beside nftables SNAT".to_owned(),
-            rows: reason(egress::measure(&tcp::Plan::new(quick))),
+            rows: reason(egress::measure(&tcp::Plan::new(quick), arguments.only.as_deref())),
         }),
         ("routers", &|| behind_routers(arguments)),
         ("memory", &|| Section {
@@ -257,7 +262,18 @@ fn measure(arguments: &Arguments) {
         ("katran", &|| Section {
             key: "katran",
             title: "IPv4 packets beside Katran, minus an empty program".to_owned(),
-            rows: reason(katran::measure(arguments.peer.as_deref(), quick)),
+            rows: reason(segments::katran::measure(arguments.peer.as_deref(), quick)),
+        }),
+        ("caches", &|| Section {
+            key: "caches",
+            title: "IPv4 packets at XDP with and without each cache, minus an empty program"
+                .to_owned(),
+            rows: reason(segments::caches::measure(quick)),
+        }),
+        ("limits", &|| Section {
+            key: "limits",
+            title: "An agent with 100 Services, limited to 64 MiB and a tenth of a core".to_owned(),
+            rows: reason(limits::measure()),
         }),
     ];
     for (_, section) in sections.iter().filter(|(key, _)| is_wanted(key)) {

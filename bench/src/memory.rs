@@ -139,7 +139,7 @@ fn under_load() -> Result<Vec<Row>> {
     };
 
     cluster.client.connect(Burst::new((VIPS[0], 80), CONNECTIONS))?.expect_all(CONNECTIONS)?;
-    let mut rows = vec![row(format!("{CONNECTIONS} connections"))?];
+    let mut rows = vec![row(format!("{CONNECTIONS} connections"))?.at_most(28.0)];
 
     let owner = cluster.host("n1").mac();
     for vip in VIPS {

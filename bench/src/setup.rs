@@ -38,6 +38,8 @@ pub(crate) mod port {
     pub(crate) const NAT: u16 = 85;
     /// A table of the size that Services have.
     pub(crate) const FORWARD_SMALL: u16 = 86;
+    /// With session affinity.
+    pub(crate) const FORWARD_STICKY: u16 = 87;
     pub(crate) const BACKEND: u16 = 8080;
 }
 
@@ -121,6 +123,9 @@ pub(crate) fn configuration_on(ifindex: u32) -> DataPlane {
         }
         let key = (vip(v6), port::FORWARD, Protocol::Udp);
         desired.frontends.insert(key, frontend(v6, TableSize::default(), elsewhere()).into());
+        let sticky = frontend(v6, TableSize::default(), elsewhere());
+        let sticky = Frontend { affinity: Affinity::ClientIp, ..sticky };
+        desired.frontends.insert((vip(v6), port::FORWARD_STICKY, Protocol::Tcp), sticky.into());
         for (port, size, backends) in [
             (port::FORWARD_LARGE, TableSize::S65537, elsewhere()),
             (port::FORWARD_SMALL, TableSize::S953, elsewhere()),

@@ -12,7 +12,7 @@ use lab::{
 use crate::measure::Samples;
 use crate::progress;
 use crate::report::Row;
-use crate::tcp::{Plan, bulk};
+use crate::tcp::{Plan, bulk, unrelated};
 
 /// The VIP's owner, its peer, and a host without agent that is a server and a router.
 const OWNER: &str = "n1";
@@ -56,6 +56,7 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let balancers = [balancer(OWNER, TO_OWNER), balancer(PEER, TO_PEER)];
     let mut cluster = Cluster::start_as(lab, &balancers, Setup::default())?;
     let mut rows = compare(&format!("{driver}, native"), &cluster.lab, plan)?;
+    rows.extend(unrelated(&format!("{driver}, native"), &cluster, [PEER, PLAIN], plan)?);
     for node in cluster.lab.nodes() {
         let config = Config { xdp_mode: "tc", ..Config::of(&cluster.lab, node, &balancers) };
         let agent = cluster.agents.on(node.name());
@@ -64,6 +65,7 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     }
     cluster.agents.on(OWNER).wait_for(&balancers)?;
     rows.extend(compare(&format!("{driver}, TC"), &cluster.lab, plan)?);
+    rows.extend(unrelated(&format!("{driver}, TC"), &cluster, [PEER, PLAIN], plan)?);
     Ok(rows)
 }
 

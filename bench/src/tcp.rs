@@ -76,10 +76,8 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let nft = balance_with_nftables(lab.host(NFT), backend)?;
     let _server = Server::on_port(lab.host(PLAIN), BACKEND_PORT)?;
     let plain = (lab.host(PLAIN).v4(), BACKEND_PORT).into();
-    let _unrelated_server = Server::on_port(lab.host(BACKEND), UNRELATED_PORT)?;
     let cluster = Cluster::start(lab, &balancers)?;
     let mut lines = [
-        Line::new("straight to an unrelated port", (backend.ip(), UNRELATED_PORT).into()),
         Line::new("straight to a host without an agent", plain),
         Line::new("straight to the backend", backend),
         Line::new("through the VIP", (VIPS[0], 80).into()),
@@ -88,21 +86,36 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         Line::new("through the VIP to the owner", (VIPS[0], 81).into()),
     ];
     compare(&mut lines, &cluster.client, cluster.host("c1"), plan)?;
-    let [unrelated, plain, straight, vip, nftables, straight_to_owner, to_owner] = &lines;
+    let [plain, straight, vip, nftables, straight_to_owner, to_owner] = &lines;
     let mut rows: Vec<Row> = [straight, vip, nftables].into_iter().flat_map(Line::rows).collect();
     let judged = |rows: [Row; 3]| rows.into_iter().zip(TARGETS).map(|(row, it)| row.at_least(it));
     rows.extend(judged(vip.ratios(straight, "straight")));
     rows.extend(judged(to_owner.ratios(straight_to_owner, "straight, backend on the owner")));
     let [connections, requests, stream] = vip.ratios(nftables, "nftables");
     rows.extend([connections, requests, stream.at_least(1.0)]);
-    rows.extend(
-        unrelated
-            .ratios_as(plain, "unrelated traffic, with ÷ without an agent")
-            .map(|row| row.at_least(0.95)),
-    );
+    rows.extend(unrelated("veth", &cluster, [BACKEND, PLAIN], plan)?);
     // The programs look these packets up, because they may belong to a balanced connection.
     rows.extend(straight.ratios_as(plain, "straight to a backend, with ÷ without an agent"));
     Ok(rows)
+}
+
+/// The rates of traffic that is not ours, to a host with an agent and to one without.
+pub(crate) fn unrelated(
+    label: &str,
+    cluster: &Cluster,
+    hosts: [&str; 2],
+    plan: &Plan,
+) -> Result<[Row; 3]> {
+    let hosts = hosts.map(|name| cluster.host(name));
+    let _servers =
+        [Server::on_port(hosts[0], UNRELATED_PORT)?, Server::on_port(hosts[1], UNRELATED_PORT)?];
+
+    let mut lines = hosts.map(|host| Line::new("unrelated", (host.v4(), UNRELATED_PORT).into()));
+    compare(&mut lines, &cluster.client, cluster.host("c1"), plan)?;
+
+    let [with_agent, without] = &lines;
+    let label = format!("unrelated traffic over {label}, with ÷ without an agent");
+    Ok(with_agent.ratios_as(without, &label).map(|row| row.at_least(0.98)))
 }
 
 /// Samples all paths in turn, so that drift in the machine's speed affects them equally.

@@ -40,13 +40,14 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 12] = [
+const WITH_KUBERNETES: [&str; 13] = [
     "--kubernetes",
     "changes",
     "egress",
     "idle",
     "kubeProxy",
     "datapaths",
+    "limits",
     "memory",
     "metallb",
     "refusals",
