@@ -11,7 +11,7 @@ use lab::{Agent, Host, Keepalived, Process, TIMEOUT, VIPS, eventually, program};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::files::{ADMIN_SOCKET, STATE_FILE};
+use super::files::{ADMIN_SOCKET, LOCAL_PEER, STATE_FILE};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Programs {
@@ -65,7 +65,7 @@ impl Reference {
     fn start(host: &Host, keepalived: &str) -> Result<Self> {
         fs::write(inside(host, STATE_FILE), "1\n")?;
         let mut command = host.command("haproxy");
-        command.args(["-W", "-f"]).arg(host.directory().join("haproxy.cfg"));
+        command.args(["-W", "-L", LOCAL_PEER, "-f"]).arg(host.directory().join("haproxy.cfg"));
 
         let reference = Self {
             host: host.clone(),

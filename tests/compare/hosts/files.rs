@@ -9,6 +9,9 @@ use super::plan::{Balance, Check, Section, Server};
 pub(super) const ADMIN_SOCKET: &str = "/run/haproxy.sock";
 pub(super) const STATE_FILE: &str = "/run/haproxy.state";
 
+/// HAProxy keeps its stick tables through a reload only if it is its own peer.
+pub(super) const LOCAL_PEER: &str = "this-host";
+
 pub(super) fn keepalived(priority: u8) -> String {
     let mut text = String::new();
     for (id, vip) in (1..).zip(VIPS) {
@@ -36,6 +39,8 @@ pub(super) fn haproxy(sections: &[Section], reloads: u16) -> String {
   maxconn 4000
   stats socket {ADMIN_SOCKET} level admin expose-fd listeners
   server-state-file {STATE_FILE}
+peers reloads
+  peer {LOCAL_PEER} 127.0.0.1:1024
 defaults
   load-server-state-from-file global
   timeout connect 1s
@@ -85,7 +90,7 @@ fn settings(index: usize, section: &Section) -> Vec<String> {
         Balance::Source => lines.push("balance source".into()),
         Balance::Stick => {
             lines.push("balance roundrobin".into());
-            lines.push("stick-table type ipv6 size 1k expire 30m".into());
+            lines.push("stick-table type ipv6 size 1k expire 30m peers reloads".into());
             lines.push("stick on src".into());
         }
     }

@@ -22,6 +22,9 @@ const UNDER_WAY: Millis = 100;
 /// How long a former master may go on connecting for the clients in its queue.
 const STRANDED_TIME: Millis = 15_000;
 
+/// Without `timeout queue`, the connect timeout applies.
+const MIN_QUEUE_TIMEOUT: Millis = 1000;
+
 /// Round robin is counted in windows of this length, once checks have had the time to notice the last step.
 const WINDOW: Millis = 2000;
 const SETTLE_TIME: Millis = 4500;
@@ -58,11 +61,15 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
     let reference = ordinary_requests(record, &record.reference);
     let ours = ordinary_requests(record, &record.ours);
 
+    let forgotten = stick_table_lost(record, &reference, &ours);
+
     let mut findings = Vec::new();
     for request in &ours {
         let peers = peers(request, &reference);
         if !peers.is_empty() {
-            if !exceeds_limit(record, request, &peers) {
+            let has_other_queue = exceeds_limit(record, request, &peers)
+                || forgotten.is_some_and(|time| has_queued_since(record, request, time));
+            if !has_other_queue {
                 findings.extend(failed(request, &peers));
                 findings.extend(hung(request, &peers));
             }
@@ -129,6 +136,35 @@ fn is_near(one: &Request, other: &Request) -> bool {
 fn exceeds_limit(record: &Record, request: &Request, peers: &[&Request]) -> bool {
     let maxconn = record.section_at(request.span.from).maxconn;
     maxconn > 0 && peers.iter().any(|peer| load(peer) > maxconn)
+}
+
+/// The first reload at which the reference lost its stick table and spread its clients anew, while ours all stayed.
+///
+/// HAProxy passes no table on in the first seconds after its start, while it still waits for a peer's.
+fn stick_table_lost(record: &Record, reference: &[&Request], ours: &[&Request]) -> Option<Millis> {
+    let reference = revisits(reference);
+    let ours = revisits(ours);
+
+    for step in &record.steps {
+        let is_reload =
+            matches!(step.action, Action::Host(HostAction::Reload | HostAction::Upgrade));
+        if !is_reload || record.section_at(step.start.from).balance != Balance::Stick {
+            continue;
+        }
+
+        let moves = |revisit: &Revisit<'_>| revisit.is_move() && revisit.span.overlaps(step.start);
+        if reference.iter().any(moves) && !ours.iter().any(moves) {
+            return Some(step.start.from);
+        }
+    }
+    None
+}
+
+/// Whether a request after `time` may have waited in its server's queue until the timeout.
+fn has_queued_since(record: &Record, request: &Request, time: Millis) -> bool {
+    request.span.from >= time
+        && request.span.length() >= MIN_QUEUE_TIMEOUT
+        && record.section_at(request.span.from).maxconn > 0
 }
 
 fn failed(request: &Request, peers: &[&Request]) -> Option<Finding> {

@@ -174,6 +174,19 @@ fn a_move_from_another_server_excuses_only_at_a_reload() {
 }
 
 #[test]
+fn a_queue_may_time_out_if_only_the_reference_has_lost_its_stick_table() {
+    let mut record = record("balance=stick maxconn=16; 10 reload");
+    fail(&mut record.ours, 15_000, 1000);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+
+    replace(&mut record.reference, 0, 1, 10_000);
+    assert_eq!(symptoms(&record), []);
+
+    fail(&mut record.ours, 16_000, 1);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+}
+
+#[test]
 fn round_robin_must_give_the_references_shares() {
     for (scenario, expected) in [("", &[Symptom::Uneven][..]), ("balance=leastconn", &[])] {
         let mut record = record(scenario);
