@@ -39,7 +39,7 @@ fn resets(kernel: &mut Kernel, request: &Packet, answer: &Packet, reason: Reason
 
 #[test]
 fn sequence_numbers_follow_the_standard() {
-    let mut kernel = Kernel::new(&elsewhere(Frontends::new()));
+    let mut kernel = Kernel::new(&nowhere(Frontends::new()));
     for v6 in FAMILIES {
         for data in [&b""[..], b"x", b"hello!", &[7; 1300]] {
             let length = data.len() as u32;
@@ -66,8 +66,20 @@ fn sequence_numbers_follow_the_standard() {
 }
 
 #[test]
-fn ip_options_are_left_out_of_the_answer() {
+fn only_the_owner_refuses_a_new_connection() {
     let mut kernel = Kernel::new(&elsewhere(Frontends::new()));
+    for v6 in FAMILIES {
+        kernel.xdp(&segment(v6, SSH, SYN, 9, b"").frame()).dropped(&[Reason::Unsettled]);
+
+        let request = segment(v6, SSH, ACK, 9, b"");
+        let answer = rst(&request, RST, 0x0102_0304, 0);
+        resets(&mut kernel, &request, &answer, Reason::NoFrontendReset);
+    }
+}
+
+#[test]
+fn ip_options_are_left_out_of_the_answer() {
+    let mut kernel = Kernel::new(&nowhere(Frontends::new()));
     let request = segment(false, SSH, SYN, 9, b"abc").options(&[1; 12]);
     let answer = rst(&request, RST | ACK, 0, 9 + 3 + 1);
     resets(&mut kernel, &request, &answer, Reason::NoFrontendReset);
@@ -133,7 +145,7 @@ pub(crate) fn invalid_sources(v6: bool) -> Vec<IpAddr> {
 
 #[test]
 fn packets_that_allow_no_reset_are_dropped() {
-    let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
+    let mut kernel = Kernel::new(&nowhere(everywhere(&[])));
     for v6 in FAMILIES {
         for port in [SSH, PORT] {
             let syn = segment(v6, port, SYN, 5, b"");

@@ -42,6 +42,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     let mut is_direct = false;
     let mut may_be_tcp_probe = false;
+    let mut opens = false;
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
         payload.payload().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
@@ -52,6 +53,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
             }
             may_be_tcp_probe = true;
         }
+        opens = transport.opens;
         is_direct = vip.flags & SERVED != 0 && is_backend::<F>(ip, transport.ports.destination);
     }
 
@@ -78,7 +80,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     }
 
     if vip.flags & HELD == 0 {
-        if may_return(vip) {
+        if may_return(vip) || (opens && has_moved(vip)) {
             count::reason(Reason::Unsettled);
             return Verdict::done(Action::Drop);
         }
@@ -118,6 +120,13 @@ fn may_return(vip: &Vip) -> bool {
     };
 
     vip.flags & (VIRTUAL | ROUTED) == VIRTUAL && !has_other_owner && !ownership::is_settled(vip)
+}
+
+/// Whether another host owns the address. It may accept a connection that is retried after its announcement.
+#[inline(always)]
+fn has_moved(vip: &Vip) -> bool {
+    let is_named = vip.owner != 0 && vip.owner != ANYONE && vip.owner != THIS_NODE.into();
+    is_named && vip.flags & (VIRTUAL | ROUTED) == VIRTUAL
 }
 
 /// Rejects a packet for a VIP that is not a local address, which the kernel would route out again.

@@ -128,14 +128,20 @@ impl Driver for Proxies {
     fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         if self.lacks_listener(&transition.to.proxies) {
             self.configure(transition.config);
-            self.apply(&transition.to.proxies);
+            self.start_listeners(&transition.to.proxies);
         }
         done()
     }
 
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.configure(transition.config);
-        outcome.failures.extend(self.apply(&transition.to.proxies));
+        outcome.failures.extend(self.start_listeners(&transition.to.proxies));
+    }
+
+    /// Runs after the removal of the addresses.
+    fn retire<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
+        self.close_outdated();
+        done()
     }
 
     fn close(&mut self, _: &Fence, _: &mut Outcome) -> Step<'_> {

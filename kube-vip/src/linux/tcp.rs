@@ -20,20 +20,28 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Like [`bind`], with sockets over which the kernel spreads the connections. The host need not have the address yet.
+///
+/// `is_shared` says that this process still has other sockets on the port, which allow `SO_REUSEPORT`.
 pub(crate) fn bind_group(
     address: SocketAddr,
     count: usize,
     is_ipv6_only: bool,
+    is_shared: bool,
 ) -> io::Result<Vec<Socket>> {
-    let sockets = (0..count).map(|index| {
-        // `IP_FREEBIND` serves both IP versions. The first socket binds alone, so that it joins no other program's.
-        let socket = open(address, is_ipv6_only, |it| {
-            it.set_freebind_v4(true).and(it.set_reuse_port(index > 0))
+    let mut sockets = Vec::new();
+    for index in 0..count {
+        let socket = open(address, is_ipv6_only, |socket| {
+            // `IP_FREEBIND` serves both IP versions.
+            socket.set_freebind_v4(true)?;
+            // The first socket binds alone, so that it joins no other program's.
+            socket.set_reuse_port(is_shared || index > 0)
         })?;
-        socket.set_reuse_port(count > 1)?;
-        socket.listen(GROUP_BACKLOG).map(|()| socket)
-    });
-    sockets.collect()
+
+        socket.set_reuse_port(is_shared || count > 1)?;
+        socket.listen(GROUP_BACKLOG)?;
+        sockets.push(socket);
+    }
+    Ok(sockets)
 }
 
 /// Whether the peer has yet to acknowledge something that was written (`SIOCOUTQ` in tcp(7)).

@@ -42,7 +42,7 @@ pub(super) fn handle(host: &mut Host, frame: &Frame, ip: &Ip) -> Action {
         }
     } else if let Some(end) = echo(host, frame, ip, vip) {
         end
-    } else if !vip.held && may_return(host, vip) {
+    } else if !vip.held && (may_return(host, vip) || is_for_new_owner(vip, transport)) {
         Action::Dropped(Reason::Unsettled)
     } else if !vip.held {
         not_held(host, frame, ip, content)
@@ -70,6 +70,12 @@ fn is_probe(host: &Host, transport: &Transport) -> bool {
 /// Whether an elected VIP is between owners, so that this host may hold it again.
 fn may_return(host: &Host, vip: Vip) -> bool {
     vip.is_virtual && !vip.routed && [THIS, ANYONE].contains(&vip.owner) && !host.owns(vip)
+}
+
+/// Whether the packet opens a connection that only another host may refuse.
+fn is_for_new_owner(vip: Vip, transport: Option<Transport>) -> bool {
+    let has_moved = vip.is_virtual && !vip.routed && ![0, THIS, ANYONE].contains(&vip.owner);
+    has_moved && transport.is_some_and(|transport| transport.opens())
 }
 
 /// Echo requests (RFC 792, RFC 4443 §4.1).

@@ -1,6 +1,6 @@
 //! Accepts connections on one address, and starts a task for each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -79,12 +79,14 @@ pub(super) struct Session {
 }
 
 impl Listener {
-    /// Binds `address` before returning, unless its sockets are among the `inherited` ones.
+    /// Binds `address` before returning, unless its sockets are among the `inherited` ones. `shared_ports` come from
+    /// [`Self::share_ports`].
     pub(super) fn start(
         address: SocketAddr,
         selector: &Arc<Selector>,
         threads: &[RuntimeThread],
         inherited: &mut Sockets,
+        shared_ports: &BTreeSet<u16>,
     ) -> io::Result<Self> {
         let shape = Shape::of(&selector.settings());
         let has_range = shape.last_port.is_some();
@@ -93,17 +95,20 @@ impl Listener {
         let mut sockets = Vec::new();
         for port in address.port()..=shape.last_port.unwrap_or(address.port()) {
             let address = SocketAddr::new(address.ip(), port);
+            let is_shared = shared_ports.contains(&port);
             let group = match inherited.remove(&address) {
                 Some(group) => group,
-                None => match bind_group(address, sockets_per_port, shape.is_ipv6_only) {
-                    Err(error) if has_range && error.kind() == io::ErrorKind::AddrInUse => {
-                        return Err(io::Error::new(
-                            error.kind(),
-                            format!("port {port} of its range is in use"),
-                        ));
+                None => {
+                    match bind_group(address, sockets_per_port, shape.is_ipv6_only, is_shared) {
+                        Err(error) if has_range && error.kind() == io::ErrorKind::AddrInUse => {
+                            return Err(io::Error::new(
+                                error.kind(),
+                                format!("port {port} of its range is in use"),
+                            ));
+                        }
+                        group => group?,
                     }
-                    group => group?,
-                },
+                }
             };
             sockets.extend(group.into_iter().map(|socket| (address, socket)));
         }
@@ -147,6 +152,17 @@ impl Listener {
 
         *lock(&self.shared.selector) = Arc::clone(selector);
         true
+    }
+
+    /// Lets a successor bind while this listener is still open. Returns the ports.
+    pub(super) fn share_ports(&self) -> BTreeSet<u16> {
+        let mut ports = BTreeSet::new();
+        for acceptor in &self.acceptors {
+            if acceptor.socket.get_ref().set_reuse_port(true).is_ok() {
+                ports.insert(acceptor.address.port());
+            }
+        }
+        ports
     }
 
     /// Frees the port at once, although the tasks end later. Not for sockets that another process has too.

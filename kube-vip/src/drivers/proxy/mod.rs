@@ -12,10 +12,12 @@ mod settings;
 mod socket;
 mod succession;
 mod tcp;
+#[cfg(test)]
+mod tests;
 mod threads;
 mod timer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -40,6 +42,8 @@ use crate::plan::Proxy;
 #[derive(Default)]
 pub struct Proxies {
     listeners: BTreeMap<SocketAddr, Listener>,
+    /// They accept until [`Self::close_outdated`].
+    outdated: Vec<Listener>,
     /// By the load balancer's name, as are the selectors.
     settings: BTreeMap<String, Arc<Settings>>,
     /// That of a removed load balancer stays until its connections have ended.
@@ -63,21 +67,36 @@ impl Proxies {
     /// Starts, updates and stops listeners to match `wanted`, and returns the errors. A stopped listener's connections
     /// stay open.
     pub fn apply(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
+        let failures = self.start_listeners(wanted);
+        self.close_outdated();
+        failures
+    }
+
+    /// Like [`Self::apply`], but leaves the old listeners open, because the kernel refuses clients at a closed port.
+    pub(crate) fn start_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
         self.update_selectors(wanted);
         self.restore_sessions();
+
         self.update_listeners(wanted);
+        let shared_ports = self.outdated.iter().flat_map(Listener::share_ports).collect();
 
         let mut failures = Vec::new();
         for (address, proxy) in wanted {
             if proxy.here
                 && !self.listeners.contains_key(address)
-                && let Err(error) = self.listen(*address, &proxy.name)
+                && let Err(error) = self.listen(*address, &proxy.name, &shared_ports)
             {
                 failures.push(describe_listen_error(&proxy.name, *address, &error));
             }
         }
         self.inherited.sockets.clear();
         failures
+    }
+
+    pub(crate) fn close_outdated(&mut self) {
+        for listener in self.outdated.drain(..) {
+            listener.close();
+        }
     }
 
     pub(crate) fn lacks_listener(&self, wanted: &BTreeMap<SocketAddr, Proxy>) -> bool {
@@ -121,26 +140,33 @@ impl Proxies {
         self.groups.remove_unused();
     }
 
+    /// Switches the listeners to their new selectors, and sets aside those that cannot stay.
     fn update_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
-        self.listeners.retain(|address, listener| {
-            let proxy = wanted.get(address).filter(|proxy| proxy.here);
+        for (address, listener) in std::mem::take(&mut self.listeners) {
+            let proxy = wanted.get(&address).filter(|proxy| proxy.here);
             let selector = proxy.and_then(|proxy| self.selectors.get(&proxy.name));
             if let Some(selector) = selector
                 && listener.switch_to(selector)
             {
-                return true;
+                self.listeners.insert(address, listener);
+                continue;
             }
 
             info!(proxy = %listener.name(), %address, "{} proxy stopped listening", listener.mode());
-            listener.close();
-            false
-        });
+            self.outdated.push(listener);
+        }
     }
 
-    fn listen(&mut self, address: SocketAddr, name: &str) -> io::Result<()> {
+    fn listen(
+        &mut self,
+        address: SocketAddr,
+        name: &str,
+        shared_ports: &BTreeSet<u16>,
+    ) -> io::Result<()> {
         let Some(selector) = self.selectors.get(name) else { return Ok(()) };
         let threads = self.threads.start()?;
-        let listener = Listener::start(address, selector, threads, &mut self.inherited.sockets)?;
+        let inherited = &mut self.inherited.sockets;
+        let listener = Listener::start(address, selector, threads, inherited, shared_ports)?;
 
         info!(proxy = %name, %address, "{} proxy listening", listener.mode());
         self.listeners.insert(address, listener);
