@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::{Arrivals, Connection, Host, Process, Server, VIPS, eventually};
 
 use super::pair::{compare, instance};
@@ -253,6 +253,13 @@ fn redispatch_and_several_ports_of_one_section() -> Result<()> {
         stick on src
         server a 10.77.0.151:-1
         server b 10.77.0.152:-1
+      listen unchecked
+        bind :81
+        retries 0
+        stick-table type ip size 100
+        stick on src
+        server a 10.77.0.151:9
+        server b 10.77.0.152:8080
       listen six
         bind :::7000 v6only
         server a 127.0.0.1:7000";
@@ -270,6 +277,7 @@ fn redispatch_and_several_ports_of_one_section() -> Result<()> {
         expect_served(c1, (VIPS[0], 80), &["x1", "x3"])?;
         expect_one_server_per_client(c1, [21, 5000])?;
         expect_one_server_per_client(c1, [22, 5001])?;
+        expect_no_client_to_stick_to_a_closed_port(c1)?;
 
         web.pop();
         let arrivals = Arrivals::start(c1, (VIPS[0], 80), 200)?;
@@ -278,6 +286,16 @@ fn redispatch_and_several_ports_of_one_section() -> Result<()> {
         ensure!(counts.refused + counts.cut_off + counts.unanswered == 0, "{counts:?}");
         Ok(())
     })
+}
+
+/// Uses the addresses that [`expect_one_server_per_client`] has added.
+fn expect_no_client_to_stick_to_a_closed_port(host: &Host) -> Result<()> {
+    for number in 30..50 {
+        let source = Some((Ipv4Addr::new(10, 77, 0, number), 0).into());
+        let ask = || Connection::open_from(host, (VIPS[0], 81).into(), source, TIMEOUT)?.who();
+        ask().or_else(|_| ask()).with_context(|| format!("{source:?} has failed twice"))?;
+    }
+    Ok(())
 }
 
 fn expect_one_server_per_client(host: &Host, ports: [u16; 2]) -> Result<()> {

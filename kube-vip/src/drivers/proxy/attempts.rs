@@ -1,5 +1,6 @@
 //! Decides where, when and how often a failed connection attempt is repeated.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, slice};
@@ -26,11 +27,13 @@ pub(super) struct Attempts<'a> {
     failed: Vec<Arc<Server>>,
     /// Pauses and timeouts count as retries. A refusal costs no time, so the next server is tried for free.
     retries: u8,
+    /// The client has session affinity, but has not reached the server of the last attempt before.
+    is_new_client: bool,
 }
 
 impl<'a> Attempts<'a> {
     pub(super) fn new(session: &'a Session, settings: &'a Settings) -> Self {
-        Self { session, settings, failed: Vec::new(), retries: 0 }
+        Self { session, settings, failed: Vec::new(), retries: 0, is_new_client: false }
     }
 
     /// Calls `open` for one server after another, until it succeeds.
@@ -39,9 +42,12 @@ impl<'a> Attempts<'a> {
         record: &mut Record,
         open: impl Fn(Arc<Server>) -> F,
     ) -> Result<(T, Assignment), End> {
-        let client = self.session.client.address.ip().to_canonical();
+        let client = self.client();
+        let selector = &self.session.selector;
         loop {
-            let assignment = self.session.selector.assign(client, &self.failed).await?;
+            let assignment = selector.assign(client, &self.failed).await?;
+            self.is_new_client = self.settings.sticks_by_table() && selector.is_unconfirmed(client);
+
             let server = Arc::clone(&assignment.server);
             let started = Instant::now();
             record.begin_attempt(server.address_for(self.session.client, self.settings), started);
@@ -50,6 +56,9 @@ impl<'a> Attempts<'a> {
             let end = match attempt.await {
                 Ok(Ok(connection)) => {
                     record.connected();
+                    if self.is_new_client {
+                        selector.confirm(client, &server);
+                    }
                     return Ok((connection, assignment));
                 }
                 Ok(Err(error)) => {
@@ -71,6 +80,10 @@ impl<'a> Attempts<'a> {
         end: End,
         started: Instant,
     ) -> Result<(), End> {
+        if self.is_new_client {
+            self.session.selector.pass_on(self.client(), &server);
+        }
+
         self.failed.push(server);
         let Some(limit) = self.settings.options.proxy.retries else {
             let tries_all = self.settings.mode == Mode::Gateway;
@@ -79,7 +92,7 @@ impl<'a> Attempts<'a> {
         };
 
         // A client that belongs to a server leaves it only on the last retry.
-        let is_sticky = self.settings.is_sticky();
+        let is_sticky = self.is_sticky();
         let may_move = !is_sticky || self.retries + 1 >= limit;
         let moves = may_move && self.failed.len() < SERVERS_PER_ROUND && self.can_move();
         if moves && !is_sticky && end != End::ConnectTimeout && limit > 0 {
@@ -103,15 +116,23 @@ impl<'a> Attempts<'a> {
         let options = &self.settings.options;
         options.algorithm != Algorithm::Single
             && options.proxy.retries != Some(0)
-            && !self.settings.is_sticky()
+            && !self.is_sticky()
             && self.session.selector.has_other_server(slice::from_ref(server))
+    }
+
+    fn client(&self) -> IpAddr {
+        self.session.client.address.ip().to_canonical()
+    }
+
+    fn is_sticky(&self) -> bool {
+        self.settings.is_sticky() && !self.is_new_client
     }
 
     fn can_move(&self) -> bool {
         // With `single`, a second backend would get writes beside the first, which has not failed its check.
         let options = &self.settings.options;
         options.algorithm != Algorithm::Single
-            && !(options.proxy.never_redispatches && self.settings.is_sticky())
+            && !(options.proxy.never_redispatches && self.is_sticky())
             && self.session.selector.has_other_server(&self.failed)
     }
 }

@@ -79,6 +79,12 @@ impl Settings {
             || matches!(self.options.algorithm, Algorithm::Source | Algorithm::Single)
     }
 
+    /// Whether a client's server is the one that it has reached before, and follows from nothing else.
+    pub(super) fn sticks_by_table(&self) -> bool {
+        self.affinity.is_some()
+            && !matches!(self.options.algorithm, Algorithm::Source | Algorithm::Single)
+    }
+
     pub(super) fn timeouts(&self) -> &Timeouts {
         &self.options.proxy.timeouts
     }

@@ -10,33 +10,55 @@ const MAX_CLIENTS: usize = 65_536;
 /// A backend's address and port. In a group, whose ports differ, the number counts the backends at that address.
 pub(super) type ServerId = (IpAddr, u16);
 
-/// Each client's server, and when that expires.
 #[derive(Default)]
-pub(super) struct Clients(HashMap<IpAddr, (ServerId, Instant)>);
+pub(super) struct Clients(HashMap<IpAddr, Entry>);
+
+struct Entry {
+    server: ServerId,
+    until: Instant,
+    /// The client has reached this server. Until then it may go to any other.
+    is_confirmed: bool,
+}
 
 impl Clients {
     pub(super) fn get(&self, client: IpAddr) -> Option<ServerId> {
-        self.0.get(&client).map(|(server, _)| *server)
+        self.0.get(&client).map(|entry| entry.server)
     }
 
     pub(super) fn insert(&mut self, client: IpAddr, server: ServerId, lifetime: Duration) {
-        if self.0.len() < MAX_CLIENTS || self.0.contains_key(&client) {
-            self.0.insert(client, (server, Instant::now() + lifetime));
+        let old = self.0.get(&client);
+        let is_confirmed = old.is_some_and(|old| old.server == server && old.is_confirmed);
+
+        if old.is_some() || self.0.len() < MAX_CLIENTS {
+            let until = Instant::now() + lifetime;
+            self.0.insert(client, Entry { server, until, is_confirmed });
         }
+    }
+
+    pub(super) fn confirm(&mut self, client: IpAddr, server: ServerId) {
+        if let Some(entry) = self.0.get_mut(&client)
+            && entry.server == server
+        {
+            entry.is_confirmed = true;
+        }
+    }
+
+    pub(super) fn is_confirmed(&self, client: IpAddr) -> bool {
+        self.0.get(&client).is_some_and(|entry| entry.is_confirmed)
     }
 
     /// Each client, with its server and the time left.
     pub(super) fn entries(&self) -> Vec<(IpAddr, ServerId, Duration)> {
         let now = Instant::now();
         let mut entries = Vec::new();
-        for (client, (server, until)) in &self.0 {
-            entries.push((*client, *server, until.saturating_duration_since(now)));
+        for (client, entry) in &self.0 {
+            entries.push((*client, entry.server, entry.until.saturating_duration_since(now)));
         }
         entries
     }
 
     pub(super) fn remove_expired(&mut self, now: Instant) {
-        self.0.retain(|_, (_, until)| *until > now);
+        self.0.retain(|_, entry| entry.until > now);
     }
 }
 

@@ -119,6 +119,26 @@ impl Selector {
         lock(&self.0).backends.iter().any(|backend| state::is_candidate(backend, avoided))
     }
 
+    /// Whether a client with session affinity has yet to reach its server.
+    pub(super) fn is_unconfirmed(&self, client: IpAddr) -> bool {
+        let state = lock(&self.0);
+        !lock(&state.clients).is_confirmed(client)
+    }
+
+    /// Notes that a client with session affinity has reached a server.
+    pub(super) fn confirm(&self, client: IpAddr, server: &Arc<Server>) {
+        let state = lock(&self.0);
+        let mut backends = state.backends.iter();
+        if let Some(backend) = backends.find(|backend| Arc::ptr_eq(&backend.server, server)) {
+            lock(&state.clients).confirm(client, backend.id);
+        }
+    }
+
+    /// Gives an unconfirmed client the next server after one that has failed, since hashing would choose that again.
+    pub(super) fn pass_on(&self, client: IpAddr, failed: &Arc<Server>) {
+        lock(&self.0).pass_on(client, failed);
+    }
+
     /// Counts a request that must use this server, whatever its state.
     pub(super) fn assign_to(self: &Arc<Self>, server: &Arc<Server>) -> Assignment {
         server.open.fetch_add(1, Ordering::Relaxed);
@@ -162,6 +182,7 @@ impl Selector {
         let mut clients = lock(&state.clients);
         for (client, server, lifetime) in sessions.clients {
             clients.insert(client, server, lifetime);
+            clients.confirm(client, server);
         }
     }
 

@@ -155,6 +155,23 @@ impl State {
         Choice::Server(Arc::clone(&backend.server))
     }
 
+    pub(super) fn pass_on(&mut self, client: IpAddr, failed: &Arc<Server>) {
+        let Some(lifetime) = self.settings.affinity else { return };
+        let is_failed = |backend: &Backend| Arc::ptr_eq(&backend.server, failed);
+        let Some(position) = self.backends.iter().position(is_failed) else { return };
+
+        // Another connection of the client may have moved or confirmed it meanwhile.
+        let mut clients = lock(&self.clients);
+        if clients.is_confirmed(client) || clients.get(client) != Some(self.backends[position].id) {
+            return;
+        }
+
+        let mut others = self.backends[position + 1..].iter().chain(&self.backends[..position]);
+        if let Some(next) = others.find(|backend| backend.share > 0) {
+            clients.insert(client, next.id, lifetime);
+        }
+    }
+
     pub(super) fn enqueue(&mut self, waiter: Waiter) {
         // Those who have timed out are at the front.
         while self.queue.pop_front_if(|first| first.sender.is_closed()).is_some() {}
