@@ -165,7 +165,11 @@ impl Balancer for Imported {
     fn reload(&mut self, haproxy: &str) -> Result<()> {
         let host = self.agent.host();
         fs::write(host.directory().join("haproxy.cfg"), haproxy)?;
-        self.agent.rewrite_with(&import(host)?)
+        self.agent.rewrite_with(&import(host)?)?;
+
+        // The same as `systemctl reload`.
+        self.agent.cli(&["reload"])?;
+        Ok(())
     }
 
     fn upgrade(&mut self) -> Result<()> {

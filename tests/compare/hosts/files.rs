@@ -134,7 +134,10 @@ fn servers(index: usize, section: &Section) -> Vec<String> {
         };
         let address = addresses::server(index, number, section.is_ipv6);
         let (ip, port) = (address.ip(), address.port());
-        lines.push(format!("server s{} {ip}:{port} {role}{options}", number + 1));
+
+        // A stick table's entry for a removed server would otherwise pass to the next one.
+        let id = number + 1;
+        lines.push(format!("server s{id} {ip}:{port} id {id} {role}{options}"));
     }
     lines
 }

@@ -22,6 +22,9 @@ const UNDER_WAY: Millis = 100;
 /// How long a former master may go on connecting for the clients in its queue.
 const STRANDED_TIME: Millis = 15_000;
 
+/// Two checks, a second apart, take a server down.
+const FALL_TIME: Millis = 2000 + UNDER_WAY;
+
 /// Without `timeout queue`, the connect timeout applies.
 const MIN_QUEUE_TIMEOUT: Millis = 1000;
 
@@ -79,7 +82,9 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
     }
 
     for connection in &record.ours.connections {
-        findings.extend(lost(connection, &record.reference.connections));
+        if !is_with_old_process(record, connection) {
+            findings.extend(lost(connection, &record.reference.connections));
+        }
     }
     findings.extend(moved(record, &reference, &ours));
     findings.extend(uneven(record));
@@ -135,7 +140,22 @@ fn is_near(one: &Request, other: &Request) -> bool {
 /// Whether the reference has a shorter queue because it overloads a server: it forgets its connections at a reload.
 fn exceeds_limit(record: &Record, request: &Request, peers: &[&Request]) -> bool {
     let maxconn = record.section_at(request.span.from).maxconn;
-    maxconn > 0 && peers.iter().any(|peer| load(peer) > maxconn)
+    let exceeds = |peer: &&Request| load(peer) + open_beside(peer, &record.reference) > maxconn;
+    maxconn > 0 && peers.iter().any(exceeds)
+}
+
+/// The long connections to a slow request's server, which count for `maxconn` in `mode tcp`.
+fn open_beside(request: &Request, observed: &Observed) -> usize {
+    if load(request) == 0 {
+        return 0;
+    }
+
+    let is_beside = |connection: &&Connection| {
+        connection.pinned_to == request.server()
+            && connection.replies.contains(request.span.from)
+            && connection.replies.contains(request.span.to)
+    };
+    observed.connections.iter().filter(is_beside).count()
 }
 
 /// The first reload at which the reference lost its stick table and spread its clients anew, while ours all stayed.
@@ -206,6 +226,10 @@ fn wrong_server(record: &Record, request: &Request, peers: &[&Request]) -> Optio
 /// Whether the reference can have another reason than chance not to use a server.
 fn may_be_withdrawn(record: &Record, request: &Request, server: usize) -> bool {
     let time = request.span.from;
+    if is_under_way(record, HostAction::Reload, time) {
+        return false;
+    }
+
     let section = record.section_at(time);
     if section.is_removed {
         return request.kind == Kind::Short;
@@ -219,12 +243,24 @@ fn may_be_withdrawn(record: &Record, request: &Request, server: usize) -> bool {
         _ => {}
     }
 
+    // A retry may find the server back.
+    let is_active = |step: &Applied| step.is_active(time) && step.is_active(request.span.to);
     record.steps.iter().any(|step| match step.action {
-        Action::Server(action, target) if target == server && step.is_active(time) => {
-            matches!(action, ServerAction::FailCheck | ServerAction::Disable)
-                || (action == ServerAction::Drain && !sticks)
-        }
+        Action::Server(action, target) if target == server && is_active(step) => match action {
+            ServerAction::FailCheck => time >= step.start.to + FALL_TIME,
+            ServerAction::Disable => true,
+            ServerAction::Drain => !sticks,
+            _ => false,
+        },
         _ => false,
+    })
+}
+
+/// Whether the hosts were in the middle of an action, which the two sides finish at different moments.
+fn is_under_way(record: &Record, action: HostAction, time: Millis) -> bool {
+    record.steps.iter().any(|step| {
+        matches!(step.action, Action::Host(other) if other == action)
+            && step.start.widen(UNDER_WAY, 0).contains(time)
     })
 }
 
@@ -262,6 +298,20 @@ fn load(request: &Request) -> usize {
         Outcome::Served { load, .. } => load,
         Outcome::Failed(_) => 0,
     }
+}
+
+/// Whether an HTTP connection began during an upgrade, and was closed after its next reply. HAProxy's old process does
+/// the same, but may have stopped accepting a moment earlier.
+fn is_with_old_process(record: &Record, connection: &Connection) -> bool {
+    let is_closed_with_reply = record.ours.requests.iter().any(|request| {
+        request.kind == connection.kind
+            && request.server().is_some()
+            && connection.lost.is_some_and(|time| request.span.widen(0, UNDER_WAY).contains(time))
+    });
+
+    record.section.is_http
+        && is_closed_with_reply
+        && is_under_way(record, HostAction::Upgrade, connection.replies.from)
 }
 
 /// A loss counts if the reference kept a connection of the same kind to the same server, and lost none.

@@ -208,6 +208,52 @@ fn a_withdrawn_server_must_get_no_requests_once_the_references_gets_none() {
 }
 
 #[test]
+fn a_removed_server_may_be_used_until_the_reload_has_ended() {
+    let mut record = record("balance=leastconn; 10 set servers=-,1,1; 10 reload");
+    replace(&mut record.reference, 0, 1, 5000);
+    replace(&mut record.ours, 0, 1, 10_300);
+    assert_eq!(symptoms(&record), [Symptom::WrongServer]);
+
+    record.steps[1].start.to = 10_300;
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn a_retry_may_reach_a_server_that_was_enabled_meanwhile() {
+    let mut record = record("balance=leastconn; 5+7 disable s1");
+    replace(&mut record.reference, 0, 1, 5000);
+    replace(&mut record.ours, 0, 1, 5000);
+    request_at(&mut record.ours, 11_000).outcome = served(0);
+    assert_eq!(symptoms(&record), [Symptom::WrongServer]);
+
+    request_at(&mut record.ours, 11_000).span.to = 12_000;
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn long_connections_count_towards_the_references_maxconn() {
+    let mut record = record("maxconn=16");
+    fail(&mut record.ours, 10_000, 1000);
+    request_at(&mut record.reference, 10_000).outcome = Outcome::Served { server: 0, load: 15 };
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+
+    request_at(&mut record.reference, 10_000).outcome = Outcome::Served { server: 0, load: 16 };
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
+fn an_http_connection_from_during_an_upgrade_may_end_with_a_reply() {
+    let mut record = record("mode=http; 10 upgrade");
+    record.steps[0].start.to = 10_500;
+    record.ours.connections[0].replies.from = 10_200;
+    lose(&mut record.ours, 0, 13_001);
+    assert_eq!(symptoms(&record), [Symptom::ConnectionLost]);
+
+    request_at(&mut record.ours, 13_000).kind = Kind::Busy;
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
 fn a_former_masters_queue_may_double_the_load() {
     let mut record = record("maxconn=16; 2+3 stop-master");
     fail(&mut record.ours, 5100, 8000);
