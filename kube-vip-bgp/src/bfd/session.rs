@@ -84,6 +84,13 @@ impl Session {
         {
             return;
         }
+
+        // A packet that differs from the last one is due at once (§6.8.7). FRR changes its discriminator at the start.
+        let known = self.last_received.map(|(last, _)| last.my_discriminator);
+        if known != Some(packet.my_discriminator) {
+            self.last_sent = None;
+        }
+
         self.last_received = Some((packet, now));
         self.polling &= !packet.is_final;
         self.owes_final |= packet.poll;
@@ -249,6 +256,20 @@ mod tests {
         pair.arrives[1] = true;
         pair.run(1100);
         assert_eq!((pair.states(), pair.failures()), ([State::Up; 2], [1; 2]));
+    }
+
+    #[test]
+    fn a_peer_that_starts_again_during_the_handshake_is_answered_at_once() {
+        let end = |number| Session::new(Timers::default(), NonZeroU32::new(number).unwrap());
+        let ends = [end(7), end(9)];
+        let mut pair = Pair { ends, now: Instant::now(), arrives: [false, true], sent: Vec::new() };
+        pair.run(10);
+        assert_eq!(pair.states(), [State::Init, State::Down]);
+
+        pair.ends[1] = end(11);
+        pair.arrives = [true; 2];
+        pair.run(10);
+        assert_eq!(pair.states(), [State::Up; 2]);
     }
 
     #[test]

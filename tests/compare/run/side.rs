@@ -29,6 +29,9 @@ pub(super) const BANNED: &str = "c4";
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// After repeated outages of the API server, client-go waits up to a minute before it watches, and again before it lists.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(150);
+
 /// What holds the addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
@@ -183,7 +186,7 @@ impl Side {
     pub(super) fn wait_for_kube_proxies(&self, address: SocketAddr) -> Result<()> {
         for node in &self.nodes {
             node.host.in_net(|| {
-                eventually(TIMEOUT, "kube-proxy's rules", || {
+                eventually(WATCH_TIMEOUT, "kube-proxy's rules", || {
                     TcpStream::connect_timeout(&address, Duration::from_millis(300))?;
                     Ok(())
                 })
