@@ -36,6 +36,7 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
             Class::Listed(Difference::AbsentAgent)
         } else if is_conntrack_leak(record, flow, span)
             || outlasts_readiness(record, flow, pod, span)
+            || follows_unanswered_syn(record, flow, pod, span)
         {
             Class::Uncompared
         } else if record.pod(pod).is_none() {
@@ -62,6 +63,22 @@ fn outlasts_readiness(record: &Record, flow: &Flow, pod: PodId, span: Span) -> b
         service.usable_endpoints().next().is_none()
             && service.endpoints().any(|endpoint| endpoint.serial == pod.serial)
     })
+}
+
+/// Through kube-proxy, a fixed port keeps the conntrack entry of an unanswered SYN alive, and so reaches whichever Pod
+/// gets that address next. Whether the reference has chosen the same address is a matter of chance.
+fn follows_unanswered_syn(record: &Record, flow: &Flow, pod: PodId, span: Span) -> bool {
+    if flow.traffic != Traffic::FixedPortTcp || !record.may_use_kube_proxy(flow.target, span) {
+        return false;
+    }
+
+    let previous = flow.exchanges.iter().rfind(|exchange| exchange.span.from < span.from);
+    let has_failed = previous.is_some_and(|exchange| exchange.outcome.is_err());
+
+    let slot = record.pod(pod).map(|pod| pod.slot);
+    let past = record.states(Span::new(record.span.from, span.from));
+    let services = past.iter().filter_map(|state| state.service(flow.target.frontend.role));
+    has_failed && services.flat_map(Service::endpoints).any(|old| Some(old.slot) == slot)
 }
 
 /// kube-proxy can keep the UDP flows of a port that was removed or had no endpoints. Whether the

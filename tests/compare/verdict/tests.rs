@@ -130,6 +130,16 @@ fn datagrams_stay_within_their_service() {
 }
 
 #[test]
+fn only_kube_proxy_may_lead_an_unanswered_port_to_the_next_pod_at_that_address() {
+    let steps = "1+0 crash n1/a; 5 start n1/a green";
+    let mut record = record(steps, Traffic::FixedPortTcp, "0xxxxxxx1-", "0xxxxxxxx-");
+    assert_eq!(summary(&record), [(Symptom::ForeignPod, Class::Timing)]);
+
+    record.mode = Mode::NoBpf;
+    assert_eq!(summary(&record), [(Symptom::ForeignPod, Class::Uncompared)]);
+}
+
+#[test]
 fn requests_recover_within_the_margin() {
     let steps = "1+1 unready n1/a";
     let late = [(Symptom::RequestFailed, Class::Timing)];
