@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 
-use super::plan::{Action, Balance, HostAction, MAX_SERVERS, Server, ServerAction};
+use super::plan::{Action, Balance, Check, HostAction, MAX_SERVERS, Server, ServerAction};
 use super::record::{Applied, Connection, Kind, Observed, Outcome, Record, Request};
 use crate::time::{Millis, Span, seconds};
 
@@ -22,8 +22,10 @@ const UNDER_WAY: Millis = 100;
 /// How long a former master may go on connecting for the clients in its queue.
 const STRANDED_TIME: Millis = 15_000;
 
-/// Two checks, a second apart, take a server down.
-const FALL_TIME: Millis = 2000 + UNDER_WAY;
+const CHECK_INTERVAL: Millis = 1000;
+
+/// Two checks take a server down.
+const FALL_TIME: Millis = 2 * CHECK_INTERVAL + UNDER_WAY;
 
 /// Without `timeout queue`, the connect timeout applies.
 const MIN_QUEUE_TIMEOUT: Millis = 1000;
@@ -72,7 +74,7 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
         if !peers.is_empty() {
             let has_other_queue = exceeds_limit(record, request, &peers)
                 || forgotten.is_some_and(|time| has_queued_since(record, request, time));
-            if !has_other_queue {
+            if !has_other_queue && !fails_before_return(record, request, &reference) {
                 findings.extend(failed(request, &peers));
                 findings.extend(hung(request, &peers));
             }
@@ -185,6 +187,36 @@ fn has_queued_since(record: &Record, request: &Request, time: Millis) -> bool {
     request.span.from >= time
         && request.span.length() >= MIN_QUEUE_TIMEOUT
         && record.section_at(request.span.from).maxconn > 0
+}
+
+/// Whether a server has just failed again, before the reference's checks had taken it back from its last fault.
+fn fails_before_return(record: &Record, request: &Request, reference: &[&Request]) -> bool {
+    record.steps.iter().any(|step| {
+        let Action::Server(action, server) = step.action else { return false };
+        let is_undetected = step.start.widen(0, FALL_TIME).contains(request.span.from);
+        if !is_undetected || !fails_check(record, action, step.start.from) {
+            return false;
+        }
+
+        let before = Span::at(step.start.from).widen(MARGIN, 0);
+        let has_just_returned = record.steps.iter().any(|earlier| {
+            matches!(earlier.action, Action::Server(_, other) if other == server)
+                && earlier.end.is_some_and(|end| end.widen(0, MARGIN).overlaps(before))
+        });
+        let is_used = |peer: &&Request| {
+            peer.pinned_to.is_none() && peer.server() == Some(server) && before.overlaps(peer.span)
+        };
+        has_just_returned && !reference.iter().any(is_used)
+    })
+}
+
+fn fails_check(record: &Record, action: ServerAction, time: Millis) -> bool {
+    let check = record.section_at(time).check;
+    match action {
+        ServerAction::Refuse | ServerAction::Crash | ServerAction::PowerOff => check != Check::None,
+        ServerAction::FailCheck => check == Check::Http,
+        ServerAction::Drain | ServerAction::Disable => false,
+    }
 }
 
 fn failed(request: &Request, peers: &[&Request]) -> Option<Finding> {
@@ -386,6 +418,10 @@ fn moved(record: &Record, reference: &[&Request], ours: &[&Request]) -> Vec<Find
             continue;
         }
 
+        if is_down(record, revisit.previous_server, revisit.span.to) {
+            continue;
+        }
+
         // Where the reference forgets its clients, those of one server may return to it by chance.
         let period = revisit.span.widen(MARGIN, MARGIN);
         let may_forget = has_host_step(record, period);
@@ -406,6 +442,18 @@ fn moved(record: &Record, reference: &[&Request], ours: &[&Request]) -> Vec<Find
         }
     }
     findings
+}
+
+/// Whether two checks in a row may have failed. The reference's may come up to a second later.
+fn is_down(record: &Record, server: usize, time: Millis) -> bool {
+    record.steps.iter().any(|step| match step.action {
+        Action::Server(action, target) if target == server => {
+            fails_check(record, action, step.start.from)
+                && step.is_active(time - CHECK_INTERVAL)
+                && step.is_active(time)
+        }
+        _ => false,
+    })
 }
 
 fn has_host_step(record: &Record, period: Span) -> bool {

@@ -187,6 +187,25 @@ fn a_queue_may_time_out_if_only_the_reference_has_lost_its_stick_table() {
 }
 
 #[test]
+fn a_sticky_client_may_leave_a_server_after_two_failed_checks() {
+    for (time, expected) in [(10_200, &[Symptom::StickyMoved][..]), (11_100, &[])] {
+        let mut record = record("balance=stick check=http; 10 fail-check s1");
+        replace(&mut record.ours, 0, 1, time);
+        assert_eq!(symptoms(&record), expected);
+    }
+}
+
+#[test]
+fn a_server_may_fail_again_before_the_reference_has_taken_it_back() {
+    let mut record = record("balance=leastconn check=tcp; 3+6 refuse s1; 10 crash s1");
+    fail(&mut record.ours, 10_500, 1);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed]);
+
+    replace(&mut record.reference, 0, 1, 3000);
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
 fn round_robin_must_give_the_references_shares() {
     for (scenario, expected) in [("", &[Symptom::Uneven][..]), ("balance=leastconn", &[])] {
         let mut record = record(scenario);
