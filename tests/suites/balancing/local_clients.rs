@@ -181,6 +181,10 @@ fn other_network_namespaces_are_redirected_only_on_request() -> Result<()> {
     const POD: [&str; 2] = ["nsenter", "--net=/run/netns/pod"];
     Cluster::run(3, both, |cluster| {
         add_pod(cluster, "n1")?;
+        cluster.agents.on("n1").wait_until("programs on the Pod's device", |status| {
+            status["reply_devices"].to_string().contains("pod0")
+        })?;
+
         let pod = |cluster: &Cluster, kind, port, count| {
             visit_through(cluster.host("n1"), &POD, kind, (VIPS[0], port).into(), count)
         };
