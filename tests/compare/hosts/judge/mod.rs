@@ -76,7 +76,7 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
                 || forgotten.is_some_and(|time| has_queued_since(record, request, time));
             if !has_other_queue && !fails_before_return(record, request, &reference) {
                 findings.extend(failed(request, &peers));
-                findings.extend(hung(request, &peers));
+                findings.extend(hung(record, request, &peers));
             }
             findings.extend(wrong_server(record, request, &peers));
             findings.extend(overloaded(record, request, &peers));
@@ -231,13 +231,34 @@ fn failed(request: &Request, peers: &[&Request]) -> Option<Finding> {
     Some(Finding::of(Symptom::RequestFailed, request, &reference))
 }
 
-fn hung(request: &Request, peers: &[&Request]) -> Option<Finding> {
+fn hung(record: &Record, request: &Request, peers: &[&Request]) -> Option<Finding> {
     let longest = peers.iter().map(|peer| peer.span.length()).max()?;
+    let longest = longest.max(longest_wait_before_failover(record, request));
     if request.span.length() <= longest + MARGIN {
         return None;
     }
     let reference = format!("the reference took at most {longest} ms");
     Some(Finding::of(Symptom::Hung, request, &reference))
+}
+
+/// How long the reference's requests had already waited when its master failed, after which they are not judged.
+fn longest_wait_before_failover(record: &Record, request: &Request) -> Millis {
+    let mut longest = 0;
+    for step in &record.steps {
+        if !matches!(step.action, Action::Host(HostAction::StopMaster | HostAction::KillMaster)) {
+            continue;
+        }
+
+        for peer in &record.reference.requests {
+            let is_comparable = peer.kind != Kind::Banned
+                && peer.pinned_to == request.pinned_to
+                && is_near(peer, request);
+            if is_comparable && peer.span.contains(step.start.from) {
+                longest = longest.max(step.start.from - peer.span.from);
+            }
+        }
+    }
+    longest
 }
 
 fn wrong_server(record: &Record, request: &Request, peers: &[&Request]) -> Option<Finding> {

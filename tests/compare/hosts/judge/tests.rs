@@ -125,6 +125,16 @@ fn a_hang_must_end_about_as_soon_as_the_references() {
 }
 
 #[test]
+fn a_hang_that_the_masters_failure_cuts_off_counts_until_then() {
+    let mut record = record("; 12.55 stop-master");
+    request_at(&mut record.ours, 10_000).span.to = 12_100;
+    assert_eq!(symptoms(&record), [Symptom::Hung]);
+
+    fail(&mut record.reference, 10_000, 8000);
+    assert_eq!(symptoms(&record), []);
+}
+
+#[test]
 fn a_connection_may_be_lost_only_with_the_references_to_the_same_server() {
     let mut record = record("");
     lose(&mut record.ours, 0, 10_000);
