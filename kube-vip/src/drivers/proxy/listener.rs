@@ -1,6 +1,6 @@
 //! Accepts connections on one address, and starts a task for each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -79,14 +79,14 @@ pub(super) struct Session {
 }
 
 impl Listener {
-    /// Binds `address` before returning, unless its sockets are among the `inherited` ones. `shared_ports` come from
+    /// Binds `address` before returning, unless its sockets are among the `inherited` ones. `shared` comes from
     /// [`Self::share_ports`].
     pub(super) fn start(
         address: SocketAddr,
         selector: &Arc<Selector>,
         threads: &[RuntimeThread],
         inherited: &mut Sockets,
-        shared_ports: &BTreeSet<u16>,
+        shared: &[SocketAddr],
     ) -> io::Result<Self> {
         let shape = Shape::of(&selector.settings());
         let has_range = shape.last_port.is_some();
@@ -95,7 +95,7 @@ impl Listener {
         let mut sockets = Vec::new();
         for port in address.port()..=shape.last_port.unwrap_or(address.port()) {
             let address = SocketAddr::new(address.ip(), port);
-            let is_shared = shared_ports.contains(&port);
+            let is_shared = shared.iter().any(|old| overlaps(*old, address));
             let group = match inherited.remove(&address) {
                 Some(group) => group,
                 None => {
@@ -154,15 +154,15 @@ impl Listener {
         true
     }
 
-    /// Lets a successor bind while this listener is still open. Returns the ports.
-    pub(super) fn share_ports(&self) -> BTreeSet<u16> {
-        let mut ports = BTreeSet::new();
+    /// Lets a successor bind while this listener is still open. Returns the addresses.
+    pub(super) fn share_ports(&self) -> Vec<SocketAddr> {
+        let mut addresses = Vec::new();
         for acceptor in &self.acceptors {
             if acceptor.socket.get_ref().set_reuse_port(true).is_ok() {
-                ports.insert(acceptor.address.port());
+                addresses.push(acceptor.address);
             }
         }
-        ports
+        addresses
     }
 
     /// Frees the port at once, although the tasks end later. Not for sockets that another process has too.
@@ -226,6 +226,12 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.traffic().connections.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+/// Whether sockets at these addresses may conflict. Any other must bind alone, or it could join another program's.
+fn overlaps(old: SocketAddr, new: SocketAddr) -> bool {
+    let has_wildcard = old.ip().is_unspecified() || new.ip().is_unspecified();
+    old.port() == new.port() && (has_wildcard || old.ip() == new.ip())
 }
 
 /// The accept loop of one socket.

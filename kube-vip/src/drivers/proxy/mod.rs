@@ -17,7 +17,7 @@ mod tests;
 mod threads;
 mod timer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -78,13 +78,13 @@ impl Proxies {
         self.restore_sessions();
 
         self.update_listeners(wanted);
-        let shared_ports = self.outdated.iter().flat_map(Listener::share_ports).collect();
+        let shared: Vec<_> = self.outdated.iter().flat_map(Listener::share_ports).collect();
 
         let mut failures = Vec::new();
         for (address, proxy) in wanted {
             if proxy.here
                 && !self.listeners.contains_key(address)
-                && let Err(error) = self.listen(*address, &proxy.name, &shared_ports)
+                && let Err(error) = self.listen(*address, &proxy.name, &shared)
             {
                 failures.push(describe_listen_error(&proxy.name, *address, &error));
             }
@@ -157,16 +157,11 @@ impl Proxies {
         }
     }
 
-    fn listen(
-        &mut self,
-        address: SocketAddr,
-        name: &str,
-        shared_ports: &BTreeSet<u16>,
-    ) -> io::Result<()> {
+    fn listen(&mut self, address: SocketAddr, name: &str, shared: &[SocketAddr]) -> io::Result<()> {
         let Some(selector) = self.selectors.get(name) else { return Ok(()) };
         let threads = self.threads.start()?;
         let inherited = &mut self.inherited.sockets;
-        let listener = Listener::start(address, selector, threads, inherited, shared_ports)?;
+        let listener = Listener::start(address, selector, threads, inherited, shared)?;
 
         info!(proxy = %name, %address, "{} proxy listening", listener.mode());
         self.listeners.insert(address, listener);

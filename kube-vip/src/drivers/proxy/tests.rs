@@ -64,7 +64,11 @@ fn another_programs_port_is_not_shared() {
         other.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, PORT)).into()).unwrap();
         other.listen(1).unwrap();
 
-        let failures = listen_on(&mut Proxies::default(), Ipv4Addr::LOCALHOST);
+        // A listener that leaves another address with the same port changes nothing.
+        let mut proxies = Proxies::default();
+        assert_eq!(listen_on(&mut proxies, Ipv4Addr::new(127, 0, 0, 2)), [""; 0]);
+
+        let failures = listen_on(&mut proxies, Ipv4Addr::LOCALHOST);
         assert!(failures[0].contains("no other program uses the port"), "{failures:?}");
     });
 }
