@@ -47,11 +47,11 @@ impl Clients {
         self.0.get(&client).is_some_and(|entry| entry.is_confirmed)
     }
 
-    /// Each client, with its server and the time left.
+    /// Each confirmed client, with its server and the time left.
     pub(super) fn entries(&self) -> Vec<(IpAddr, ServerId, Duration)> {
         let now = Instant::now();
         let mut entries = Vec::new();
-        for (client, entry) in &self.0 {
+        for (client, entry) in self.0.iter().filter(|(_, entry)| entry.is_confirmed) {
             entries.push((*client, entry.server, entry.until.saturating_duration_since(now)));
         }
         entries

@@ -130,6 +130,21 @@ fn a_successor_keeps_the_server_of_single() {
 }
 
 #[test]
+fn a_successor_binds_only_clients_that_have_reached_their_server() {
+    const KEYS: &str = "sessionAffinity: ClientIP";
+    let old = selector(KEYS, &[1, 1]);
+    let assignment = assign(&old, CLIENT);
+
+    let new = selector(KEYS, &[1, 1]);
+    new.restore(old.sessions());
+    assert!(new.is_unconfirmed(CLIENT));
+
+    old.confirm(CLIENT, &assignment.server);
+    new.restore(old.sessions());
+    assert!(!new.is_unconfirmed(CLIENT));
+}
+
+#[test]
 fn a_predecessor_follows_the_successors_list() {
     let old = selector("", &[1]);
     let new = selector("", &[1, 1]);
