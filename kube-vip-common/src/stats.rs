@@ -84,7 +84,8 @@ reasons! {
     NotServed = "not_served",
     /// Packet forwarded by a peer: delivered to a local backend.
     DeliveredForPeer = "delivered_for_peer",
-    /// TCP to an unbalanced port of a non-local VIP: answered with RST.
+    /// TCP to an unbalanced port of a non-local VIP: answered with RST. A SYN for another host's VIP counts as
+    /// `unsettled` instead.
     NoFrontendReset = "no_frontend_reset",
     /// Packet to an unbalanced port of a non-local VIP: answered with ICMP unreachable.
     NoFrontendUnreachable = "no_frontend_unreachable",
