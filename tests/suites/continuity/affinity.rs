@@ -1,6 +1,7 @@
 //! A client with session affinity keeps its Pod while that Pod's node is briefly silent or has no agent, and while
-//! the Pod turns others away.
+//! the Pod turns others away. So does one that sends single datagrams while Pods are added.
 
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -57,6 +58,37 @@ pub(super) fn refusing_pod(cluster: &mut Services) -> Result<()> {
 
     cluster.set_listening(&pod, true)?;
     expect_pod(cluster, &pod).context("after a reload")
+}
+
+pub(super) fn single_datagrams(cluster: &mut Services) -> Result<()> {
+    let SinglePod { pod, .. } = serve_single_pod(cluster)?;
+    patch(cluster, &json!({ "spec": { "sessionAffinity": "ClientIP" } }))?;
+    sleep(SETTLE_TIME);
+    ask(cluster)?;
+    sleep(SETTLE_TIME);
+
+    // The hash alone would leave both families with their Pod in one run of a hundred.
+    for node in cluster.node_names() {
+        for _ in 0..3 {
+            cluster.run_pod(&node, "web")?;
+        }
+    }
+    sleep(SETTLE_TIME);
+
+    let reached = ask(cluster)?;
+    ensure!(reached == BTreeSet::from([pod.clone()]), "reached {reached:?} instead of {pod}");
+    Ok(())
+}
+
+/// Sends one datagram to each address, and returns the Pods that answer.
+fn ask(cluster: &Services) -> Result<BTreeSet<String>> {
+    let mut pods = BTreeSet::new();
+    for address in web() {
+        let report = cluster.client.send(Burst::new((address, 80), 1))?;
+        report.expect_all(1)?;
+        pods.extend(report.by_host.into_keys());
+    }
+    Ok(pods)
 }
 
 fn expect_pod(cluster: &Services, pod: &str) -> Result<()> {

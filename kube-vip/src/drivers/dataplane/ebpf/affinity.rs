@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use kube_vip_common::affinity::Affinity;
+use kube_vip_common::affinity::{Affinity, CLIENTS};
 use kube_vip_common::hash;
 use kube_vip_common::table::{Slot, TableSize};
 use tokio::sync::Notify;
@@ -21,6 +21,10 @@ use crate::config::{Protocol, TransportAddr};
 
 /// The limit on sessions across all frontends. The least recently seen are evicted.
 const MAX_SESSIONS: usize = 1 << 16;
+
+/// A single datagram, whose source may be forged, starts a session only while there are fewer. A flood thus leaves half
+/// of `AFFINITIES` to other clients.
+const MAX_SESSIONS_FOR_DATAGRAMS: usize = CLIENTS / 2;
 
 /// An active session is replicated again this many times per affinity timeout.
 const REFRESHES_PER_TIMEOUT: u32 = 8;
@@ -172,7 +176,30 @@ impl Sessions {
             }
             self.note(found, delivered);
         }
+
+        self.look_for_datagrams(records, ports)?;
         self.expire();
+        Ok(())
+    }
+
+    /// A UDP client that takes a new port for each request, as resolvers do, has only half-open flows.
+    fn look_for_datagrams(
+        &self,
+        records: &Records,
+        mut ports: BTreeSet<TransportAddr>,
+    ) -> Result<(), SysError> {
+        ports.retain(|(.., protocol)| *protocol == Protocol::Udp);
+        if ports.is_empty() {
+            return Ok(());
+        }
+
+        let mut found = Vec::new();
+        records.half_open(|flow, server, seen| {
+            found.extend(session(flow, server, seen).filter(|it| ports.contains(&it.port)));
+        })?;
+
+        self.table_state().limit_datagrams(&mut found, clock::seconds());
+        self.note(found, true);
         Ok(())
     }
 
@@ -267,6 +294,31 @@ impl SessionTable {
         });
     }
 
+    /// Removes the sessions of single datagrams that have expired, or for which there is no room.
+    fn limit_datagrams(&self, found: &mut Vec<Session>, now: u32) {
+        let room = MAX_SESSIONS_FOR_DATAGRAMS.saturating_sub(self.count());
+        let mut new_clients = HashSet::new();
+
+        found.retain(|session| {
+            let Some(clients) = self.ports.get(&session.port) else { return false };
+            if now.saturating_sub(session.seen) > clients.timeout {
+                return false;
+            }
+            if clients.last.contains_key(&session.client) {
+                return true;
+            }
+
+            if new_clients.len() < room {
+                new_clients.insert((session.port, session.client));
+            }
+            new_clients.contains(&(session.port, session.client))
+        });
+    }
+
+    fn count(&self) -> usize {
+        self.ports.values().map(|clients| clients.last.len()).sum()
+    }
+
     /// Records sessions, and returns whether `AFFINITIES` needs an update.
     fn record_sessions(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
         let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
@@ -312,7 +364,7 @@ impl SessionTable {
     }
 
     fn evict_oldest(&mut self) {
-        let count: usize = self.ports.values().map(|clients| clients.last.len()).sum();
+        let count = self.count();
         // Without peers, this queue is never drained.
         self.news.truncate(MAX_SESSIONS);
         if count <= MAX_SESSIONS {
@@ -585,6 +637,21 @@ mod tests {
         assert!(sessions.due().remove(0).by_client.is_empty());
         sessions.remove_frontend(&PORT);
         assert!(sessions.due().remove(0).size.is_none() && sessions.are_unused());
+    }
+
+    #[test]
+    fn a_flood_of_datagrams_starts_few_sessions_and_crowds_out_no_known_client() {
+        let (sessions, came) = visited(&[1, 2, 3]);
+        let mut found = Vec::new();
+        for number in 0..MAX_SESSIONS as u32 {
+            let client = std::net::Ipv4Addr::from_bits(0x0b00_0000 | number).into();
+            found.push(Session { client, seen: 200, ..came[0] });
+        }
+        found.extend(&came);
+
+        sessions.table_state().limit_datagrams(&mut found, 200);
+        assert_eq!(found.len(), MAX_SESSIONS_FOR_DATAGRAMS);
+        assert!(found.ends_with(&came));
     }
 
     #[test]

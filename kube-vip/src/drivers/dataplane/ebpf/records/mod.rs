@@ -238,6 +238,16 @@ impl Records {
         }
     }
 
+    /// Like [`Self::visits`], for half-open flows. Records of replies appear as flows from their backend.
+    pub(crate) fn half_open(
+        &self,
+        mut each: impl FnMut(&Flow, SocketAddr, u32),
+    ) -> Result<(), SysError> {
+        let servers = Servers::new(&self.backends);
+        flows::all::<V4>(self.tables.half_open::<V4>(), &servers, &mut each)?;
+        flows::all::<V6>(self.tables.half_open::<V6>(), &servers, &mut each)
+    }
+
     /// Stores the flows reported by the peer at index `node` of `NODES`. Clients reuse ports, so an older local flow
     /// with the same key is removed. Returns the known flows that are newer than the peer's, and so supersede them.
     pub fn put_strays(&self, reported: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
