@@ -112,7 +112,8 @@ pub const FROM_NODE: u32 = 4;
 /// Flag of [`Frontend`]: only clients in its [`source`](crate::source) ranges are admitted.
 pub const RESTRICTED: u32 = 8;
 
-/// Flag of [`Frontend`]: drop instead of rejecting when there is no backend.
+/// Flag of [`Frontend`]: drop instead of rejecting when there is no backend. With [`CLIENT_AFFINITY`], the table may
+/// name a silent host, so datagrams visit no previous hosts.
 pub const SILENT: u32 = 1 << 8;
 
 /// Flag of [`Frontend`]: if there is a service proxy, sockets in other network namespaces are not redirected.

@@ -12,6 +12,9 @@ fn sessions_outlive_silent_nodes_and_absent_agents() -> Result<()> {
         &[
             // A silent owner keeps its sessions while another node gets a Pod.
             "routed/v4; 0 start n1/a blue; 10 start n2/host blue; 7.5+7 silence n1",
+            // With session affinity, no datagram looks for its session on the new Pods of a silent node.
+            "link/v6 pod-n1/v4; 0 start n1/c blue; 0 set sessionAffinity=10800; 4.6 scale 4; \
+             4+1.9 silence n2",
             // A node that returns without its agent takes no connection.
             "routed/v4 link/v4; 0 start n3/c blue; 7.5 start n2/a blue; 24 set label=changed; \
              1+22 kill-agent n3; 7+8 unplug n3",

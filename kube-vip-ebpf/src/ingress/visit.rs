@@ -15,7 +15,7 @@
 //! The histories of UDP tables name only hosts with a backend. An older release, which returns nothing, can therefore
 //! serve the datagram itself.
 
-use kube_vip_common::frontend::Frontend;
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, SILENT};
 use kube_vip_common::history::History;
 use kube_vip_common::mark::{self, DELIVERED_TTL, LAST};
 use kube_vip_common::nat::idle;
@@ -180,6 +180,12 @@ fn next_visit<F: Family>(
 /// Whether previous hosts may have sessions that they have not reported.
 #[inline(always)]
 fn searches_history(frontend: Frontend, chosen: Chosen, needs_nat: bool) -> bool {
+    // With session affinity, the table still names a silent host, from which no datagram would return.
+    const HAS_SILENT_HOST: u32 = CLIENT_AFFINITY | SILENT;
+    if frontend.flags & HAS_SILENT_HOST == HAS_SILENT_HOST {
+        return false;
+    }
+
     if !needs_nat && maps::lacks_reports() {
         return true;
     }

@@ -100,6 +100,8 @@ pub(super) fn restore_paths(
             && let Some((peer, Silence::Brief)) = former_peer(topology, balancer, backend, vip)
         {
             backend.way = topology.to_peer(peer, vip);
+            // Datagrams of other backends' clients must not look for their session there.
+            frontend.silent |= has_other;
         } else if !has_other {
             // A retransmitted SYN may find the host back.
             frontend.silent = true;

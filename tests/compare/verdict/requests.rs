@@ -9,7 +9,10 @@ use crate::plan::sequence::{Node, Protocol};
 use crate::plan::settings;
 use crate::plan::state::{Role, Service, State, Target};
 use crate::record::{Exchange, Flow, Outage, Record, Traffic};
-use crate::time::Span;
+use crate::time::{Millis, Span};
+
+/// How long a silent node's Pods keep their clients with session affinity.
+const AFFINITY_HOLD: Millis = 2000;
 
 pub(super) fn judge(record: &Record) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -244,8 +247,29 @@ fn is_within_bounds(record: &Record, outage: &Outage, flow: &Flow, span: Span) -
 
     !has_other_pod
         || may_wait_for(record, flow, node, span)
+        || is_held_by_affinity(record, outage, flow, span)
         || flow.target.client.place.node() == Some(node)
         || record.is_failing_over(outage, flow.target, span)
+}
+
+/// Whether session affinity keeps the client with its Pod on the faulty node. The reference's has another Pod by chance.
+fn is_held_by_affinity(record: &Record, outage: &Outage, flow: &Flow, span: Span) -> bool {
+    let states = record.states(record.with_lag(span));
+    let has_affinity = states.iter().any(|state| state.get("sessionAffinity").is_some());
+    let hold = Span::at(outage.span.from).widen(0, AFFINITY_HOLD + MARGIN);
+    if !has_affinity || !hold.overlaps(span) {
+        return false;
+    }
+
+    // A client without a session goes where its hash leads.
+    let Some((_, reply)) = flow.replies().take_while(|(at, _)| *at <= span.from).last() else {
+        return true;
+    };
+    let latest = states[states.len() - 1];
+    let still_serves = latest.service(flow.target.frontend.role).is_some_and(|service| {
+        service.active_endpoints().any(|pod| pod.serial == reply.pod.serial)
+    });
+    !still_serves || record.pod(reply.pod).is_none_or(|pod| pod.slot.node == outage.fault.node)
 }
 
 /// Whether a request from a fixed port may continue a flow that waits for the node.

@@ -43,6 +43,9 @@ pub(super) fn handle(
     let settling = table.is_some_and(|table| table.settling);
     // The slot has moved, or another host has looked elsewhere already.
     let elsewhere = slot.past != [0; 4] || position.is_some_and(|position| position > 0);
+    // A datagram is not sought on previous hosts while one of them may be silent.
+    let is_held = frontend.silent && frontend.by_client;
+    let searched = if is_held { Slot { past: [0; 4], ..slot } } else { slot };
     // Honour the sending agent's choice of node. Existing connections continue even without backends.
     let ours = from_agent || slot.node == THIS || slot.node == 0;
     if !ours && slot.was_here() && transport.opens() {
@@ -67,7 +70,7 @@ pub(super) fn handle(
         }
         if ours
             && let Some(end) =
-                visit::before_delivery(host, frame, ip, &transport, slot, local.node != 0)
+                visit::before_delivery(host, frame, ip, &transport, searched, local.node != 0)
         {
             return end;
         }
@@ -139,7 +142,7 @@ pub(super) fn handle(
             Refusal::tcp(from_agent, Reason::NoFlowReset)
         }
     } else if translated {
-        let visit = visit::before_nat(host, frame, ip, &transport, slot, settling);
+        let visit = visit::before_nat(host, frame, ip, &transport, searched, settling);
         return visit
             .unwrap_or_else(|| nat::open(host, frame, ip, &transport, way, preferred_port));
     } else {
