@@ -43,8 +43,12 @@ impl Clients {
         }
     }
 
+    /// A client for which there is no room belongs to the server that its hash selects.
     pub(super) fn is_confirmed(&self, client: IpAddr) -> bool {
-        self.0.get(&client).is_some_and(|entry| entry.is_confirmed)
+        match self.0.get(&client) {
+            Some(entry) => entry.is_confirmed,
+            None => self.0.len() >= MAX_CLIENTS,
+        }
     }
 
     /// Each confirmed client, with its server and the time left.
@@ -72,5 +76,24 @@ impl Groups {
 
     pub(in super::super) fn remove_unused(&mut self) {
         self.0.retain(|_, clients| Arc::strong_count(clients) > 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn a_client_beyond_the_limit_does_not_count_as_new() {
+        let address = |number: usize| IpAddr::from(Ipv4Addr::from_bits(number as u32));
+        let mut clients = Clients::default();
+        assert!(!clients.is_confirmed(address(MAX_CLIENTS)));
+
+        for number in 0..=MAX_CLIENTS {
+            clients.insert(address(number), (address(1), 80), Duration::from_hours(1));
+        }
+        assert!(clients.is_confirmed(address(MAX_CLIENTS)));
     }
 }

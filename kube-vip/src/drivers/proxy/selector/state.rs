@@ -182,7 +182,10 @@ impl State {
         self.queue.iter().filter(|waiter| !waiter.sender.is_closed()).count()
     }
 
-    /// Removes the waiters that now have a server, in their order. Those left without any are dropped.
+    /// Removes the waiters that now have a server, in their order.
+    ///
+    /// Those who wait for one server fail with it if no other is usable. The others wait for a server to return, as in
+    /// HAProxy.
     pub(super) fn take_served(&mut self, freed: Option<&Server>) -> Vec<(Waiter, Arc<Server>)> {
         let freed = freed.map(|server| server.target.address);
         let mut served = Vec::new();
@@ -201,7 +204,13 @@ impl State {
 
             match self.choose(waiter.client, &waiter.avoided) {
                 Choice::Server(server) => served.push((waiter, server)),
-                Choice::Nobody => continue,
+                Choice::Nobody => {
+                    if waiter.awaited.is_none() && waiter.avoided.is_empty() {
+                        self.queue.insert(index, waiter);
+                        index += 1;
+                    }
+                    continue;
+                }
                 Choice::Full(awaited) => {
                     let could_use_any = awaited.is_none() && waiter.avoided.is_empty();
                     waiter.awaited = awaited;

@@ -107,14 +107,29 @@ async fn a_sticky_client_waits_for_its_own_server_while_that_is_usable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_queue_fails_at_once_with_its_last_server() {
-    let selector = selector("maxConnections: 1", &[1]);
+async fn the_queue_outlasts_a_moment_without_servers() {
+    const KEYS: &str = "maxConnections: 1";
+    let selector = selector(KEYS, &[1, 0]);
     let _open = assign(&selector, CLIENT);
 
     let mut waiting = pin!(selector.assign(CLIENT, &[]));
     assert!(waiting.as_mut().now_or_never().is_none());
 
-    configure(&selector, "maxConnections: 1", &[0]);
+    configure(&selector, KEYS, &[0, 0]);
+    configure(&selector, KEYS, &[0, 1]);
+    assert_eq!(number(&waiting.await.ok().unwrap()), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sticky_client_stops_waiting_when_the_last_server_leaves() {
+    const KEYS: &str = "maxConnections: 1, algorithm: source";
+    let selector = selector(KEYS, &[1]);
+    let _open = assign(&selector, CLIENT);
+
+    let mut waiting = pin!(selector.assign(CLIENT, &[]));
+    assert!(waiting.as_mut().now_or_never().is_none());
+
+    configure(&selector, KEYS, &[0]);
     assert_eq!(waiting.await.err(), Some(End::NoServer));
 }
 
