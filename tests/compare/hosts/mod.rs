@@ -30,12 +30,14 @@ use self::record::{Observed, Record};
 use crate::comparison::log_directory;
 use crate::names::name;
 use crate::options::variable;
+use crate::time::Millis;
 
 /// The seed of `cargo xtask test`.
 const SEED: u64 = 1;
 
-/// A replay runs this many copies of a scenario, since clients get their servers by chance.
-const COPIES: usize = 3;
+/// A replay runs a copy of its scenario for each, since clients get their servers by chance. Our checks all run at the
+/// same moment of a second, so without delayed faults the copies would share their luck.
+const FAULT_DELAYS: [Millis; 3] = [0, 333, -333];
 
 #[test]
 fn clients_fare_no_worse_than_with_keepalived_and_haproxy() -> Result<()> {
@@ -57,7 +59,7 @@ fn compare(ours: Programs) -> Result<()> {
 
     let mut failures = 0;
     if let Some(scenario) = variable::<Scenario>("KUBE_VIP_COMPARE_REPLAY")? {
-        for suspect in run(ours, &vec![scenario; COPIES], &directory.join("replay"))? {
+        for suspect in run(ours, &copies(&[scenario]), &directory.join("replay"))? {
             suspect.print("FAILED", seed);
             failures += 1;
         }
@@ -125,8 +127,7 @@ fn run_and_confirm(
     let mut again: Vec<Scenario> =
         suspects.iter().map(|suspect| suspect.scenario.clone()).collect();
     again.dedup_by(|a, b| a.text == b.text);
-    let count = SECTIONS.min(again.len() * COPIES);
-    let again: Vec<Scenario> = again.into_iter().cycle().take(count).collect();
+    let again = copies(&again);
     let replayed = run(ours, &again, &directory.join("replay"))?;
 
     let mut failures = 0;
@@ -141,6 +142,16 @@ fn run_and_confirm(
         }
     }
     Ok(failures)
+}
+
+/// As many copies as fit into a round.
+fn copies(scenarios: &[Scenario]) -> Vec<Scenario> {
+    let mut copies = Vec::new();
+    for delay in FAULT_DELAYS {
+        copies.extend(scenarios.iter().map(|scenario| scenario.with_delayed_faults(delay)));
+    }
+    copies.truncate(SECTIONS);
+    copies
 }
 
 fn run(ours: Programs, scenarios: &[Scenario], directory: &Path) -> Result<Vec<Suspect>> {

@@ -167,6 +167,18 @@ impl Scenario {
         self.section.maxconn > 0 || self.steps.iter().any(adds_it)
     }
 
+    /// The same scenario, with the servers' faults later by `delay`.
+    pub(super) fn with_delayed_faults(&self, delay: Millis) -> Self {
+        let mut scenario = self.clone();
+        for step in &mut scenario.steps {
+            if matches!(step.action, Action::Server(..)) {
+                step.start += delay;
+                step.end = step.end.map(|end| end + delay);
+            }
+        }
+        scenario
+    }
+
     pub(super) fn has_ban(&self) -> bool {
         self.steps.iter().any(|step| matches!(step.action, Action::Ban))
     }
