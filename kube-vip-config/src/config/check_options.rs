@@ -15,6 +15,8 @@ pub struct CheckOptions {
     pub down_period: Option<Duration>,
     /// Replaces the period while results contradict the backend's state.
     pub fast_period: Option<Duration>,
+    /// The period counts from the end of a check instead of its start.
+    pub is_period_from_end: bool,
     pub proxy_protocol: Option<ProxyProtocol>,
     /// For a dialogue or a database. An HTTP probe has its own.
     pub tls: Option<Trust>,

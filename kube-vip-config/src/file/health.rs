@@ -10,12 +10,13 @@ use crate::config::rules::CHECK_PERIODS;
 use crate::config::{CheckOptions, HealthCheck, HttpProbe, HttpTest, Probe, Protocol, Test, Trust};
 use crate::text::quote;
 
-pub(super) const KEYS: [&str; 27] = [
+pub(super) const KEYS: [&str; 28] = [
     "type",
     "port",
     "period",
     "downPeriod",
     "fastPeriod",
+    "periodFrom",
     "timeout",
     "fall",
     "rise",
@@ -58,6 +59,9 @@ const TYPE_KEYS: [(&[&str], &[&str]); 8] = [
 /// Each with whether it is 1.0.
 const HTTP_VERSIONS: [(&str, bool); 2] = [("HTTP/1.0", true), ("HTTP/1.1", false)];
 
+/// Each with whether it is the end of a check.
+const PERIOD_STARTS: [(&str, bool); 2] = [("start", false), ("end", true)];
+
 pub(super) const MAX_THRESHOLD: u32 = 100;
 /// The status codes that kubelet probes treat as healthy.
 const HEALTHY_STATUSES: (u16, u16) = (200, 399);
@@ -97,6 +101,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let options = CheckOptions {
         down_period: section.duration("downPeriod", CHECK_PERIODS),
         fast_period: section.duration("fastPeriod", CHECK_PERIODS),
+        is_period_from_end: section.choice("periodFrom", &PERIOD_STARTS) == Some(true),
         proxy_protocol: balancer_options::proxy_protocol(section),
         server_name: if tls.is_some() { server_name(section) } else { None },
         tls,

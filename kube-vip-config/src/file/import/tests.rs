@@ -109,7 +109,7 @@ loadBalancers:
   listen: 0.0.0.0
   natSource: node
   allDown: refuse
-  healthCheck: {type: https, insecureSkipVerify: true, path: /readyz, status: 200, httpVersion: HTTP/1.0, period: 500ms, fall: 2}
+  healthCheck: {type: https, insecureSkipVerify: true, path: /readyz, status: 200, httpVersion: HTTP/1.0, period: 500ms, periodFrom: end, fall: 2}
   backends: [{address: 10.0.0.1, port: 6443, weight: 3}, {address: cp2, port: 6443}]
 "#,
     );
@@ -300,7 +300,7 @@ natPorts: auto
 vip: [10.0.0.8, 10.0.0.9, 10.0.0.7]
 loadBalancers:
 - {name: tcp-10.0.0.8-80, port: 80, vip: [10.0.0.8, 10.0.0.9], natSource: node, allDown: refuse, sessionAffinity: ClientIP,
-   sessionAffinityTimeout: 50s, healthCheck: {period: 3s, fastPeriod: 1s, timeout: 5s, rise: 1}, backends: [{address: 10.0.0.1, port: 8080}]}
+   sessionAffinityTimeout: 50s, healthCheck: {period: 3s, periodFrom: end, fastPeriod: 1s, timeout: 5s, rise: 1}, backends: [{address: 10.0.0.1, port: 8080}]}
 - {name: tcp-10.0.0.7-80, port: 80, vip: 10.0.0.7, natSource: node, allDown: refuse, healthCheck: {type: none},
    backends: [{address: 10.0.0.2, weight: 250}]}
 ";

@@ -95,7 +95,10 @@ pub(super) async fn run(
             }
         }
         if !how.held {
-            pace = Schedule::new(how.period, started + period(&check, &health));
+            let is_from_end =
+                how.options.as_ref().is_some_and(|options| options.is_period_from_end);
+            let from = if is_from_end { Instant::now() } else { started };
+            pace = Schedule::new(how.period, from + period(&check, &health));
         }
         log_change(&check, &before, &health, is_refused);
 

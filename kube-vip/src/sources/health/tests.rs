@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::config::{HealthCheck, HttpProbe, Probe};
+use crate::config::{CheckOptions, HealthCheck, HttpProbe, Probe};
 
 fn check(backend: SocketAddr, probe: Probe) -> Check {
     let (period, timeout) = (Duration::from_millis(30), Duration::from_millis(500));
@@ -71,6 +71,26 @@ async fn a_saved_verdict_outlasts_one_failed_probe() {
     }
 
     assert!(healths.borrow()[&check].up);
+}
+
+#[tokio::test]
+async fn a_period_can_count_from_the_end_of_a_check_that_times_out() {
+    let (listener, address) = listener().await;
+    let mut options = CheckOptions::default();
+    options.is_period_from_end = true;
+
+    let mut check = check(address, get());
+    check.how.period = Duration::from_millis(200);
+    check.how.timeout = Duration::from_millis(200);
+    check.how.options = Some(options.into());
+
+    let started = Instant::now();
+    let mut checks = Checks::default();
+    checks.set(&[check].into(), &Verdicts::new());
+    let _first = listener.accept().await.expect("a first check");
+    let _second = listener.accept().await.expect("a second check");
+
+    assert!(started.elapsed() >= Duration::from_millis(400));
 }
 
 #[tokio::test]

@@ -64,6 +64,7 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
         .number("port", connection.port.filter(|it| *it != server_port))
         .text("proxyProtocol", connection.proxy_protocol)
         .duration("period", Some(period))
+        .text("periodFrom", Some("end"))
         .duration("downPeriod", server.time("downinter")?)
         .duration("fastPeriod", server.time("fastinter")?)
         .duration(

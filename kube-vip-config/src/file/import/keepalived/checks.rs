@@ -80,6 +80,7 @@ pub(super) fn convert(
     let check = check
         .number("port", port.filter(|it: &u16| ![0, address.port()].contains(it)))
         .duration("period", Some(period))
+        .text("periodFrom", Some("end"))
         .duration("fastPeriod", (retries > 0).then_some(retry_delay))
         .duration("timeout", Some(timeout))
         .number("fall", Some(u32::from(retries) + 1))
