@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{CHECK_INTERVAL, Finding, MARGIN, Symptom, fails_check, has_host_step};
+use super::{CHECK_INTERVAL, Finding, MARGIN, SETTLE_TIME, Symptom, fails_check, has_host_step};
 use crate::hosts::plan::{Action, Balance, HostAction};
 use crate::hosts::record::{Kind, Record, Request};
 use crate::time::{Millis, Span};
@@ -57,6 +57,10 @@ pub(super) fn moved(record: &Record, reference: &[&Request], ours: &[&Request]) 
             continue;
         }
 
+        if balance == Balance::Source && reaches_recovered_server(record, revisit.request) {
+            continue;
+        }
+
         // Where the reference forgets its clients, those of one server may return to it by chance.
         let period = revisit.span.widen(MARGIN, MARGIN);
         let may_forget = has_host_step(record, period);
@@ -86,6 +90,16 @@ fn is_down(record: &Record, server: usize, time: Millis) -> bool {
             fails_check(record, action, step.start.from)
                 && step.is_active(time - CHECK_INTERVAL)
                 && step.is_active(time)
+        }
+        _ => false,
+    })
+}
+
+/// A hash returns its clients to a server that is back, and either side's checks may notice that first.
+fn reaches_recovered_server(record: &Record, request: &Request) -> bool {
+    record.steps.iter().any(|step| match step.action {
+        Action::Server(_, server) if Some(server) == request.server() => {
+            step.end.is_some_and(|end| end.widen(0, SETTLE_TIME).contains(request.span.to))
         }
         _ => false,
     })
