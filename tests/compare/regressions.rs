@@ -110,6 +110,9 @@ fn with_bgp() -> Result<()> {
             // A new agent keeps the connections that its node got without one.
             "routed/v4 link/v4; 0 start n2/a blue; 0 start n3/a blue; 22 set label=changed; \
              2+12 kill-agent n2; 6.5+3 silence n3",
+            // A node that dies just after its agent's restart keeps no route.
+            "routed/v4 routed/v6; 0 start n1/c blue; 0 set ipFamilyPolicy=RequireDualStack; \
+             2+3 kill-agent n2; 5.55+7 silence n2",
         ],
     )
 }

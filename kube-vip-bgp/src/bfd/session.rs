@@ -43,7 +43,8 @@ pub struct Session {
     last_received: Option<(Packet, Instant)>,
     /// `None` if a packet is due immediately.
     last_sent: Option<Instant>,
-    /// A changed interval has yet to be confirmed (§6.5).
+    /// A changed interval has yet to be confirmed (§6.5). A new session polls too, because the peer must then answer at
+    /// once, and not with its next periodic packet (§6.8.7).
     polling: bool,
     owes_final: bool,
     /// The state of the generator for jitter.
@@ -61,7 +62,7 @@ impl Session {
             diagnostic: NONE,
             last_received: None,
             last_sent: None,
-            polling: false,
+            polling: true,
             owes_final: false,
             jitter_state: discriminator.get(),
             failures: 0,

@@ -25,6 +25,9 @@ const QUEUE_CAPACITY: usize = 64;
 /// Delay after a receive error.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// FRR starts BFD once BGP is established. It would ignore an earlier packet, and the next follows a second later.
+const FIRST_PACKET_DELAY: Duration = Duration::from_millis(100);
+
 /// The BFD thread, started with the first session.
 #[derive(Default)]
 pub(super) struct Bfd(Mutex<Option<Thread>>);
@@ -127,6 +130,8 @@ async fn run(
     health: watch::Sender<Health>,
 ) {
     let mut packets = receiver.packets.subscribe();
+    sleep(FIRST_PACKET_DELAY).await;
+
     loop {
         let now = Instant::now().into_std();
         while let Some(packet) = session.tick(now) {

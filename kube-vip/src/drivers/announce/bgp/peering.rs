@@ -38,6 +38,10 @@ const STABLE_UPTIME: Duration = Duration::from_secs(5);
 /// Delay before announcing after a partition: the host needs two peer probes to rebuild the same forwarding tables.
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 
+/// How long a new connection's routes wait for BFD, without which the router would keep a dead host's for the hold time.
+/// It is not longer, because the router may have no BFD.
+const BFD_WAIT: Duration = Duration::from_secs(2);
+
 /// Interval between checks of the agent's heartbeat and the host's addresses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -389,6 +393,7 @@ impl Task {
         let (mut failures, mut needs_publish) = (None, true);
         let mut addresses = Tracker::new(local.ip());
         let mut routes = self.desired_routes.borrow_and_update().of(&self.peering.router);
+        let mut bfd_deadline = Some(Instant::now() + BFD_WAIT);
         loop {
             let now = Instant::now();
             if next_check <= now {
@@ -401,7 +406,9 @@ impl Task {
             }
             session.set_next_hops(addresses.next_hops(&self.peering.router));
             let is_stalled = (self.shared.is_stalled)();
-            let changes_at = routes.as_ref().and_then(|it| it.offer(session, is_stalled, now));
+            bfd_deadline = bfd_deadline.filter(|deadline| now < *deadline && self.lacks_bfd());
+            let changes_at =
+                bfd_deadline.or_else(|| routes.as_ref()?.offer(session, is_stalled, now));
             let counted = self.monitor.as_ref().map(|monitor| monitor.health().failures);
             if std::mem::replace(&mut failures, counted).is_some_and(|it| Some(it) < counted) {
                 session.close(Notification::BFD_DOWN);
@@ -462,6 +469,11 @@ impl Task {
             attributes: router.attributes.clone(),
             hold_down: self.hold_down,
         }
+    }
+
+    /// Whether BFD is running, but is not up.
+    fn lacks_bfd(&self) -> bool {
+        self.monitor.as_ref().is_some_and(|monitor| monitor.health().state != bfd::State::Up)
     }
 
     /// Ensures that BFD runs between the connection's endpoints. BGP continues if BFD fails to start.
