@@ -113,6 +113,9 @@ fn with_bgp() -> Result<()> {
             // A node that dies just after its agent's restart keeps no route.
             "routed/v4 routed/v6; 0 start n1/c blue; 0 set ipFamilyPolicy=RequireDualStack; \
              2+3 kill-agent n2; 5.55+7 silence n2",
+            // Connections outlast a switch to kube-proxy while their slot's former node is silent.
+            "link/v4; 0 start n2/a blue; 2.5 scale 2; 11.8 set announce-only=true; \
+             7.2+12 silence n1; 8.9+2 stop-agent n3",
         ],
     )
 }

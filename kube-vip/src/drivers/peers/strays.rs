@@ -92,11 +92,11 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
 
     let mut connections = HashMap::<Symbol, Vec<Recorded>>::new();
     let mut udp_flows = Vec::new();
-    records.flows(|record| {
+    records.open_flows(|record, is_proxied| {
         if record.flow.is_udp() {
             udp_flows.push(record);
         } else if is_full {
-            for host in finder.hosts(&record.flow) {
+            for host in finder.connection_hosts(&record.flow, is_proxied) {
                 connections.entry(host).or_default().push(record);
             }
         }
@@ -200,6 +200,19 @@ impl<'a> Finder<'a> {
             None if is_routed => self.snapshot.nodes.keys().map(Symbol::from).collect(),
             None => self.snapshot.owner(&flow.vip.ip()).into_iter().collect(),
         }
+    }
+
+    /// Like [`Self::hosts`], for TCP. Once a routed port is left to the service proxy, each host keeps the packets that
+    /// it receives, so all must know the connections from before. A slot's history may lead to a silent host first.
+    fn connection_hosts(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
+        let entry = flow.port().and_then(|port| self.snapshot.frontends.get(&port));
+        let is_left_to_each_proxy =
+            entry.is_some_and(|entry| entry.frontend.delegated.is_some() && entry.frontend.routed);
+
+        if is_left_to_each_proxy && !is_proxied {
+            return self.snapshot.nodes.keys().map(Symbol::from).collect();
+        }
+        self.hosts(flow)
     }
 
     /// The peers that receive a flow's packets now, or would without this host.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use kube_vip_common::flow::{BACKEND_DONE, CLIENT_DONE};
+use kube_vip_common::flow::{BACKEND_DONE, CLIENT_DONE, UNTRANSLATED};
 use kube_vip_common::stray::Stray;
 
 use super::ip_version::{Version, flow};
@@ -20,15 +20,18 @@ fn is_newer(one: u32, other: u32) -> bool {
     one != 0 && other != 0 && one > other.saturating_add(AGE_TOLERANCE)
 }
 
-/// Visits the flows that are still open.
+/// Visits the flows that are still open, each with whether it was left to the service proxy.
 pub(super) fn live<V: Version>(
     map: &FlowTable,
-    each: &mut impl FnMut(Recorded),
+    each: &mut impl FnMut(Recorded, bool),
 ) -> Result<(), SysError> {
     map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
         for (key, endpoint) in keys.iter().zip(values) {
             if let Some(since) = V::since(endpoint) {
-                each(Recorded { flow: flow::<V>(key), since });
+                let flow = flow::<V>(key);
+                let (server, _) = V::server(endpoint);
+                let is_proxied = server == flow.vip && V::flags(endpoint) & UNTRANSLATED == 0;
+                each(Recorded { flow, since }, is_proxied);
             }
         }
     })

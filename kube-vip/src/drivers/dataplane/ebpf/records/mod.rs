@@ -205,6 +205,11 @@ impl Records {
 
     /// Visits the open flows to local backends.
     pub fn flows(&self, mut each: impl FnMut(Recorded)) -> Result<(), SysError> {
+        self.open_flows(|record, _| each(record))
+    }
+
+    /// Like [`Self::flows`], each with whether it was left to the service proxy.
+    pub(crate) fn open_flows(&self, mut each: impl FnMut(Recorded, bool)) -> Result<(), SysError> {
         flows::live::<V4>(self.table(Group::Flows4), &mut each)?;
         flows::live::<V6>(self.table(Group::Flows6), &mut each)
     }
