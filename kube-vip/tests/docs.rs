@@ -239,11 +239,12 @@ fn pages() -> Vec<String> {
 
 /// mdBook publishes only what the summary lists.
 #[test]
-fn the_summary_and_the_readme_link_to_each_page() {
+fn the_summary_and_the_index_link_to_each_page() {
     let summary = read("docs/SUMMARY.md");
-    let readme = read("README.md");
+    let index = read("docs/README.md");
     for page in pages().iter().filter(|page| *page != "SUMMARY.md") {
-        assert!(summary.contains(&format!("]({page})")), "the summary lacks {page}");
-        assert!(readme.contains(&format!("](docs/{page})")), "the README lacks {page}");
+        let link = format!("]({page})");
+        assert!(summary.contains(&link), "the summary lacks {page}");
+        assert!(index.contains(&link) || page == "README.md", "the index lacks {page}");
     }
 }
