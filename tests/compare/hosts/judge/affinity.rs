@@ -8,7 +8,7 @@ use crate::hosts::record::{Kind, Record, Request};
 use crate::time::{Millis, Span};
 
 /// Without `timeout queue`, the connect timeout applies.
-const MIN_QUEUE_TIMEOUT: Millis = 1000;
+pub(super) const MIN_QUEUE_TIMEOUT: Millis = 1000;
 
 /// Two successive replies to one client's short connections.
 struct Revisit<'a> {

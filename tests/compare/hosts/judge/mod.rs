@@ -8,7 +8,7 @@ mod tests;
 
 use clap::ValueEnum;
 
-use self::affinity::{has_queued_since, moved, stick_table_lost};
+use self::affinity::{MIN_QUEUE_TIMEOUT, has_queued_since, moved, stick_table_lost};
 use super::plan::{Action, Balance, Check, HostAction, MAX_SERVERS, Server, ServerAction};
 use super::record::{Applied, Connection, Kind, Observed, Outcome, Record, Request};
 use crate::time::{Millis, Span, seconds};
@@ -70,6 +70,7 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
         let peers = peers(request, &reference);
         if !peers.is_empty() {
             let has_other_queue = exceeds_limit(record, request, &peers)
+                || follows_backlog(record, request)
                 || forgotten.is_some_and(|time| has_queued_since(record, request, time));
             if !has_other_queue && !fails_before_return(record, request, &reference) {
                 findings.extend(failed(request, &peers));
@@ -141,6 +142,26 @@ fn exceeds_limit(record: &Record, request: &Request, peers: &[&Request]) -> bool
     let maxconn = record.section_at(request.span.from).maxconn;
     let exceeds = |peer: &&Request| load(peer) + open_beside(peer, &record.reference) > maxconn;
     maxconn > 0 && peers.iter().any(exceeds)
+}
+
+/// Whether the request may have queued behind those that were waiting at a reload, on both sides. HAProxy leaves these
+/// to its old process, and gives the new one another `maxconn`.
+fn follows_backlog(record: &Record, request: &Request) -> bool {
+    let section = record.section_at(request.span.from);
+    let queue_timeout = MIN_QUEUE_TIMEOUT.max(1000 * Millis::from(section.queue_timeout));
+    if section.maxconn == 0 || request.span.length() < MIN_QUEUE_TIMEOUT {
+        return false;
+    }
+
+    record.steps.iter().any(|step| {
+        let waits = |other: &Request| {
+            other.span.contains(step.start.from) && other.span.length() >= queue_timeout
+        };
+        matches!(step.action, Action::Host(HostAction::Reload))
+            && step.start.widen(0, queue_timeout + MARGIN).contains(request.span.from)
+            && record.reference.requests.iter().any(waits)
+            && record.ours.requests.iter().any(waits)
+    })
 }
 
 /// The long connections to a slow request's server, which count for `maxconn` in `mode tcp`.

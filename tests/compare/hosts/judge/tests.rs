@@ -271,6 +271,36 @@ fn long_connections_count_towards_the_references_maxconn() {
 }
 
 #[test]
+fn a_queue_that_is_full_at_a_reload_may_stay_longer_than_the_references() {
+    let mut record = record("maxconn=16 queue=5; 6 reload");
+    fail(&mut record.ours, 10_000, 5000);
+    fail(&mut record.reference, 2000, 5000);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed, Symptom::Hung]);
+
+    fail(&mut record.ours, 2000, 5000);
+    assert_eq!(symptoms(&record), []);
+
+    fail(&mut record.ours, 14_000, 5000);
+    assert_eq!(symptoms(&record), [Symptom::RequestFailed, Symptom::Hung]);
+}
+
+#[test]
+fn a_source_hash_may_return_a_client_to_a_recovered_server() {
+    let mut recovered = record("balance=source; 2+5 drain s3");
+    let mut healthy = record("balance=source");
+    for record in [&mut recovered, &mut healthy] {
+        for request in &mut record.ours.requests {
+            if request.client == 0 && request.span.from >= 8000 {
+                request.outcome = served(2);
+            }
+        }
+    }
+
+    assert_eq!(symptoms(&recovered), []);
+    assert_eq!(symptoms(&healthy), [Symptom::StickyMoved]);
+}
+
+#[test]
 fn an_http_connection_from_during_an_upgrade_may_end_with_a_reply() {
     let mut record = record("mode=http; 10 upgrade");
     record.steps[0].start.to = 10_500;
