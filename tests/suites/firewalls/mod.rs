@@ -191,10 +191,16 @@ fn owner_and_standby(cluster: &Services) -> Result<[&'static str; 2]> {
 
 /// Waits until kube-proxy has rules for the Pods behind both addresses, without sending a client.
 fn await_kube_proxy(cluster: &Services) -> Result<()> {
+    // The previous case's Service had the same addresses, and its rules may still be there.
+    let pod = cluster.pods().first().context("no Pod")?.host();
     let rules = format!(
-        "iptables -t nat -S KUBE-SERVICES | grep {VIP4} && ip6tables -t nat -S KUBE-SERVICES | grep {VIP6}"
+        "iptables -t nat -S | grep -F 'to-destination {}:' && ip6tables -t nat -S | grep -F 'to-destination [{}]:' \
+         && iptables -t nat -S KUBE-SERVICES | grep {VIP4} && ip6tables -t nat -S KUBE-SERVICES | grep {VIP6}",
+        pod.v4(),
+        pod.v6()
     );
     eventually(TIMEOUT, "the Service's rules", || on_all_nodes(cluster, &rules))?;
+
     cluster.expect_owner(&VIP4.to_string())?;
     cluster.expect_owner(&VIP6.to_string())
 }
