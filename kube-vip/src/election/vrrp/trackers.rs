@@ -98,7 +98,12 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
     let mut could_run = true;
     loop {
         ticks.tick().await;
-        let result = match prober.probe().await {
+        let outcome = prober.probe().await;
+        if check.how.options.as_ref().is_some_and(|options| options.is_period_from_end) {
+            ticks.reset();
+        }
+
+        let result = match outcome {
             Outcome::Passed => Ok(()),
             Outcome::CouldNotRun(error) if threshold.is_some() => {
                 if could_run {
@@ -124,5 +129,34 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
             Err(error) => warn!(name, %error, "tracked check fails"),
         }
         results.send_replace(Some(result));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_period_can_count_from_the_end_of_a_check() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut options = CheckOptions::default();
+        options.test = Some(Test::TlsHello);
+        options.is_period_from_end = true;
+
+        let period = Duration::from_millis(200);
+        let options = Some(options.into());
+        let how = HealthCheck { period, timeout: period, options, ..HealthCheck::TCP };
+        let check = Check { backend: listener.local_addr().unwrap(), how };
+
+        let started = Instant::now();
+        let _results = spawn_check("server".to_owned(), check, None);
+        let _first = listener.accept().await.unwrap();
+        let _second = listener.accept().await.unwrap();
+
+        assert!(started.elapsed() >= 2 * period);
     }
 }
