@@ -5,13 +5,13 @@ use std::net::Ipv4Addr;
 
 use futures_util::future::select_all;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::inputs::Inputs;
 use crate::config::vrrp::{Tracked, Tracker};
 use crate::config::{CheckOptions, HealthCheck, Test};
-use crate::sources::health::{Outcome, Prober, Threshold};
+use crate::sources::health::{Outcome, Prober, Threshold, period_after};
 use crate::view::Check;
 
 /// `None` until the first check has finished.
@@ -88,55 +88,59 @@ fn spawn_check(name: String, check: Check, first: TrackResult) -> watch::Receive
 
 /// As in keepalived, the first result counts at once, and later ones after `fall` or `rise` in a row.
 async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) {
-    let HealthCheck { period, fall, rise, .. } = check.how;
+    let HealthCheck { fall, rise, .. } = check.how;
+    let is_period_from_end =
+        check.how.options.as_ref().is_some_and(|options| options.is_period_from_end);
     let mut prober = Prober::new(check);
-    let mut ticks = interval(period);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let first = results.borrow().clone();
     let mut threshold = first.map(|result| Threshold::new(result.is_ok(), fall, rise));
     let mut could_run = true;
     loop {
-        ticks.tick().await;
-        let outcome = prober.probe().await;
-        if check.how.options.as_ref().is_some_and(|options| options.is_period_from_end) {
-            ticks.reset();
-        }
-
-        let result = match outcome {
-            Outcome::Passed => Ok(()),
+        let started = Instant::now();
+        let result = match prober.probe().await {
+            Outcome::Passed => Some(Ok(())),
             Outcome::CouldNotRun(error) if threshold.is_some() => {
                 if could_run {
                     warn!(name, %error, "tracked check could not run; keeping its last result");
                 }
-                could_run = false;
-                continue;
+                None
             }
-            Outcome::Failed { error, .. } | Outcome::CouldNotRun(error) => Err(error),
+            Outcome::Failed { error, .. } | Outcome::CouldNotRun(error) => Some(Err(error)),
         };
-        could_run = true;
+        could_run = result.is_some();
 
-        if let Some(threshold) = &mut threshold {
-            let transition = threshold.record(result.is_ok());
-            if transition.is_none() {
-                continue;
+        let mut period = check.how.period;
+        if let Some(result) = result {
+            let has_passed = result.is_ok();
+            if threshold.as_mut().is_none_or(|threshold| threshold.record(has_passed).is_some()) {
+                threshold = Some(Threshold::new(has_passed, fall, rise));
+                publish(name, result, results);
             }
-        }
-        threshold = Some(Threshold::new(result.is_ok(), fall, rise));
 
-        match &result {
-            Ok(()) => info!(name, "tracked check passes"),
-            Err(error) => warn!(name, %error, "tracked check fails"),
+            let is_up = matches!(*results.borrow(), Some(Ok(())));
+            period = period_after(&check.how, is_up, has_passed);
         }
-        results.send_replace(Some(result));
+
+        let period_start = if is_period_from_end { Instant::now() } else { started };
+        sleep_until(period_start + period).await;
     }
+}
+
+fn publish(name: &str, result: Result<(), String>, results: &watch::Sender<TrackResult>) {
+    match &result {
+        Ok(()) => info!(name, "tracked check passes"),
+        Err(error) => warn!(name, %error, "tracked check fails"),
+    }
+    results.send_replace(Some(result));
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use tokio::net::TcpListener;
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -158,5 +162,23 @@ mod tests {
         let _second = listener.accept().await.unwrap();
 
         assert!(started.elapsed() >= 2 * period);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_is_down_has_its_own_period() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut options = CheckOptions::default();
+        options.test = Some(Test::TlsHello);
+        options.down_period = Some(Duration::from_millis(100));
+
+        let options = Some(options.into());
+        let how = HealthCheck { period: Duration::from_secs(3600), options, ..HealthCheck::TCP };
+        let check = Check { backend: listener.local_addr().unwrap(), how };
+
+        // Closing the connection fails the check.
+        let _results = spawn_check("server".to_owned(), check, None);
+        drop(listener.accept().await.unwrap());
+
+        assert!(timeout(Duration::from_secs(30), listener.accept()).await.is_ok());
     }
 }

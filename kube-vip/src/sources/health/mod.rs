@@ -33,6 +33,7 @@ pub(crate) use self::connect::half_open;
 pub(crate) use self::http::status as http_status;
 pub(crate) use self::probe::{Outcome, Prober};
 use self::saved::Verdicts;
+pub(crate) use self::task::period_after;
 pub(crate) use self::threshold::Threshold;
 use crate::view::{Check, Health};
 

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 use super::schedule::Schedule;
 use super::threshold::Change;
 use super::{Healths, Outcome, Prober, Threshold};
+use crate::config::HealthCheck;
 use crate::view::{Check, Health};
 
 /// Separates the first probes of checks that start together.
@@ -124,15 +125,22 @@ fn has_new_state(check: &Check, before: &Health, after: &Health) -> bool {
         || (before.sure != after.sure && !check.how.held)
 }
 
-fn period(Check { how, .. }: &Check, health: &Health) -> Duration {
-    let special =
-        how.options.as_ref().and_then(|options| match (health.up, health.error.is_none()) {
-            (true, true) => None,
-            (false, false) => options.down_period,
-            _ => options.fast_period,
-        });
-    let period = special.unwrap_or(how.period);
+fn period(check: &Check, health: &Health) -> Duration {
+    let period = period_after(&check.how, health.up, health.error.is_none());
     if health.sure { period } else { period.min(PROBATION_PERIOD) }
+}
+
+/// The time until the next check, given the backend's state and its last result.
+pub(crate) fn period_after(how: &HealthCheck, is_up: bool, has_passed: bool) -> Duration {
+    let Some(options) = &how.options else {
+        return how.period;
+    };
+
+    match (is_up, has_passed) {
+        (true, true) => how.period,
+        (false, false) => options.down_period.unwrap_or(how.period),
+        _ => options.fast_period.unwrap_or(how.period),
+    }
 }
 
 fn log_change(check: &Check, before: &Health, health: &Health, is_refused: bool) {
