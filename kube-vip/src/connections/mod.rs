@@ -13,6 +13,7 @@ mod fault;
 mod forwarding;
 mod inputs;
 mod judgement;
+mod legacy_forward;
 mod listener;
 mod monitor;
 mod path;

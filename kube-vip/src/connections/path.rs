@@ -7,10 +7,10 @@ use ipnet::IpNet;
 
 use super::fault::{Packets, Rule};
 use super::trace::{self, Attempt, Fate};
-use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding};
+use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding, legacy_forward};
 use crate::config::{is_link_local, is_network};
 use crate::drivers::dataplane::{HandshakeCounters, label_of, trace_table};
-use crate::linux::netfilter::{Filter, ListedRule, ListedTable, legacy_drops, parse_rule};
+use crate::linux::netfilter::{Filter, ListedRule, ListedTable, parse_rule};
 use crate::linux::reverse_path;
 use crate::sources::firewall::is_managed;
 use crate::sources::links::Links;
@@ -155,33 +155,34 @@ impl Tracer<'_> {
         Ok(cases.into_iter().map(|case| case.verdict).collect())
     }
 
-    /// Repeats the attempts that were lost in forwarding, to see which legacy iptables rule counts them.
+    /// Repeats the attempts that were lost in forwarding, to see whether legacy iptables counts them.
     fn inspect_legacy_rules(&self, cases: &mut [Case<'_>], v4: bool) -> Result<()> {
-        const CHAIN: &str = "FORWARD";
-        let is_lost = |case: &Case<'_>| case.is_lost && case.backend.address.is_ipv4() == v4;
-        let count = cases.iter().filter(|case| is_lost(case)).count() as u64;
-        let Some(before) = (count > 0).then(|| legacy_drops(v4)).flatten() else { return Ok(()) };
-        let attempts = |case: &Case<'_>| {
-            let client = case.clients.first().filter(|_| is_lost(case));
-            client
-                .map(|client| vec![self.direct(case, *client); case.attempts_per_client()])
-                .unwrap_or_default()
-        };
-        self.trace_round(cases, attempts, |_, _| None)?;
-        let after =
-            legacy_drops(v4).filter(|after| after.len() == before.len()).unwrap_or_default();
-        let mut dropped = 0;
-        for (old, new) in before.iter().zip(&after).filter(|(old, new)| new.packets > old.packets) {
-            // Other traffic is counted too, so a NetworkPolicy that has dropped anything remains a candidate.
-            if is_managed("", &new.chain) {
-                return Ok(());
-            }
-            if new.chain == CHAIN && !new.rule.selector.is_conditional {
-                dropped += new.packets - old.packets;
+        let mut lost_cases = Vec::new();
+        let mut attempts = Vec::new();
+        for case in cases {
+            if case.is_lost
+                && case.backend.address.is_ipv4() == v4
+                && let Some(client) = case.clients.first()
+            {
+                attempts.push(self.direct(case, *client));
+                lost_cases.push(case);
             }
         }
-        for case in cases.iter_mut().filter(|case| dropped >= count && is_lost(case)) {
-            case.verdict = case.failure(Fault::Firewall(Rule::legacy(CHAIN, v4)));
+        if attempts.is_empty() {
+            return Ok(());
+        }
+
+        let is_dropped = legacy_forward::drops_burst(v4, |size| {
+            let burst = attempts.repeat(size.div_ceil(attempts.len()));
+            trace::run(&trace_table(&self.inputs.config.instance), &burst, &[])?;
+            Ok(burst.len())
+        })?;
+
+        if is_dropped {
+            for case in lost_cases {
+                let rule = Rule::legacy(legacy_forward::CHAIN, v4);
+                case.verdict = case.failure(Fault::Firewall(rule));
+            }
         }
         Ok(())
     }

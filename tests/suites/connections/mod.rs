@@ -119,6 +119,7 @@ fn faults_of_pods_and_nodes_are_named_and_avoided() -> Result<()> {
         ("no forwarding", nodes::no_forwarding),
         ("a firewall", nodes::forward_policy),
         ("a legacy firewall", nodes::legacy_forward_policy),
+        ("a busy legacy firewall", nodes::legacy_forward_policy_amid_other_traffic),
         ("no route", nodes::missing_routes),
         ("beside kube-proxy", |cluster| {
             let proxies = cluster.lab.nodes().map(|node| kube_proxy(&cluster.server, node));

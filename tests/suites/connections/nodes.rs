@@ -109,6 +109,37 @@ pub(super) fn firewall_that_admits_only_the_proxy(cluster: &Services) -> Result<
     eventually(TIMEOUT, "kube-vip's own path", || cluster.expect_all_pods(vip))
 }
 
+/// The chain's counters rise whether or not it drops the Service's clients.
+pub(super) fn legacy_forward_policy_amid_other_traffic(cluster: &mut Services) -> Result<()> {
+    let pod = serve(cluster, &["n1"])?.remove(0).v4();
+    let node = cluster.lab.host("n1");
+    let client = cluster.lab.host("c1");
+    let stranger = cluster.lab.host("x1").v4();
+
+    node.shell("iptables-legacy -P FORWARD DROP")?;
+    node.sysctl(&[
+        ("net.ipv4.conf.all.send_redirects", "0"),
+        ("net.ipv4.conf.eth0.send_redirects", "0"),
+    ])?;
+    client.shell(&format!("ip route add {stranger} via {}", node.v4()))?;
+    let mut ping = client.command("ping");
+    ping.args(["-q", "-i", "0.01", &stranger.to_string()]);
+    let _ping = client.spawn("ping", ping)?;
+
+    expect_steps(node, "web", 1, &["error firewall the legacy iptables chain `FORWARD`"])?;
+
+    // Now another table drops the clients, and the chain would admit them.
+    node.shell(&format!("iptables-legacy -A FORWARD -d {pod} -j ACCEPT"))?;
+    node.shell(&format!("iptables-legacy -t mangle -A FORWARD -d {pod} -j DROP"))?;
+    expect_steps(node, "web", 0, if has_bpf() { &["outside nftables"] } else { &[] })?;
+
+    client.shell(&format!("ip route del {stranger}"))?;
+    node.shell(
+        "iptables-legacy -F; iptables-legacy -t mangle -F; iptables-legacy -P FORWARD ACCEPT",
+    )?;
+    Ok(())
+}
+
 /// As Docker leaves a node. A network plugin's chain in the same table is a NetworkPolicy.
 pub(super) fn legacy_forward_policy(cluster: &mut Services) -> Result<()> {
     serve(cluster, &["n1"])?;

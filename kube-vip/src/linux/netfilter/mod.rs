@@ -24,7 +24,7 @@ pub(crate) use expression::{
     Comparison, ConntrackKey, Expression, Meta, NEW, Register, RejectWith, Verdict,
 };
 pub(crate) use keys::{destination, key, octets, port_set};
-pub(crate) use legacy::{LegacyTable, legacy_drops};
+pub(crate) use legacy::{LegacyRule, LegacyTable, legacy_drops};
 pub(crate) use ruleset::{BaseChain, ListedRule, ListedSet, ListedTable};
 #[cfg(feature = "testing")]
 pub use selector::rule;
