@@ -65,7 +65,10 @@ impl<'a> Attempts<'a> {
                     tracing::debug!(%error, backend = %server.target.address, "failed to connect");
                     End::ConnectFailed
                 }
-                Err(_) => End::ConnectTimeout,
+                Err(_) => {
+                    server.set_silent(true);
+                    End::ConnectTimeout
+                }
             };
 
             drop(assignment);

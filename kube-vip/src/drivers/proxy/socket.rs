@@ -29,6 +29,7 @@ pub(super) async fn connect(
 ) -> io::Result<TcpStream> {
     let address = server.address_for(client, settings);
     let mut stream = open(address)?.connect(address).await?;
+    server.set_silent(false);
 
     // With no listener at the port, the kernel may choose it as the source too.
     if server.is_local && stream.local_addr()? == address {

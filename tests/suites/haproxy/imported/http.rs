@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Connection, Site, eventually, program};
+use lab::{Connection, Host, Site, eventually, program};
 use serde_json::Value;
 
 use super::super::{TIMEOUT, health_page};
@@ -81,16 +81,46 @@ pub(super) fn requests_leave_an_idle_connection_to_a_silent_server(
     let mut connection = eventually(TIMEOUT, "the port", || balancer.connect(95))?;
     ensure!(servers_of(&mut connection)? == ["x1", "x2"]);
 
-    x2.shell(
-        "nft 'add table inet silent
-              add chain inet silent input { type filter hook input priority 0; }
-              add rule inet silent input tcp dport 8091 drop'",
-    )?;
-    let servers = servers_of(&mut connection);
-    x2.shell("nft delete table inet silent")?;
-
-    ensure!(servers? == ["x1"]);
+    ensure!(while_silent(x2, 8091, || servers_of(&mut connection))? == ["x1"]);
     Ok(())
+}
+
+/// HAProxy keeps fewer idle connections, so its clients get the error after the connect timeout.
+pub(super) fn requests_do_not_wait_for_a_server_that_is_known_to_be_silent(
+    balancer: &Balancer<'_>,
+) -> Result<()> {
+    let server = balancer.lab.host("x1");
+    let _site = Site::start(server, 8092)?;
+    balancer.serve(
+        "listen alone
+           bind :96
+           mode http
+           retries 0
+           timeout connect 200ms
+           timeout server 3s
+           server a 10.77.0.151:8092",
+    )?;
+    let mut returning = eventually(TIMEOUT, "the port", || balancer.connect(96))?;
+    get(&mut returning, "/")?;
+
+    while_silent(server, 8092, || {
+        for mut connection in [balancer.connect(96)?, returning] {
+            let status = connection.ask("GET / HTTP/1.1\r\nHost: shop.test\r\n\r")?;
+            ensure!(status.starts_with("HTTP/1.1 503"), "{status}");
+        }
+        Ok(())
+    })
+}
+
+fn while_silent<T>(server: &Host, port: u16, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    server.shell(&format!(
+        "nft 'add table inet silent
+              add chain inet silent input {{ type filter hook input priority 0; }}
+              add rule inet silent input tcp dport {port} drop'"
+    ))?;
+    let result = work();
+    server.shell("nft delete table inet silent")?;
+    result
 }
 
 pub(super) fn each_request_is_logged_as_text(balancer: &Balancer<'_>) -> Result<()> {

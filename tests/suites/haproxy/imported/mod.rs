@@ -17,7 +17,7 @@ use super::{TIMEOUT, lab};
 
 type Case = fn(&Balancer<'_>) -> Result<()>;
 
-const CASES: [(&str, Case); 16] = [
+const CASES: [(&str, Case); 17] = [
     ("range", tcp::a_large_range_keeps_the_clients_port),
     ("round robin", tcp::connections_take_turns),
     ("retry", tcp::the_only_server_is_retried),
@@ -26,6 +26,7 @@ const CASES: [(&str, Case); 16] = [
     ("second card", tcp::a_client_on_a_second_card_is_served),
     ("requests", http::requests_leave_a_server_that_is_down),
     ("silent server", http::requests_leave_an_idle_connection_to_a_silent_server),
+    ("only server silent", http::requests_do_not_wait_for_a_server_that_is_known_to_be_silent),
     ("first check", http::requests_wait_for_the_first_check),
     ("unusual", http::unusual_exchanges_pass),
     ("log", http::each_request_is_logged_as_text),

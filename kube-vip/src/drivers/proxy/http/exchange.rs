@@ -315,7 +315,9 @@ impl Exchange {
             let server = Arc::clone(&connection.server);
             let silence = async {
                 unacknowledged(socket, settings).await;
-                if !attempts.would_leave(&server) {
+
+                // With no other server to try, a lost packet is no reason to give up.
+                if !attempts.would_leave(&server) && !server.is_silent() {
                     pending::<()>().await;
                 }
             };

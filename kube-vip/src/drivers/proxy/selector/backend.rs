@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Instant;
 
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ pub(in crate::drivers::proxy) struct Server {
     pub(in crate::drivers::proxy) is_local: bool,
     /// Connections, or requests in progress.
     pub(super) open: AtomicU32,
+    /// A connection attempt has timed out, and none has succeeded since.
+    is_silent: AtomicBool,
     /// Each connection holds a receiver, and ends at a message.
     revocation: watch::Sender<()>,
 }
@@ -55,6 +57,14 @@ impl Server {
         address
     }
 
+    pub(in crate::drivers::proxy) fn is_silent(&self) -> bool {
+        self.is_silent.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::drivers::proxy) fn set_silent(&self, is_silent: bool) {
+        self.is_silent.store(is_silent, Ordering::Relaxed);
+    }
+
     /// Completes when connections that are open now must end.
     pub(in crate::drivers::proxy) fn revoked(&self) -> impl Future<Output = ()> + use<> {
         let mut revocation = self.revocation.subscribe();
@@ -74,6 +84,7 @@ impl Backend {
             trust,
             is_local: UdpSocket::bind((address.ip(), 0)).is_ok(),
             open: AtomicU32::new(0),
+            is_silent: AtomicBool::new(false),
             revocation: watch::Sender::new(()),
         };
 
