@@ -13,6 +13,7 @@ mod tests;
 mod walk;
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +54,15 @@ pub type Warnings = BTreeMap<(String, TransportAddr), String>;
 pub struct Report {
     pub warnings: Warnings,
     pub proxy_ports: ProxyPorts,
+}
+
+/// For callers from when [`follow`] reported only the warnings.
+impl Deref for Report {
+    type Target = Warnings;
+
+    fn deref(&self) -> &Warnings {
+        &self.warnings
+    }
 }
 
 /// The rules that the last plan has seen, and what it has made of them.
