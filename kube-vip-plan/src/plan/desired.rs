@@ -445,6 +445,21 @@ impl Backend {
         if self.excluded { 0 } else { self.weight }
     }
 
+    /// The name of the node through which the backend is reached; `None` if it is unreachable.
+    #[doc(hidden)]
+    pub fn path_name(&self) -> Option<Cow<'_, str>> {
+        match &self.way {
+            ForwardingPath::Here | ForwardingPath::Peer => self.node.as_deref().map(Cow::Borrowed),
+            ForwardingPath::Tunnel => {
+                self.node.as_deref().map(|peer| Cow::Owned(AlternatePath::tunnel(peer)))
+            }
+            ForwardingPath::Link(name)
+            | ForwardingPath::Nat(name)
+            | ForwardingPath::Kernel(name) => Some(Cow::Borrowed(name)),
+            ForwardingPath::None(_) => None,
+        }
+    }
+
     /// Whether the backend has a path and a non-zero weight, regardless of health.
     pub(super) fn is_usable(&self) -> bool {
         self.weight > 0 && !matches!(self.way, ForwardingPath::None(_))

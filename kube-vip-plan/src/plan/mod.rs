@@ -35,6 +35,7 @@ mod proxies;
 mod proxy_loops;
 mod reply_devices;
 mod reporter;
+mod retention;
 mod routes;
 mod seed;
 mod silent_hosts;
@@ -81,6 +82,8 @@ pub use self::peers::{peer_obstacles, targets};
 pub use self::previous::PreviousPlan;
 #[doc(hidden)]
 pub use self::reply_devices::is_side_device;
+#[doc(hidden)]
+pub use self::retention::{MapState, Retained, Retention};
 pub use self::routes::{
     Routing, Withheld, aggregates_for, has_lost_all_peers, is_server_up, routes_for, withheld,
 };

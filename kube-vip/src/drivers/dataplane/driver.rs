@@ -15,7 +15,6 @@ use super::ebpf::affinity::Sessions;
 use super::ebpf::attach::{Attachment, Egress, Ingress, Role, Target, chain};
 use super::ebpf::cgroup::Sockets;
 use super::ebpf::clock::ClockWriter;
-use super::ebpf::closed_port::ClosedPort;
 use super::ebpf::counters::TrafficReader;
 use super::ebpf::flow_tables::ConnectionCounter;
 use super::ebpf::interfaces::{AttachContext, Interfaces};
@@ -383,6 +382,7 @@ impl Driver {
         }
 
         if let Some(kernel) = &mut self.kernel {
+            kernel.retention.observe(&view.ports, is_plain_host, Instant::now());
             kernel.map_sync.set_open_flows(flows, view);
             kernel.map_sync.set_delivery_policy(&view.config.instance, DeliveryPolicy::of(view));
             kernel.map_sync.set_unrouted_networks(view.unrouted_networks());
@@ -422,8 +422,7 @@ impl Driver {
         {
             reservation.ensure(desired.nat_ports);
         }
-        let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
-        let changes = kernel.map_sync.apply(&mut kernel.object.maps, desired, closed)?;
+        let changes = kernel.update_maps(desired)?;
         let context = AttachContext {
             object: &mut kernel.object,
             pins: kernel.pins.as_ref(),
@@ -553,7 +552,7 @@ impl Driver {
 
     /// The time after which [`apply`](Self::apply) has work even if the plan is unchanged.
     pub(crate) fn changes_in(&self) -> Option<Duration> {
-        self.kernel.as_ref()?.map_sync.changes_in()
+        self.kernel.as_ref()?.changes_in()
     }
 
     pub(crate) fn eviction_warning(&self) -> Option<String> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use kube_vip_common::settings::VACATED;
 use tracing::{info, warn};
@@ -14,18 +15,20 @@ use super::flow_tables::{FlowTables, Monitor, sizes};
 use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, load_error};
 use super::pins::{Leftover, Pins};
 use super::preload::PreloadedPrograms;
-use super::sync::MapSync;
+use super::sync::{Changes, MapSync, SyncError};
 use super::table_pins::TablePins;
 use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
 use super::xdp_chain;
 use crate::config::Limits;
 use crate::instance::tag;
 use crate::linux::capabilities;
+use crate::plan::{DataPlane, Retention};
 
 pub(crate) struct Kernel {
     pub(crate) object: Object,
     /// The limits with which the programs were loaded.
     pub(crate) limits: Limits,
+    pub(crate) retention: Retention,
     pub(crate) map_sync: MapSync,
     pub(crate) pins: Option<Pins>,
     pub(crate) closed: Option<ClosedPort>,
@@ -143,11 +146,37 @@ impl Kernel {
             }
         };
         let (started_empty, tag) = (!adopt, tag(instance));
-        let mut kernel =
-            Self { object, limits, map_sync, pins, closed, started_empty, tag, _monitor: monitor };
+        let mut kernel = Self {
+            object,
+            limits,
+            retention: Retention::default(),
+            map_sync,
+            pins,
+            closed,
+            started_empty,
+            tag,
+            _monitor: monitor,
+        };
         // Addresses are added before the first plan rewrites the settings.
         kernel.set_vacated(false);
         Ok(kernel)
+    }
+
+    /// Writes `desired`, and what is kept of earlier plans, to the maps.
+    pub(crate) fn update_maps(&mut self, desired: &DataPlane) -> Result<Changes, SyncError> {
+        let (plan, retained) =
+            self.retention.extend(desired, self.map_sync.state(), Instant::now());
+        self.map_sync.set_retained(retained);
+
+        let closed = self.closed.as_ref().map_or(0, ClosedPort::number);
+        self.map_sync.apply(&mut self.object.maps, &plan, closed)
+    }
+
+    /// The time after which [`update_maps`](Self::update_maps) has work even if the plan is unchanged.
+    pub(crate) fn changes_in(&self) -> Option<Duration> {
+        let deadlines = [self.retention.next_deadline(), self.map_sync.next_deadline()];
+        let earliest = deadlines.into_iter().flatten().min()?;
+        Some(earliest.saturating_duration_since(Instant::now()))
     }
 
     pub(crate) fn set_vacated(&mut self, is_vacated: bool) {

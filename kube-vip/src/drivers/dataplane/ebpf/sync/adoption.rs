@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
-use super::removed_ports::RemovedPorts;
+use super::deleted_ports::DeletedPorts;
 use crate::config::{Protocol, TransportAddr};
 use crate::drivers::dataplane::ebpf::clock;
 use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
@@ -54,7 +54,7 @@ impl Adoption {
         tables: &FlowTables,
         desired: &DataPlane,
         new_ports: impl Iterator<Item = TransportAddr>,
-        removed: &RemovedPorts,
+        deleted: &DeletedPorts,
         last_owned: &LastOwned,
     ) -> Result<(), SysError> {
         let first_update = self.first_update.get_or_insert_with(Instant::now);
@@ -72,7 +72,7 @@ impl Adoption {
         }
 
         // A later UDP port's entries may lead to a deleted Service's Pods.
-        let is_likely = |port: &TransportAddr| is_starting || removed.was_deleted(port);
+        let is_likely = |port: &TransportAddr| is_starting || deleted.contains(port);
         let mut ports: BTreeSet<_> = new_ports
             .filter(|port| is_likely(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();

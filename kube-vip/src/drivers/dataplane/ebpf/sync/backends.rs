@@ -1,9 +1,8 @@
 //! Allocates backend ids and writes `BACKENDS`.
 
-use std::borrow::Cow;
+use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
-use std::time::Instant;
 
 use kube_vip_base::reuse;
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
@@ -11,11 +10,11 @@ use kube_vip_common::node::THIS_NODE;
 
 use super::backend_refs::Touched;
 use super::{MapSync, SyncError, server};
-use crate::config::{Protocol, TransportAddr};
+use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::drivers::dataplane::ebpf::tables::{Entry, TableSpec};
 use crate::drivers::dataplane::ebpf::{counters, sys};
-use crate::plan::{self, DataPlane, ForwardingPath, Frontend};
+use crate::plan::{self, DataPlane, Frontend};
 
 /// A backend that has an id, but no entry in `BACKENDS` yet.
 struct NewBackend {
@@ -68,19 +67,16 @@ impl MapSync {
         let mut specs = Vec::with_capacity(changed.len());
         for (port, frontend) in changed {
             let mut entries = self.assign_table_entries(desired, port, frontend, new)?;
-            if matches!(port, (_, _, Protocol::Udp))
-                && self.removed_ports.is_service_port(port)
+            if let Some(pods) = self.retained.replaced_pods.get(port)
                 && let Some(previous) = self.counted.get(port)
             {
-                entries.extend(self.replaced.keep(*port, previous, &entries, Instant::now()));
+                entries.extend(replaced_entries(previous, pods));
             }
 
             let known = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
             let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, known);
-            spec.ignores_ports = self
-                .removed_ports
-                .service_port(port)
-                .is_some_and(|port| plan::shares_sessions(port));
+            spec.ignores_ports =
+                self.service_ports.get(port).is_some_and(|port| plan::shares_sessions(port));
             specs.push((*port, reuse(self.counted.get(port), spec)));
         }
         Ok(specs)
@@ -100,7 +96,7 @@ impl MapSync {
 
         let mut entries = Vec::with_capacity(backends.len());
         for (address, backend) in backends.iter() {
-            let Some(name) = path_name(backend) else { continue };
+            let Some(name) = backend.path_name() else { continue };
             let Some(node) = self.node_id(desired, &name) else {
                 self.partial.insert(*port);
                 continue;
@@ -184,18 +180,16 @@ fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
     }
 }
 
-/// The name of the node through which a backend is reached; `None` if it is unreachable.
-fn path_name(backend: &plan::Backend) -> Option<Cow<'_, str>> {
-    match &backend.way {
-        ForwardingPath::Here | ForwardingPath::Peer => backend.node.as_deref().map(Cow::Borrowed),
-        ForwardingPath::Tunnel => {
-            backend.node.as_deref().map(|peer| Cow::Owned(plan::AlternatePath::tunnel(peer)))
+/// The entries of replaced Pods, without slots. One that has left the table has lost its id, and cannot return.
+fn replaced_entries(previous: &TableSpec, pods: &[SocketAddr]) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    for entry in previous.entries() {
+        let address = SocketAddr::new(entry.address, entry.port);
+        if entry.node == THIS_NODE && pods.contains(&address) {
+            entries.push(Entry { weight: 0, ..entry });
         }
-        ForwardingPath::Link(name) | ForwardingPath::Nat(name) | ForwardingPath::Kernel(name) => {
-            Some(Cow::Borrowed(name))
-        }
-        ForwardingPath::None(_) => None,
     }
+    entries
 }
 
 /// The backends whose packets are passed to this host's network stack.

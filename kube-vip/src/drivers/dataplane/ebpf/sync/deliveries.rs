@@ -83,7 +83,7 @@ impl MapSync {
     /// Without our rules, a Service's packets still meet those of kube-proxy. The control plane's would be lost.
     pub(super) fn uses_netfilter(&self, port: &TransportAddr) -> bool {
         self.deliveries.chosen.contains(port)
-            && (self.delivery_error().is_none() || self.removed_ports.is_service_port(port))
+            && (self.delivery_error().is_none() || self.service_ports.contains_key(port))
     }
 
     /// Adds the rules for new backends. Returns the changes that remove the old ones.
@@ -105,7 +105,7 @@ impl MapSync {
             }
 
             // A port that has fallen back to the proxy returns once a probe passes these rules.
-            let service_port = self.removed_ports.service_port(port);
+            let service_port = self.service_ports.get(port);
             let is_balanced = service_port.is_none_or(|port| port.forwarding != Forwarding::Bypass);
             let needs_rules = delivery.uses_netfilter && is_balanced;
             if !needs_rules && !deliveries.has_rules_for(port) {

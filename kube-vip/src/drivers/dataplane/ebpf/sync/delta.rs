@@ -14,7 +14,7 @@ pub(super) struct Delta {
     pub(super) changed: Vec<(TransportAddr, Arc<Frontend>)>,
     /// Removed frontends.
     pub(super) gone: Vec<TransportAddr>,
-    /// The frontends whose [replaced](super::replaced) backends leave now.
+    /// The frontends whose replaced Pods leave now.
     pub(super) expired: BTreeSet<TransportAddr>,
     /// An affected frontend has or had source ranges.
     pub(super) restricted: bool,
@@ -26,11 +26,11 @@ impl MapSync {
     pub(super) fn delta(
         &self,
         desired: &DataPlane,
-        expired: Vec<TransportAddr>,
+        expired: BTreeSet<TransportAddr>,
         mut outdated: BTreeSet<TransportAddr>,
         was_synced: bool,
     ) -> Delta {
-        let mut delta = Delta { expired: expired.into_iter().collect(), ..Delta::default() };
+        let mut delta = Delta { expired, ..Delta::default() };
         for change in self.applied_frontends.changes(&desired.frontends) {
             delta.restricted |= change.values().any(|frontend| frontend.sources.is_some());
             match change.new {

@@ -333,7 +333,7 @@ impl MapSync {
         udp_hosts: Option<&BTreeSet<u32>>,
     ) -> PreviousTable {
         let TableRequest { port, id, spec } = *request;
-        let has_returned = previous.is_none() && self.removed_ports.was_deleted(&port);
+        let has_returned = previous.is_none() && self.deleted_ports.contains(&port);
         let standbys = spec.without_this_host().map(|others| others.nodes());
         let mut history =
             previous.unwrap_or_else(|| PreviousTable::of(standbys.as_deref().unwrap_or(nodes)));
@@ -495,7 +495,7 @@ impl MapSync {
         for port in gone {
             ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
             self.partial.remove(port);
-            self.removed_ports.note_deleted(*port);
+            self.deleted_ports.insert(*port);
             outdated.extend(self.ports.remove_entry(port));
         }
 
@@ -509,7 +509,7 @@ impl MapSync {
     fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
         // The service proxy may have connections that were never recorded here, or were evicted.
         let is_shared = frontend.host_address || frontend.delegated.is_some();
-        let is_service = self.removed_ports.is_service_port(port);
+        let is_service = self.service_ports.contains_key(port);
         let leaves_pods = is_service && !self.options.redirects_pods;
         let has_affinity = frontend.affinity == Affinity::ClientIp;
 
@@ -530,7 +530,7 @@ impl MapSync {
             | flag_if(PROXY_SERVES_PODS, leaves_pods)
             | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
-            | flag_if(RETIRED, self.retired_ports.contains(port))
+            | flag_if(RETIRED, self.retained.retired_ports.contains(port))
             | flag_if(SILENT, frontend.silent);
 
         Frontend {
@@ -544,7 +544,7 @@ impl MapSync {
 
     /// Whether the port belongs to a Service with policy Cluster.
     pub(super) fn proxy_can_serve(&self, port: &TransportAddr) -> bool {
-        let service_port = self.removed_ports.service_port(port);
+        let service_port = self.service_ports.get(port);
         service_port.is_some_and(|balancer| balancer.nat_source != NatSource::Nobody)
     }
 

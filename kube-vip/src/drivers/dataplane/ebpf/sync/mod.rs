@@ -10,6 +10,7 @@ mod adoption;
 mod affinities;
 mod backend_refs;
 mod backends;
+mod deleted_ports;
 mod deliveries;
 mod delta;
 mod drains;
@@ -23,9 +24,6 @@ mod leases;
 mod nodes;
 mod proxy_sessions;
 mod recovery;
-mod removed_ports;
-mod replaced;
-mod retired_ports;
 mod snapshot;
 mod source_ranges;
 mod udp_flows;
@@ -35,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::sync::{Arc, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use aya::maps::MapError;
 use kube_vip_base::{CowMap, Symbol};
@@ -58,6 +56,7 @@ use self::adoption::Adoption;
 use self::affinities::Affinities;
 use self::backend_refs::RefCounts;
 use self::backends::local_backends;
+use self::deleted_ports::DeletedPorts;
 use self::deliveries::Deliveries;
 use self::delta::Delta;
 use self::drains::Drains;
@@ -65,9 +64,6 @@ use self::far_nodes::FarNodes;
 pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
 use self::inherited_hops::InheritedHops;
 use self::proxy_sessions::ProxyPods;
-use self::removed_ports::RemovedPorts;
-use self::replaced::Replaced;
-use self::retired_ports::RetiredPorts;
 use self::unrouted::Unrouted;
 use super::counters::TrafficReader;
 use super::frontend_cache::FrontendCache;
@@ -78,9 +74,9 @@ use super::sys::{MapTemplate, SysError, network_namespace};
 use super::table_pins::TablePins;
 use super::table_pool::TablePool;
 use super::tables::TableSpec;
-use crate::config::{Limits, LocalClients, TransportAddr};
+use crate::config::{Limits, LocalClients, ServicePorts, TransportAddr};
 use crate::linux::memory::pack;
-use crate::plan::{self, DataPlane, OpenFlows};
+use crate::plan::{self, DataPlane, MapState, OpenFlows, Retained};
 use crate::view::View;
 
 /// A map could not be written.
@@ -168,9 +164,9 @@ pub struct MapSync {
     proxy_pods: ProxyPods,
     deliveries: Deliveries,
     drains: Drains,
-    replaced: Replaced,
-    removed_ports: RemovedPorts,
-    retired_ports: RetiredPorts,
+    deleted_ports: DeletedPorts,
+    service_ports: ServicePorts,
+    retained: Retained,
     options: Options,
     affinities: Affinities,
     table_pins: TablePins,
@@ -274,9 +270,9 @@ impl MapSync {
             proxy_pods: ProxyPods::new(),
             deliveries: Deliveries::default(),
             drains: Drains::default(),
-            replaced: Replaced::default(),
-            removed_ports: RemovedPorts::default(),
-            retired_ports: RetiredPorts::default(),
+            deleted_ports: DeletedPorts::default(),
+            service_ports: ServicePorts::new(),
+            retained: Retained::default(),
             options: Options::default(),
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
@@ -295,7 +291,17 @@ impl MapSync {
     /// Takes effect with the next [`apply`](Self::apply).
     pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         self.open_flows = flows;
-        self.removed_ports.follow(&view.ports, &self.applied_frontends, Instant::now());
+        self.service_ports = view.ports.clone();
+    }
+
+    /// Takes effect with the next [`apply`](Self::apply).
+    pub(super) fn set_retained(&mut self, retained: Retained) {
+        self.retained = retained;
+    }
+
+    pub(super) fn state(&self) -> MapState {
+        let is_crowded = self.usage().iter().any(|(_, (used, capacity))| 2 * used > *capacity);
+        MapState { is_crowded, is_synced: self.is_synced }
     }
 
     /// Takes effect with the next [`apply`](Self::apply).
@@ -342,24 +348,6 @@ impl MapSync {
         desired: &DataPlane,
         closed: u16,
     ) -> Result<Changes, SyncError> {
-        // Removed ports must not take the room of others.
-        let is_crowded = self.usage().iter().any(|(_, (used, capacity))| 2 * used > *capacity);
-        if is_crowded || !self.is_synced {
-            self.removed_ports.clear();
-        }
-        let extended = self.removed_ports.add_to(desired, Instant::now());
-        let desired = extended.as_ref().unwrap_or(desired);
-
-        if self.options.is_plain_host {
-            self.retired_ports.follow(desired, Instant::now());
-        }
-        // The last update may have failed for lack of room.
-        if is_crowded && !self.is_synced {
-            self.retired_ports.clear();
-        }
-        let extended = self.retired_ports.add_to(desired);
-        let desired = extended.as_ref().unwrap_or(desired);
-
         let addresses = self.changed_vips(desired);
         let was_synced = std::mem::replace(&mut self.is_synced, false);
         if !was_synced {
@@ -389,17 +377,10 @@ impl MapSync {
         Ok(self.adoption.finish(&maps.flow_tables, desired)?)
     }
 
-    /// The time after which [`apply`](Self::apply) has work even if the plan is unchanged.
-    pub(crate) fn changes_in(&self) -> Option<Duration> {
-        let deadlines = [
-            self.replaced.next_deadline(),
-            self.removed_ports.next_deadline(),
-            self.retired_ports.next_deadline(),
-            self.inherited_hops.next_deadline(),
-            self.unrouted.deadline,
-        ];
-        let earliest = deadlines.into_iter().flatten().min()?;
-        Some(earliest.saturating_duration_since(Instant::now()))
+    /// When [`apply`](Self::apply) has work even if the plan is unchanged.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let deadlines = [self.inherited_hops.next_deadline(), self.unrouted.deadline];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Releases spare memory after a bulk update.
@@ -438,7 +419,7 @@ impl MapSync {
         self.add_nodes(maps, desired)?;
         self.write_egress_tunnels(maps, desired)?;
 
-        let expired = self.replaced.expire(Instant::now());
+        let expired = std::mem::take(&mut self.retained.expired);
         let outdated = self.deliveries.take_outdated(desired);
         let delta = self.delta(desired, expired, outdated, was_synced);
         let specs = self.add_backends(maps, desired, &delta.changed)?;
@@ -452,7 +433,7 @@ impl MapSync {
             &maps.flow_tables,
             desired,
             new_ports,
-            &self.removed_ports,
+            &self.deleted_ports,
             last_owned,
         )?;
 

@@ -4,7 +4,8 @@
 //! The port stays in the maps until `drainTimeout`. The owner cannot tell when its last connection ends, since it
 //! records none that it forwards.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -57,14 +58,14 @@ impl RetiredPorts {
         }
     }
 
-    /// Returns the plan with the retired ports, if there are any.
-    pub(super) fn add_to(&self, desired: &DataPlane) -> Option<DataPlane> {
+    pub(super) fn add_to(&self, plan: &mut Cow<'_, DataPlane>) {
         if self.ports.is_empty() {
-            return None;
+            return;
         }
-        let (local_id, _) = desired.local()?;
+        let Some(local_id) = plan.local().map(|(id, _)| id.clone()) else { return };
 
-        let mut extended = DataPlane { nat_ports: self.last_plan.nat_ports, ..desired.clone() };
+        let extended = plan.to_mut();
+        extended.nat_ports = self.last_plan.nat_ports;
         for (port, retired) in &self.ports {
             let (address, number, _) = *port;
             if let Some(vip) = &retired.host_address
@@ -73,18 +74,17 @@ impl RetiredPorts {
                 extended.vips.insert(address, vip.clone());
             }
 
-            let frontend = if is_entry(&extended, address) {
-                left_to_kernel(&retired.frontend, SocketAddr::new(address, number), local_id)
+            let frontend = if is_entry(extended, address) {
+                left_to_kernel(&retired.frontend, SocketAddr::new(address, number), &local_id)
             } else {
                 with_local_backends(&retired.frontend)
             };
             extended.frontends.insert(*port, Arc::new(frontend));
         }
-        Some(extended)
     }
 
-    pub(super) fn contains(&self, port: &TransportAddr) -> bool {
-        self.ports.contains_key(port)
+    pub(super) fn ports(&self) -> BTreeSet<TransportAddr> {
+        self.ports.keys().copied().collect()
     }
 
     pub(super) fn clear(&mut self) {

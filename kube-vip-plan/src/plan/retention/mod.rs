@@ -1,0 +1,124 @@
+//! Keeps what has left the plan until its clients no longer need it.
+//!
+//! | Module | Keeps | Until |
+//! |---|---|---|
+//! | [`removed_ports`] | a Service's port | it has been gone for 30 s |
+//! | [`retired_ports`] | a plain host's port | `drainTimeout` |
+//! | [`replaced_pods`] | a UDP port's local Pods | all hosts have the new table |
+//!
+//! This is the last step before the eBPF maps are written. It performs no I/O and reads no clock.
+
+mod removed_ports;
+mod replaced_pods;
+mod retired_ports;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use kube_vip_base::CowMap;
+
+use self::removed_ports::RemovedPorts;
+use self::replaced_pods::ReplacedPods;
+use self::retired_ports::RetiredPorts;
+use super::{DataPlane, Frontend};
+use crate::config::{ServicePorts, TransportAddr};
+
+type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
+
+#[derive(Default)]
+pub struct Retention {
+    service_ports: ServicePorts,
+    is_plain_host: bool,
+    /// The frontends of the last result.
+    previous: Frontends,
+    removed_ports: RemovedPorts,
+    retired_ports: RetiredPorts,
+    replaced_pods: ReplacedPods,
+}
+
+/// Decides whether the maps have room for what is only kept.
+#[derive(Clone, Copy)]
+pub struct MapState {
+    /// More than half of the frontends or backends are in use.
+    pub is_crowded: bool,
+    /// The last update has succeeded.
+    pub is_synced: bool,
+}
+
+/// What a [`DataPlane`] cannot say about the things that are kept.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Retained {
+    pub retired_ports: BTreeSet<TransportAddr>,
+    /// By frontend, the local backends that stay in its table without slots.
+    pub replaced_pods: BTreeMap<TransportAddr, Vec<SocketAddr>>,
+    /// The frontends whose replaced Pods leave now.
+    pub expired: BTreeSet<TransportAddr>,
+}
+
+impl Retention {
+    /// Takes effect with the next [`extend`](Self::extend).
+    pub fn observe(&mut self, service_ports: &ServicePorts, is_plain_host: bool, now: Instant) {
+        for change in self.service_ports.changes(service_ports) {
+            if change.new.is_none()
+                && let Some(frontend) = self.previous.get(change.key)
+            {
+                self.removed_ports.insert(*change.key, frontend, now);
+            }
+        }
+
+        self.service_ports = service_ports.clone();
+        self.is_plain_host = is_plain_host;
+    }
+
+    /// Returns `desired` with the ports that are kept at `now`.
+    pub fn extend<'a>(
+        &mut self,
+        desired: &'a DataPlane,
+        maps: MapState,
+        now: Instant,
+    ) -> (Cow<'a, DataPlane>, Retained) {
+        let mut plan = Cow::Borrowed(desired);
+
+        // Removed ports must not take the room of others.
+        if maps.is_crowded || !maps.is_synced {
+            self.removed_ports.clear();
+        }
+        self.removed_ports.add_to(&mut plan, now);
+
+        if self.is_plain_host {
+            self.retired_ports.follow(&plan, now);
+        }
+        // The last update may have failed for lack of room.
+        if maps.is_crowded && !maps.is_synced {
+            self.retired_ports.clear();
+        }
+        self.retired_ports.add_to(&mut plan);
+
+        let expired = self.replaced_pods.expire(now);
+        self.replaced_pods.follow(&self.previous, &plan, &self.service_ports, now);
+        self.previous = plan.frontends.clone();
+
+        let retained = Retained {
+            retired_ports: self.retired_ports.ports(),
+            replaced_pods: self.replaced_pods.by_port(),
+            expired,
+        };
+        (plan, retained)
+    }
+
+    /// When the result changes although the plan does not.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        let deadlines = [
+            self.removed_ports.next_deadline(),
+            self.retired_ports.next_deadline(),
+            self.replaced_pods.next_deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+}

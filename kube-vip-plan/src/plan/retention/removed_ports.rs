@@ -1,0 +1,86 @@
+//! Keeps a removed Service port in the maps for a while, so that its connections continue if it returns.
+//!
+//! That happens when a Service is recreated, hands the port to another, or has an edit undone.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::config::{Protocol, TransportAddr};
+use crate::plan::{DataPlane, Frontend};
+
+/// The port works as before for this long, which is about the delay of kube-proxy.
+const SERVING_TIME: Duration = Duration::from_secs(2);
+
+/// Until then it refuses new TCP connections and keeps open ones. That needs its address to remain a VIP, because
+/// another load balancer on this host may have taken it.
+const DRAINING_TIME: Duration = Duration::from_secs(30);
+
+const MAX_PORTS: usize = 256;
+
+#[derive(Default)]
+pub(super) struct RemovedPorts {
+    removed: BTreeMap<TransportAddr, RemovedPort>,
+}
+
+struct RemovedPort {
+    frontend: Arc<Frontend>,
+    is_draining: bool,
+    /// The end of the current phase.
+    deadline: Instant,
+}
+
+impl RemovedPorts {
+    pub(super) fn insert(&mut self, port: TransportAddr, frontend: &Arc<Frontend>, now: Instant) {
+        if self.removed.len() >= MAX_PORTS {
+            return;
+        }
+
+        let frontend = Arc::clone(frontend);
+        let deadline = now + SERVING_TIME;
+        self.removed.insert(port, RemovedPort { frontend, is_draining: false, deadline });
+    }
+
+    /// Also forgets the ports that have returned or expired.
+    pub(super) fn add_to(&mut self, plan: &mut Cow<'_, DataPlane>, now: Instant) {
+        self.removed.retain(|port, removed| removed.advance(port, plan, now));
+
+        for (port, removed) in &self.removed {
+            plan.to_mut().frontends.insert(*port, Arc::clone(&removed.frontend));
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.removed.clear();
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.removed.values().map(|removed| removed.deadline).min()
+    }
+}
+
+impl RemovedPort {
+    /// Returns whether the port stays in the maps.
+    fn advance(&mut self, port: &TransportAddr, desired: &DataPlane, now: Instant) -> bool {
+        if desired.frontends.contains_key(port) {
+            return false;
+        }
+        if !self.is_draining && now < self.deadline {
+            return true;
+        }
+
+        let (address, _, Protocol::Tcp) = port else { return false };
+        let Some(vip) = desired.vips.get(address) else { return false };
+        if !self.is_draining {
+            let frontend = Arc::make_mut(&mut self.frontend);
+            frontend.backends.clear();
+            frontend.pods = None;
+            frontend.silent = vip.guarded;
+
+            self.is_draining = true;
+            self.deadline += DRAINING_TIME - SERVING_TIME;
+        }
+        now < self.deadline
+    }
+}

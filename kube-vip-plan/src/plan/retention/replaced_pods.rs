@@ -1,0 +1,108 @@
+//! Keeps a UDP port's local Pods for a moment after they were replaced by some on a node that had none.
+//!
+//! While the tables differ, the old and the new Pods' hosts each send new flows to the other. TCP retransmits, but a
+//! DNS request would be lost. The old Pods get no slot, so only a peer with the old table can reach them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use super::Frontends;
+use crate::config::{Protocol, ServicePorts, TransportAddr};
+use crate::plan::{DataPlane, Frontend};
+
+/// The time that all hosts have to apply a change.
+const CONVERGENCE_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct ReplacedPods {
+    ports: BTreeMap<TransportAddr, Replaced>,
+}
+
+struct Replaced {
+    pods: Vec<SocketAddr>,
+    deadline: Instant,
+}
+
+impl ReplacedPods {
+    pub(super) fn follow(
+        &mut self,
+        previous: &Frontends,
+        plan: &DataPlane,
+        service_ports: &ServicePorts,
+        now: Instant,
+    ) {
+        let Some((local_id, _)) = plan.local() else { return };
+
+        for change in previous.changes(&plan.frontends) {
+            let (Some(old), Some(new)) = (change.old, change.new) else { continue };
+            let port = change.key;
+            if matches!(port, (_, _, Protocol::Udp)) && service_ports.contains_key(port) {
+                self.follow_port(*port, old, new, local_id, now);
+            }
+        }
+    }
+
+    fn follow_port(
+        &mut self,
+        port: TransportAddr,
+        old: &Frontend,
+        new: &Frontend,
+        local_id: &str,
+        now: Instant,
+    ) {
+        let new_hosts = hosts(new);
+        let is_elsewhere = !new_hosts.is_empty() && !new_hosts.contains(local_id);
+
+        if let Some(replaced) = self.ports.get_mut(&port) {
+            if !is_elsewhere {
+                replaced.pods.clear();
+            }
+            return;
+        }
+        if !is_elsewhere || new_hosts.is_subset(&hosts(old)) {
+            return;
+        }
+
+        let pods = serving_pods(old, local_id);
+        if !pods.is_empty() {
+            self.ports.insert(port, Replaced { pods, deadline: now + CONVERGENCE_TIME });
+        }
+    }
+
+    /// Forgets the Pods whose time is over, and returns their ports.
+    pub(super) fn expire(&mut self, now: Instant) -> BTreeSet<TransportAddr> {
+        let expired = self.ports.extract_if(.., |_, replaced| replaced.deadline <= now);
+        expired.map(|(port, _)| port).collect()
+    }
+
+    pub(super) fn by_port(&self) -> BTreeMap<TransportAddr, Vec<SocketAddr>> {
+        self.ports.iter().map(|(port, replaced)| (*port, replaced.pods.clone())).collect()
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.ports.values().map(|replaced| replaced.deadline).min()
+    }
+}
+
+/// The hosts of the reachable backends, named by their paths.
+fn hosts(frontend: &Frontend) -> BTreeSet<String> {
+    let mut hosts = BTreeSet::new();
+    for backend in frontend.served_by().values() {
+        if let Some(name) = backend.path_name() {
+            hosts.insert(name.into_owned());
+        }
+    }
+    hosts
+}
+
+/// The backends on `host` that get new flows.
+fn serving_pods(frontend: &Frontend, host: &str) -> Vec<SocketAddr> {
+    let mut pods = Vec::new();
+    for (address, backend) in frontend.served_by().iter() {
+        if backend.share() > 0 && backend.path_name().as_deref() == Some(host) {
+            pods.push(*address);
+        }
+    }
+    pods
+}
