@@ -1,84 +1,69 @@
-//! Takes a dead node's backends out of the tables before the peer probes and the neighbour table notice.
+//! Runs a [`Liveness`] for each peer, and writes the results into the view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use kube_vip_base::cadence::RESET_AFTER;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::config::Peer;
-use crate::plan::{self, Pace};
-use crate::sources::neighbours::Hops;
-use crate::view::{Hop, Probe, Probes, View};
+use super::evidence::{Evidence, Observations, ignores_probes};
+use super::liveness::Liveness;
+use super::outage::Outage;
+use crate::config::{Config, Peer};
+use crate::sources::probes::Returned;
+use crate::view::{Hop, Probe, Probes, SilentHosts, View};
 
-/// Marks a dead node's address among the backends that an owner reports as excluded. Older agents ignore it.
-const HINT_PREFIX: &str = "down://";
-
-/// The nodes whose kernel has stopped answering.
 #[derive(Default)]
-pub(super) struct DeadHosts {
-    addresses: BTreeSet<IpAddr>,
-    /// The previous agent's, and until when they count. A new agent needs a moment to notice an API outage.
+pub(super) struct Hosts {
+    /// By name, the peers that are not [`Liveness::Live`].
+    states: BTreeMap<String, Liveness>,
+    /// The addresses of the peers that are [down](Evidence::is_down).
+    down: BTreeSet<IpAddr>,
+    /// The previous agent's `down`, and until when it counts. A new agent needs a moment to notice an API outage.
     inherited: Option<(BTreeSet<IpAddr>, Instant)>,
 }
 
-impl DeadHosts {
-    pub(super) fn inherit(addresses: BTreeSet<IpAddr>, now: Instant) -> Self {
-        Self { addresses: BTreeSet::new(), inherited: Some((addresses, now + RESET_AFTER)) }
+impl Hosts {
+    pub(super) fn inherit(down: BTreeSet<IpAddr>, now: Instant) -> Self {
+        Self { inherited: Some((down, now + RESET_AFTER)), ..Self::default() }
     }
 
     /// What the next agent must [inherit](Self::inherit).
     pub(super) fn to_hand_over(&self) -> BTreeSet<IpAddr> {
         let inherited = self.inherited.iter().flat_map(|(addresses, _)| addresses);
-        self.addresses.iter().chain(inherited).copied().collect()
+        self.down.iter().chain(inherited).copied().collect()
     }
 
-    /// The nodes in this host's tables. With eBPF, a non-owner's tables must agree with the owner's.
-    pub(super) fn targets(view: &View) -> BTreeSet<IpAddr> {
-        let has_tables = view.forwards.is_none() || plan::is_entry(view);
-        if !has_tables {
-            return BTreeSet::new();
-        }
-
-        // One address is enough, preferably IPv4.
-        plan::watched_peers(view)
-            .filter_map(|peer| peer.addresses.iter().copied().min_by_key(IpAddr::is_ipv6))
-            .collect()
-    }
-
-    /// Returns whether the set has changed.
-    ///
-    /// A node that reboots has lost its Pods, which only the API server could tell. So a dead node stays dead, although
-    /// its kernel answers again, while `is_unconfirmed`.
-    pub(super) fn update(
-        &mut self,
-        peers: &[Peer],
-        down: &BTreeMap<IpAddr, Instant>,
-        probes: &Probes,
-        is_unconfirmed: impl Fn(&str) -> bool,
-        pace: &Pace,
-        now: Instant,
-    ) -> bool {
+    /// Returns whether the view must be rebuilt.
+    pub(super) fn update(&mut self, seen: &Observations<'_>, now: Instant) -> bool {
         self.inherited.take_if(|(_, deadline)| *deadline <= now);
 
-        let mut dead = BTreeSet::new();
-        for peer in peers {
-            let was_dead = self.contains(peer);
-            let stays_dead =
-                (was_dead || self.is_inherited(peer, probes)) && is_unconfirmed(&peer.id);
-            if !stays_dead && !has_just_failed(peer, down, probes, pace, now) {
-                continue;
-            }
+        let mut states = BTreeMap::new();
+        let mut down = BTreeSet::new();
+        for peer in &seen.config.remote_peers {
+            let was_down = peer.addresses.iter().any(|address| self.down.contains(address));
+            let is_inherited = self.is_inherited(peer, seen.probes);
+            let evidence = Evidence::new(peer, seen, was_down || is_inherited, now);
 
-            if !was_dead {
+            if evidence.is_down {
+                down.extend(&peer.addresses);
+            }
+            if evidence.is_down && !was_down {
                 warn!(node = %peer.id, "the node has stopped answering; new connections avoid its backends");
             }
-            dead.extend(&peer.addresses);
+
+            let state = self.states.get(&peer.id).cloned().unwrap_or_default();
+            let state = state.advance(&evidence, now);
+            if state != Liveness::Live {
+                states.insert(peer.id.clone(), state);
+            }
         }
 
-        let has_changed = self.addresses != dead;
-        self.addresses = dead;
+        let has_changed = states != self.states || down != self.down;
+        self.states = states;
+        self.down = down;
         has_changed
     }
 
@@ -91,62 +76,86 @@ impl DeadHosts {
             && !peer.addresses.iter().any(has_answered)
     }
 
-    /// Asks the peers to probe the dead nodes now. In a large cluster, only owners probe all nodes often.
-    pub(super) fn hints(&self) -> impl Iterator<Item = String> {
-        /// The list must fit into one message.
-        const MAX_HINTS: usize = 256;
-        self.addresses.iter().take(MAX_HINTS).map(|address| format!("{HINT_PREFIX}{address}"))
+    pub(super) fn down(&self) -> &BTreeSet<IpAddr> {
+        &self.down
     }
 
-    /// The addresses in an owner's [hints](Self::hints).
-    pub(super) fn parse_hints(excluded: &BTreeSet<String>) -> BTreeSet<IpAddr> {
-        excluded.iter().filter_map(|entry| entry.strip_prefix(HINT_PREFIX)?.parse().ok()).collect()
+    /// Changes the probes and next hops of the hosts that are down to what they will become.
+    pub(super) fn mark_down(&self, view: &mut View) {
+        for address in &self.down {
+            mark_unreachable(view, address);
+        }
     }
 
-    pub(super) fn contains(&self, peer: &Peer) -> bool {
-        peer.addresses.iter().any(|address| self.addresses.contains(address))
+    pub(super) fn add_outages(&self, view: &mut View) {
+        let mut hosts = SilentHosts::new();
+        for (name, outage) in self.outages() {
+            // Otherwise it would count as a host without an agent for a moment, and its ports be delegated.
+            if outage.awaits_probe {
+                for address in outage.host.hops.keys() {
+                    mark_unreachable(view, address);
+                }
+            }
+            hosts.insert(name.clone(), outage.host.clone());
+        }
+        view.set_silent_hosts(hosts);
     }
 
-    /// Changes the observations to what they will become.
-    pub(super) fn mark(&self, probes: &mut Probes, hops: &mut Hops) {
-        mark(self.addresses.iter(), probes, hops);
+    /// The service proxy of a peer that has left would reset the segments that visit it on their way to another host.
+    pub(super) fn mark_left(&self, view: &mut View) {
+        if !view.has_service_proxy || view.forwards.is_some() {
+            return;
+        }
+
+        let mut addresses = Vec::new();
+        for peer in view.config.probed_peers() {
+            let has_left = self.states.get(&peer.id) == Some(&Liveness::Left);
+            // The view of an exiting agent keeps its old probes.
+            if has_left && ignores_probes(&view.probes, peer) {
+                addresses.extend_from_slice(&peer.addresses);
+            }
+        }
+
+        for address in addresses {
+            if let Some(probe) = view.probes.get_mut(&address) {
+                *probe = Probe::Left;
+            }
+        }
+    }
+
+    /// The hosts that get no new connections until their data plane has answered again.
+    pub(super) fn returned(&self) -> Returned {
+        let mut returned = Returned::new();
+        for (_, outage) in self.outages().filter(|(_, outage)| outage.awaits_probe) {
+            returned.extend(outage.host.probes.keys().map(|address| (*address, outage.noticed)));
+        }
+        returned
+    }
+
+    /// Whether this host may be the silent one. When it returns, it gets segments of connections that began elsewhere.
+    pub(super) fn are_all_silent(&self, config: &Config) -> bool {
+        let is_silent =
+            |peer: &Peer| self.states.get(&peer.id).and_then(Liveness::outage).is_some();
+        config.probed_peers().all(is_silent)
+            && self.outages().any(|(_, outage)| outage.host.keeps_connections())
+    }
+
+    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
+        self.outages().filter_map(|(_, outage)| outage.changes_in(now)).min()
+    }
+
+    fn outages(&self) -> impl Iterator<Item = (&String, &Outage)> {
+        self.states.iter().filter_map(|(name, state)| Some((name, state.outage()?)))
     }
 }
 
-fn has_just_failed(
-    peer: &Peer,
-    down: &BTreeMap<IpAddr, Instant>,
-    probes: &Probes,
-    pace: &Pace,
-    now: Instant,
-) -> bool {
-    let Some(&since) = peer.addresses.iter().find_map(|address| down.get(address)) else {
-        return false;
-    };
-
-    // By then the slower sources agree, unless the host has merely begun to filter the probes.
-    if now >= since + RESET_AFTER * pace.usual_factor() {
-        return false;
+fn mark_unreachable(view: &mut View, address: &IpAddr) {
+    if let Some(probe @ Probe::Answered(_)) = view.probes.get_mut(address) {
+        *probe = Probe::Silent;
     }
-
-    let mut results = peer.addresses.iter().filter_map(|address| probes.get(address));
-    !results.any(|probe| matches!(probe, Probe::Answered(reply) if reply.at > since))
-}
-
-/// Marks addresses as silent and unresolved.
-pub(super) fn mark<'a>(
-    addresses: impl Iterator<Item = &'a IpAddr>,
-    probes: &mut Probes,
-    hops: &mut Hops,
-) {
-    for address in addresses {
-        if let Some(probe @ Probe::Answered(_)) = probes.get_mut(address) {
-            *probe = Probe::Silent;
-        }
-        if let Some(hop) = hops.get_mut(address)
-            && let Hop::Neighbour { interface, .. } | Hop::Routed { interface, .. } = *hop
-        {
-            *hop = Hop::Unresolved { interface };
-        }
+    if let Some(hop) = view.hops.get_mut(address)
+        && let Hop::Neighbour { interface, .. } | Hop::Routed { interface, .. } = *hop
+    {
+        *hop = Hop::Unresolved { interface };
     }
 }

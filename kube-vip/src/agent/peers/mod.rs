@@ -1,16 +1,17 @@
 //! What the failure detector's results mean for the plan.
 //!
-//! | Module | Decides |
-//! |---|---|
-//! | [`dead_hosts`] | which peers get no new connections |
-//! | [`silences`] | when a silent peer's connections are reset |
-//! | [`stale`] | which ports avoid a peer without an agent |
-//! | [`unheard`] | whether a peer whose programs do not answer may still have connections |
+//! One state machine, [`liveness`], decides from each peer's [`evidence`] whether it lives. [`hosts`] runs it for all
+//! peers. [`outdated_ports`] finds the ports that must avoid a live peer whose agent has missed a change.
 
-mod dead_hosts;
-mod silences;
-mod stale;
-mod unheard;
+mod evidence;
+mod heartbeats;
+mod hosts;
+mod listening;
+mod liveness;
+mod outage;
+mod outdated_ports;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,25 +20,24 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::debug;
 
-use self::dead_hosts::DeadHosts;
-use self::silences::{Observations, Silences};
-use self::stale::StalePeers;
-use self::unheard::UnheardPeers;
+use self::evidence::Observations;
+pub(super) use self::heartbeats::monitor;
+use self::hosts::Hosts;
+use self::listening::Listening;
+use self::outdated_ports::StalePeers;
 use super::sources::Sources;
 use super::state::State;
 use crate::linux::{StateFile, run_dir};
-use crate::plan::{self, Pace};
 use crate::sources::neighbours::Hops;
 use crate::view::View;
 
 pub(super) struct PeerVerdicts {
-    dead_hosts: DeadHosts,
+    hosts: Hosts,
     /// Hands the dead hosts to the next agent.
     file: StateFile,
     saved: BTreeSet<IpAddr>,
-    silences: Silences,
     stale: StalePeers,
-    unheard: UnheardPeers,
+    listening: Listening,
 }
 
 impl PeerVerdicts {
@@ -45,12 +45,11 @@ impl PeerVerdicts {
         let file = StateFile::new(&run_dir(), instance, "dead-hosts", "");
         let (saved, _age): (BTreeSet<_>, _) = file.read().unwrap_or_default();
         Self {
-            dead_hosts: DeadHosts::inherit(saved.clone(), Instant::now()),
+            hosts: Hosts::inherit(saved.clone(), Instant::now()),
             file,
             saved,
-            silences: Silences::default(),
             stale: StalePeers::default(),
-            unheard: UnheardPeers::default(),
+            listening: Listening::default(),
         }
     }
 
@@ -71,42 +70,41 @@ impl PeerVerdicts {
         sources: &Sources,
         hops: &Hops,
     ) -> bool {
+        // A copy, because the group's task reads these while it holds the group's locks.
+        let pings = sources.liveness.borrow().clone();
         let down = sources.down.borrow();
         let probes = sources.probes.borrow();
-        let pace = sources.pace();
-        let now = Instant::now();
-
         let group = state.cluster.as_ref().and_then(|cluster| cluster.group.as_ref());
-        let is_unconfirmed =
-            |node: &str| group.is_some_and(|group| group.is_absent_in_outage(node));
-        let peers = &state.config.remote_peers;
-        let has_changed = self.dead_hosts.update(peers, &down, &probes, is_unconfirmed, &pace, now);
-        if group.is_some() {
-            self.save_dead_hosts();
-        }
 
         let observations = Observations {
             config: &state.config,
             previous: &state.view,
             hops,
             probes: &probes,
+            pings: &pings,
             down: &down,
-            dead_hosts: &self.dead_hosts,
+            lacks_agent: &|node| group.is_some_and(|group| group.has_lost(node)),
+            is_unconfirmed: &|node| group.is_some_and(|group| group.is_absent_in_outage(node)),
             is_kubernetes: state.cluster.is_some(),
-            probe_factor: pace.usual_factor(),
+            probe_factor: sources.pace().usual_factor(),
         };
-        let have_silences_changed = self.silences.update(&observations, now);
-        sources.probe_returned(self.silences.returned());
+        let now = Instant::now();
+        let has_changed = self.hosts.update(&observations, now);
+
+        sources.probe_returned(self.hosts.returned());
+        if group.is_some() {
+            self.save_dead_hosts();
+        }
 
         // A peer that returns without its agent is judged before it gets any slot.
         let may_return = !state.view.silent_hosts().is_empty();
         let has_become_stale =
             may_return && self.stale.update(&state.view, &probes, now.into_std());
-        has_changed || have_silences_changed || has_become_stale
+        has_changed || has_become_stale
     }
 
     fn save_dead_hosts(&mut self) {
-        let addresses = self.dead_hosts.to_hand_over();
+        let addresses = self.hosts.to_hand_over();
         if addresses == self.saved {
             return;
         }
@@ -119,26 +117,26 @@ impl PeerVerdicts {
 
     /// Changes the probes and next hops of dead hosts to what they will become.
     pub(super) fn mark_dead_hosts(&self, view: &mut View) {
-        self.dead_hosts.mark(&mut view.probes, &mut view.hops);
+        self.hosts.mark_down(view);
     }
 
     pub(super) fn add_to(&self, view: &mut View, sources: &mut Sources) {
         view.set_dead_links(sources.dead_links.borrow_and_update().clone());
-        self.silences.add_to(view);
+        self.hosts.add_outages(view);
         self.stale.add_to(view);
     }
 
     /// Decides whether peers may have connections that this host has not been told of.
     pub(super) fn judge_unheard(&mut self, view: &mut View, state: &State, sources: &Sources) {
-        view.cut_off |= self.silences.include_all_peers(&view.config);
+        view.cut_off |= self.hosts.are_all_silent(&view.config);
+        if state.cluster.is_none() {
+            return;
+        }
 
-        let Some(cluster) = &state.cluster else { return };
-        let lacks_agent =
-            |node: &str| cluster.group.as_ref().is_some_and(|group| group.has_lost(node));
-
-        // A copy, because the group's task reads these while it holds the group's locks.
-        let pings = sources.liveness.borrow().clone();
-        self.unheard.update(view, &pings, lacks_agent, Instant::now());
+        view.cut_off |= self.listening.update(view, &sources.liveness.borrow(), Instant::now());
+        if self.listening == Listening::Done {
+            self.hosts.mark_left(view);
+        }
     }
 
     /// Tracks the applied endpoints, and returns the digest of this host's.
@@ -147,19 +145,12 @@ impl PeerVerdicts {
         self.stale.digest(&state.config.local_peer.id)
     }
 
-    /// See [`DeadHosts::hints`].
+    /// See [`heartbeats::hints`].
     pub(super) fn hints(&self) -> impl Iterator<Item = String> {
-        self.dead_hosts.hints()
+        heartbeats::hints(self.hosts.down())
     }
 
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        self.silences.changes_in(now).into_iter().chain(self.unheard.changes_in(now)).min()
+        self.hosts.changes_in(now).into_iter().chain(self.listening.changes_in(now)).min()
     }
-}
-
-/// Requests heartbeats for the nodes in this host's tables.
-pub(super) fn monitor(view: &View, sources: &Sources) {
-    sources.set_pace(Pace::of(view));
-    let suspects = DeadHosts::parse_hints(sources.owner_readiness.borrow().reported());
-    sources.monitor(DeadHosts::targets(view), plan::is_entry(view), &suspects);
 }
