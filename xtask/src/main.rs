@@ -42,6 +42,7 @@ mod schedule;
 mod seed;
 mod semver;
 mod setup;
+mod signatures;
 mod stack;
 mod static_agent;
 mod store;

@@ -40,7 +40,7 @@ pub(crate) fn inline(directory: &Path, library: &str) -> Result<()> {
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Value> {
+pub(crate) fn read(path: &Path) -> Result<Value> {
     let content = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
     serde_json::from_slice(&content).with_context(|| format!("failed to parse {}", path.display()))
 }

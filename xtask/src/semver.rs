@@ -9,6 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::progress::Step;
+use crate::signatures::{Change, Signatures};
 use crate::{checkers, child, paths, rustdoc};
 
 const EXCEPTIONS: &str = "xtask/semver-exceptions.txt";
@@ -16,18 +17,22 @@ const EXCEPTIONS: &str = "xtask/semver-exceptions.txt";
 /// The only release to which [`EXCEPTIONS`] applies.
 const FIRST_RELEASE: &str = "02a477be";
 
-const RELEASES: [&str; 3] = [FIRST_RELEASE, "b106e8d0", "bf82aa9e"];
+/// The newest first.
+const RELEASES: [&str; 3] = ["bf82aa9e", "b106e8d0", FIRST_RELEASE];
+
+pub(crate) const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow";
 
 /// Check that code written for a release still compiles
 ///
-/// Runs cargo-semver-checks on each library of each release. The exit code is 0 only if nothing breaks, apart from
-/// what xtask/semver-exceptions.txt lists for the first release. Needs the Git history.
+/// Runs cargo-semver-checks on each library of each release, and compares the types in signatures and fields. The exit
+/// code is 0 only if nothing breaks, apart from what xtask/semver-exceptions.txt lists for the first release. Where two
+/// releases disagree about a type, the newer one counts. Needs the Git history.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask semver
   cargo xtask semver --baseline main")]
 pub(crate) struct Args {
-    /// A release's commit or tag
+    /// A release's commit or tag; repeat it for several, the newest first
     #[arg(long, value_name = "REVISION", default_values = RELEASES)]
     baseline: Vec<String>,
 }
@@ -36,11 +41,19 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let current = document(&paths::root(), "current")?;
     let exceptions = fs::read_to_string(paths::root().join(EXCEPTIONS)).context(EXCEPTIONS)?;
 
+    let signatures = Signatures::read(&current)?;
+    let mut newer_releases = Vec::new();
+
     let mut is_compatible = true;
     for release in &args.baseline {
         let released = document(&export(release)?, "baseline")?;
         let exceptions = if release == FIRST_RELEASE { exceptions.as_str() } else { "" };
-        let breaks = compare(&released, &current, exceptions)?;
+        let mut breaks = compare(&released, &current, exceptions)?;
+
+        let released_signatures = Signatures::read(&released)?;
+        breaks += compare_types(&released_signatures, &signatures, &newer_releases);
+        newer_releases.push(released_signatures);
+
         println!("{breaks} new breaks since {release}");
         is_compatible &= breaks == 0;
     }
@@ -83,6 +96,22 @@ fn compare(old: &Path, new: &Path, exceptions: &str) -> Result<usize> {
     Ok(unlisted)
 }
 
+/// Prints the items whose types have changed, and counts those that no newer release has changed in the same way.
+fn compare_types(old: &Signatures, new: &Signatures, newer_releases: &[Signatures]) -> usize {
+    let mut breaks = 0;
+    for Change { path, old: old_part, new: new_part } in new.changes_since(old) {
+        let change = format!("type_changed: {path} had `{old_part}`, and has `{new_part}`");
+
+        if newer_releases.iter().any(|release| release.agrees_with(new, &path)) {
+            println!("{change}, as in a newer release");
+        } else {
+            println!("{change}");
+            breaks += 1;
+        }
+    }
+    breaks
+}
+
 /// A path below `target/semver` at which nothing exists.
 fn vacant(name: &str) -> PathBuf {
     let path = paths::target().join("semver").join(name);
@@ -112,10 +141,7 @@ fn document(workspace: &Path, name: &str) -> Result<PathBuf> {
     let cargo = |arguments: &str| {
         let mut cargo = child::cargo();
         cargo.current_dir(workspace).args(arguments.split(' ')).arg("--target-dir").arg(&build);
-        cargo.env("RUSTC_BOOTSTRAP", "1").env(
-            "RUSTDOCFLAGS",
-            "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow",
-        );
+        cargo.env("RUSTC_BOOTSTRAP", "1").env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
         child::hidden(&mut cargo, &format!("cargo {arguments}"), "semver")
     };
     // Cargo would take one tree's crates for the other's, if their versions are equal.
