@@ -17,7 +17,7 @@ spec:
   priorityClassName: system-node-critical
   containers:
   - name: kube-vip
-    image: kube-vip:0.2.0
+    image: kube-vip:0.3.0
     imagePullPolicy: IfNotPresent
     args:
     - start

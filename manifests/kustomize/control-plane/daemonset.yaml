@@ -3,7 +3,7 @@ kind: DaemonSet
 metadata:
   labels:
     app.kubernetes.io/name: kube-vip-ds
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
   name: kube-vip-ds
   namespace: kube-system
 spec:
@@ -16,7 +16,7 @@ spec:
         container.apparmor.security.beta.kubernetes.io/kube-vip: unconfined
       labels:
         app.kubernetes.io/name: kube-vip-ds
-        app.kubernetes.io/version: 0.2.0
+        app.kubernetes.io/version: 0.3.0
     spec:
       affinity:
         nodeAffinity:
@@ -71,7 +71,7 @@ spec:
           value: :2112
         - name: vip_keeponexit
           value: "true"
-        image: kube-vip:0.2.0
+        image: kube-vip:0.3.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           exec:

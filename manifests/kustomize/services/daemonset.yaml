@@ -3,7 +3,7 @@ kind: DaemonSet
 metadata:
   labels:
     app.kubernetes.io/name: kube-vip-ds
-    app.kubernetes.io/version: 0.2.0
+    app.kubernetes.io/version: 0.3.0
   name: kube-vip-ds
   namespace: kube-system
 spec:
@@ -16,7 +16,7 @@ spec:
         container.apparmor.security.beta.kubernetes.io/kube-vip: unconfined
       labels:
         app.kubernetes.io/name: kube-vip-ds
-        app.kubernetes.io/version: 0.2.0
+        app.kubernetes.io/version: 0.3.0
     spec:
       containers:
       - args:
@@ -56,7 +56,7 @@ spec:
           value: "true"
         - name: svc_takeover
           value: "false"
-        image: kube-vip:0.2.0
+        image: kube-vip:0.3.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           exec:
