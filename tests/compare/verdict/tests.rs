@@ -187,6 +187,15 @@ fn requests_avoid_a_silent_node_although_the_reference_fails() {
 }
 
 #[test]
+fn affinity_briefly_holds_only_the_clients_of_the_silent_node() {
+    let steps = "0 scale 2; 0.5 set sessionAffinity=10800; 1+8 silence n1";
+    let late = [(Symptom::RequestFailed, Class::Timing)];
+    assert_eq!(verdict(steps, Traffic::TcpRequests, "0xxxxx1111", "0xxxxxxxx0"), []);
+    assert_eq!(verdict(steps, Traffic::TcpRequests, "0xxxxxxx11", "0xxxxxxxx0"), late);
+    assert_eq!(verdict(steps, Traffic::TcpRequests, "1xxxxx1111", "0xxxxxxxx0"), late);
+}
+
+#[test]
 fn a_lone_silence_may_cost_a_second_even_if_the_address_moves_later() {
     let steps = "0 scale 2; 1.1+8 silence n1";
     assert_eq!(verdict(steps, Traffic::UdpRequests, "00x1111111", "00xxxxxxxx"), []);
